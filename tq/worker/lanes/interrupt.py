@@ -1,8 +1,8 @@
 """Throwing an exception into another thread: the only thing that ends a loop of Python code.
 
-CPython delivers it when the thread next runs Python code. Until then every thread of the process takes a slower path
-through the interpreter, and in CPython 3.11 a thread that is being traced (by coverage, by a debugger) does not get on
-at all. So it is thrown only at a thread that is seen to run, never at one that sits in a blocking call.
+CPython delivers it when the thread next runs Python code. Until then a flag of the whole interpreter is up, and on
+CPython 3.11 no thread that is traced (by coverage, a profiler, a debugger) gets into any function while it is. So it is
+thrown only at a thread that was seen to run; and as that may sit in a blocking call by now, the flag is lowered at once.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
+from contextlib import suppress
 
 from tq.worker.control import Stopped
 
@@ -37,7 +38,12 @@ class Pulse:
 
     def throw_stopped(self) -> None:
         """Raise Stopped in the thread, as soon as it runs Python code. The caller knows that it is in a handler."""
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._thread_id), ctypes.py_object(Stopped))
+        # Only a delivery lowers the flag, so the caller throws one at itself, too. The other thread keeps its own, and raises
+        # the flag again when it wakes. Both in one call, for no Python function may be entered in between.
+        threads = [ctypes.c_ulong(self._thread_id), ctypes.c_ulong(threading.get_ident())]
+        with suppress(Stopped):
+            list(map(ctypes.pythonapi.PyThreadState_SetAsyncExc, threads, [ctypes.py_object(Stopped)] * 2))
+            receive_stopped()
 
 
 def receive_stopped() -> None:

@@ -1,0 +1,61 @@
+"""A worker under a debugger, a profiler or coverage; in a process of its own, for what goes wrong here stops every thread."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+from queue import SimpleQueue
+
+import pytest
+
+from tests.worker.broker_double import WAIT_S
+from tests.worker.harness import bench, run
+from tq import App
+from tq.task import Cause
+from tq.worker.context import current
+
+
+@pytest.mark.parametrize("hook", ["settrace", "setprofile"])
+@pytest.mark.parametrize("lane", ["thread", "async"])
+def test_worker_goes_on_when_a_handler_blocks_just_after_it_was_told_to_stop(lane: str, hook: str) -> None:
+    subprocess.run([sys.executable, "-m", __name__, lane, hook], check=True, timeout=WAIT_S)
+
+
+async def scenario(lane: str) -> None:
+    app, call_returns = App(), threading.Event()
+    fate: SimpleQueue[str] = SimpleQueue()
+
+    @app.handler("thread")
+    def blocks_late(_: bytes) -> bytes:
+        try:
+            while not current().cancelled:
+                call_returns.wait(0.01)
+            call_returns.wait(0.02)  # so it is seen to run once more after the stop
+            call_returns.wait()
+            while True:
+                pass
+        except BaseException as error:
+            fate.put(type(error).__name__)
+            raise
+
+    @app.handler("async")
+    async def blocks_its_loop_late(payload: bytes) -> bytes:
+        return blocks_late(payload)
+
+    async with bench(app) as it:
+        ending = await it.broker.ending(it.broker.submit(lane, timeout_ms=500))
+        assert ending.cause == Cause.TIMEOUT
+        call_returns.set()
+        assert await asyncio.to_thread(fate.get) == "Stopped"
+
+
+def observe(*_: object) -> object:
+    return observe
+
+
+if __name__ == "__main__":
+    for module in (sys, threading):
+        getattr(module, sys.argv[2])(observe)
+    run(scenario(sys.argv[1]))
