@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from collections.abc import Callable
 
 import pytest
 
@@ -337,3 +339,17 @@ def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
             await client.hang_up()
 
     run(scenario())
+
+
+@pytest.mark.parametrize("run_on", [run, asyncio.run], ids=["uvloop", "asyncio"])
+def test_goodbye_reaches_the_others_when_a_peer_has_hung_up_unnoticed(run_on: Callable[..., None]) -> None:
+    """`tq.testing` runs the door on asyncio's own loop."""
+
+    async def scenario() -> None:
+        async with serving() as here:
+            with socket.create_connection((here.host, here.port)):
+                other = await here.dial()
+            here.door.say_goodbye(BrokerUnavailable("the broker stopped"))
+            assert isinstance(await other.farewell(), BrokerUnavailable)
+
+    run_on(scenario())

@@ -13,6 +13,7 @@ Rules of the file:
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
@@ -307,7 +308,8 @@ class TcpConnection(asyncio.Protocol):
             self._is_reading = True
             self._transport.resume_reading()
         if self._transport.can_write_eof():
-            self._transport.write_eof()
+            with suppress(OSError):  # asyncio's own loop, when the peer is gone: the next read ends it
+                self._transport.write_eof()
         else:
             self._transport.close()
 
