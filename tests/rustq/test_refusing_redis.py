@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 import pytest
 
 from tests.rustq.places import WAIT_SECONDS_MAX, Deployment, Seen, ended, serving
-from tq.client.rustq import AsyncQueue, Claim, End, JobOptions, Verdict, WorkerOptions, redis_storage
+from tq.client.rustq import (
+    AsyncQueue,
+    Claim,
+    End,
+    JobOptions,
+    JobStatus,
+    Verdict,
+    WorkerOptions,
+    redis_storage,
+)
 from tq.client.rustq.redis_storage import RedisStorage
 from tq.errors import BrokerUnavailable, OutcomeUnknown
 
@@ -84,6 +94,36 @@ def test_the_end_of_a_job_is_written_when_redis_takes_writes_again(deployment: D
                     await ended(queue, job_id)
             finally:
                 await redis.config_set("min-replicas-to-write", 0)
+
+    asyncio.run(scene())
+
+
+class HardOfHearing(Watched):
+    """Misses one cancellation, as redis-py does on Python 3.11 when it comes just as a command has been sent."""
+
+    async def end_jobs(self, ends: Sequence[End], worker_id: str) -> Sequence[bool]:
+        if not self._has_refused.is_set():
+            self._has_refused.set()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+        raise BrokerUnavailable("Redis takes no writes")
+
+
+def test_a_worker_ends_though_a_refused_write_misses_its_cancellation(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tq.client.rustq.deployment_worker.SETTLE_SECONDS", 0.1)
+
+    async def fail(_: object) -> None:
+        raise RuntimeError("to be written down")
+
+    async def scene() -> None:
+        storage = HardOfHearing(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue:
+            job_id = await queue.add("work", 1, JobOptions(max_retries=0))
+            async with serving(queue, WorkerOptions(grace=0.1), work=fail):
+                await storage.refused()
+            assert await queue.get_job_status(job_id) is JobStatus.PROCESSING
 
     asyncio.run(scene())
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any
 
+from tq.cancelling import cancel_all
 from tq.client.durations import duration_s
 from tq.client.routing import Rng
 from tq.client.rustq.amqp import Link
@@ -34,7 +35,6 @@ LOOK_SECONDS = 5.0
 """How often delayed jobs that did not arrive are looked for."""
 OPEN_SECONDS = 10.0
 """How long a worker that is to stop waits for a connection that is being opened."""
-CANCEL_AGAIN_SECONDS = 0.5
 SETTLE_SECONDS = 10.0
 """How long a worker that goes tries to write its last endings; a restart of Redis or RabbitMQ fits."""
 
@@ -123,7 +123,7 @@ class DeploymentWorker:
             await self._drain(consuming, 0.0)
             raise
         finally:
-            await _cancel(consuming, stopping, *helping)
+            await cancel_all((consuming, stopping, *helping))
             await self._settlement.close()
             await self._subscription.close()
             self._handlers.close()
@@ -262,12 +262,3 @@ class DeploymentWorker:
                     await self._idle.wait()
             except TimeoutError:
                 return
-
-
-async def _cancel(*tasks: asyncio.Task[None] | asyncio.Task[Literal[True]]) -> None:
-    """Cancel until they have ended: on Python 3.11 `wait_for`, which the libraries use, may swallow a cancellation."""
-    pending: set[asyncio.Task[Any]] = set(tasks)
-    while pending:
-        for task in pending:
-            task.cancel()
-        _, pending = await asyncio.wait(pending, timeout=CANCEL_AGAIN_SECONDS)

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from tq.cancelling import cancel_all
 from tq.client.routing import Rng, back_off_s
 from tq.client.rustq.engine import WorkerMetrics
 from tq.client.rustq.handlers import Ending, Outcome
@@ -121,9 +122,7 @@ class Settlement:
 
     async def close(self) -> None:
         """Give up what is not settled; RabbitMQ hands it to somebody again."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     # ------------------------------------------------------------ the endings
 

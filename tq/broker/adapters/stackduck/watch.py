@@ -12,6 +12,7 @@ from tq.broker.adapters.stackduck.redis_queue import id_of
 from tq.broker.adapters.stackduck.settling import Settling
 from tq.broker.adapters.stackduck.stores import RETRY_MS, Refused, StoreAway
 from tq.broker.adapters.stackduck.sweeping import Sweeping
+from tq.cancelling import cancel_all
 from tq.logs import get_logger
 
 _log = get_logger("stackduck")
@@ -21,7 +22,6 @@ DEPTH_S = 1.0
 ENDED_S = 1.0
 """How late the end of a job is noticed that a StackDuck server completed."""
 AWAITED_MAX = 1_000
-CANCEL_S = 0.05
 
 
 class Watch:
@@ -69,12 +69,7 @@ class Watch:
     async def stop(self) -> None:
         """Returns when nothing of it runs any more."""
         self._is_over = True
-        left: set[asyncio.Task[None]] = set(self._chores)
-        while left:
-            # Again and again: a cancellation that comes while redis-py connects is swallowed.
-            for chore in left:
-                chore.cancel()
-            _, left = await asyncio.wait(left, timeout=CANCEL_S)
+        await cancel_all(self._chores)
 
     async def look(self) -> None:
         """Once, at the start: with either store away the broker starts all the same."""
