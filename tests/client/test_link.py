@@ -381,7 +381,7 @@ def test_calls_under_way_when_the_client_closes_have_an_unknown_outcome(run: Run
     run(scenario)
 
 
-# The first loop ends with the connection open; asyncio says so, and uvloop's close never returns from such an error.
+# The first loop ends with the connection open; both loops warn of that.
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_client_left_open_serves_one_event_loop_after_another(

@@ -1,0 +1,83 @@
+"""A pytest plug-in that ends a test which its time-out did not end, and says where it stood.
+
+pytest-timeout raises one exception from a signal handler. uvloop logs it and goes on, and a `finally` that waits outlasts it
+on any loop. So a thread ends the whole process a little later; xdist counts the test as failed and starts another process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import gc
+import os
+import sys
+import threading
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from typing import TextIO
+
+import psutil
+import pytest
+
+TERMINAL = pytest.StashKey[TextIO]()
+"""Standard error as it is outside of tests: what pytest has captured dies with the process."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addini("watchdog_grace", "seconds a test has to clean up after its time-out", default="30")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.stash[TERMINAL] = terminal = os.fdopen(os.dup(sys.stderr.fileno()), "w", buffering=1)
+    config.add_cleanup(terminal.close)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    limit_s = _timeout_s(item)
+    if not limit_s or item.config.getoption("usepdb"):
+        return (yield)
+    grace_s = float(item.config.getini("watchdog_grace"))
+    timer = threading.Timer(limit_s + grace_s, _end_process, (item,))
+    timer.start()
+    # For code that holds the interpreter, so that the timer's thread never runs.
+    faulthandler.dump_traceback_later(limit_s + 4 * grace_s, file=item.config.stash[TERMINAL], exit=True)
+    try:
+        return (yield)
+    finally:
+        timer.cancel()
+        timer.join()
+        faulthandler.cancel_dump_traceback_later()
+
+
+def _timeout_s(item: pytest.Item) -> float:
+    """By its mark, the command line or the configuration; 0 = none."""
+    mark = item.get_closest_marker("timeout")
+    given = mark.args[0] if mark else item.config.getoption("timeout")
+    return float(item.config.getini("timeout") if given is None else given)
+
+
+def _end_process(item: pytest.Item) -> None:
+    terminal = item.config.stash[TERMINAL]
+    try:
+        print(f"\n{item.nodeid} hangs", file=terminal)
+        faulthandler.dump_traceback(terminal)
+        # Of all loops, also of those that do not run now.
+        for task in gc.get_objects():
+            if type(task) is asyncio.Task and not task.done():
+                print(task, *_awaits(task.get_coro()), sep="\n  ", file=terminal)
+        # No fixture will stop the servers and brokers that this process has started.
+        for child in psutil.Process().children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                child.kill()
+    finally:
+        os._exit(pytest.ExitCode.TESTS_FAILED)
+
+
+def _awaits(waiting: object) -> Iterator[str]:
+    """From a coroutine down to the innermost one that it waits for; `Task.print_stack` shows the first alone."""
+    while frame := getattr(waiting, "cr_frame", None) or getattr(waiting, "ag_frame", None):
+        yield f'File "{frame.f_code.co_filename}", line {frame.f_lineno} in {frame.f_code.co_name}'
+        waiting = getattr(waiting, "cr_await", None) or getattr(waiting, "ag_await", None)
+        if type(waiting).__name__ in ("async_generator_asend", "async_generator_athrow"):
+            waiting = gc.get_referents(waiting)[0]  # its generator, for which it has no attribute
