@@ -101,12 +101,13 @@ class Settler:
         self._flush_due = False
         if self._wire is None or self._under_way or not self._waiting:
             return
-        self._under_way = self._take_batch()
-        wait_s = SETTLE_WAIT_S + sum(map(_bytes_max, self._under_way)) / BYTES_PER_S_MIN
+        self._under_way, batch_bytes = self._take_batch()
+        wait_s = SETTLE_WAIT_S + batch_bytes / BYTES_PER_S_MIN
         future = self._wire.request(Settle(tuple(self._under_way)), self._loop.time() + wait_s)
         future.add_done_callback(self._answered)
 
-    def _take_batch(self) -> list[SettleItem]:
+    def _take_batch(self) -> tuple[list[SettleItem], int]:
+        """(items, their bytes at most)"""
         batch: list[SettleItem] = []
         batch_bytes = 0
         count_max = 1 if self._alone else BATCH_ITEMS_MAX
@@ -115,7 +116,7 @@ class Settler:
             batch.append(item)
             batch_bytes += _bytes_max(item)
         self._alone = max(0, self._alone - 1)
-        return batch
+        return batch, batch_bytes
 
     def _answered(self, future: asyncio.Future[Reply]) -> None:
         batch, self._under_way = self._under_way, []

@@ -99,6 +99,7 @@ class Written:
         self._is_open = False
         rows = self._batches[-1].rows
         if self._is_compactable:
+            self._is_compactable = False
             rows = _compacted(rows, self._handed_over_seq)
         _, _, (_, _, self._handed_over_seq) = rows[-1]
         return rows

@@ -62,8 +62,10 @@ def _end_one(state: State, head: Head, end: int, *, reason: str, hold: Hold | No
     _file(state, head, reason, hold)
     if head.extras is not None:
         _let_go(state, head, head.extras, old)
-    if end in (COMPLETED, DEAD_LETTER):
-        _meter(state, head, hold)
+    if end == COMPLETED:
+        state.runs_ms.append(state.clock_ms - hold.started_ms if hold else 0)
+    elif end == DEAD_LETTER:
+        state.failed_count += 1
 
 
 def _file(state: State, head: Head, reason: str, hold: Hold | None) -> None:
@@ -123,15 +125,13 @@ def _release_unique(state: State, key: str) -> None:
         state.write(Table.UNIQUE, key, None)
 
 
-def _meter(state: State, head: Head, hold: Hold | None) -> None:
+def meter(state: State) -> None:
+    """Add what completed or failed in this entry to its minute."""
     minute = state.clock_ms // MINUTE_MS
     completed, failed, run_ms = state.meter.get(minute, (0, 0, 0))
-    if head.state == COMPLETED:
-        completed += 1
-        run_ms += state.clock_ms - hold.started_ms if hold else 0
-    else:
-        failed += 1
-    state.meter[minute] = Minute(completed, failed, run_ms)
+    counts = Minute(completed + len(state.runs_ms), failed + state.failed_count, run_ms + sum(state.runs_ms))
+    state.meter[minute] = counts
+    state.write(Table.METER, minute, counts)
     if len(state.meter) > METER_MINUTES:
         oldest = min(state.meter)
         del state.meter[oldest]

@@ -36,7 +36,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.control import cancel_task, forget_tasks, retry_task, set_pause
 from tq.broker.machine.effects import Outcome
-from tq.broker.machine.ending import MINUTE_MS
+from tq.broker.machine.ending import meter
 from tq.broker.machine.gate import why_waiting
 from tq.broker.machine.heads import EndedRecord, Head
 from tq.broker.machine.imports import import_tasks
@@ -89,6 +89,8 @@ class Machine:
         state.begin(index, now_ms)
         replies = [_HANDLERS[type(command)](state, command) for command in commands]
         checkout(state)
+        if state.runs_ms or state.failed_count:
+            meter(state)
         changed = list(state.touched.values())
         _emit(state, changed)
         archived: dict[bytes, EndedRecord | None] = dict.fromkeys(state.forgotten)
@@ -139,7 +141,7 @@ class Machine:
 
 def _emit(state: State, changed: list[Head]) -> None:
     """Turn what was touched into writes, the last state of each head and session only."""
-    write, live, index = state.writes.append, Table.LIVE, Table.INDEX
+    write, live, ended, index = state.writes.append, Table.LIVE, Table.ENDED, Table.INDEX
     for session_id, session in state.changed_sessions.items():
         write((Table.SESSION, session_id, session.record()))
     for head in changed:
@@ -157,11 +159,8 @@ def _emit(state: State, changed: list[Head]) -> None:
         elif was_filed:
             write((live, seq, None))
     for task_id, record in state.ended_records.items():
-        write((Table.ENDED, task_id, record))
-        write((Table.INDEX, (CLASS_OF_STATE[record.state], record.kind, record.seq), task_id))
+        write((ended, task_id, record))
+        write((index, (CLASS_OF_STATE[record.state], record.kind, record.seq), task_id))
     for number, counted in state.counted.items():
         write((Table.COUNT, number, tuple(counted.counts[COMPLETED:])))
-    minute = state.clock_ms // MINUTE_MS
-    if state.ended and minute in state.meter:
-        write((Table.METER, minute, state.meter[minute]))
     write((Table.META, MACHINE_KEY, (state.index, state.clock_ms, state.sequence)))

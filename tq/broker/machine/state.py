@@ -125,6 +125,9 @@ class State:
         self.metadata: dict[int, dict[str, str]] = {}
         self.touched: dict[int, Head] = {}
         self.ended: list[Head] = []
+        # For the meter: how long each completed task ran, and how many became dead letters.
+        self.runs_ms: list[int] = []
+        self.failed_count = 0
         self.leased: list[tuple[Kind, int]] = []
         self.attempts: list[tuple[Head, Attempt]] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
