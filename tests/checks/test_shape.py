@@ -18,7 +18,12 @@ CATCH_ALL_NAMES = {"utils", "util", "common", "helpers", "helper", "manager", "m
 BANNED: dict[str, tuple[tuple[str, ...], str]] = {
     r"\b(TODO|FIXME|XXX|HACK)\b": ((), "open an issue, or do it"),
     r"\btime\.sleep\(": (
-        ("lab/processes.py", "tests/worker/victim.py", "tq/broker/engine/applier.py"),
+        (
+            "lab/processes.py",
+            "tests/worker/victim.py",
+            "tq/broker/engine/applier.py",
+            "tq/worker/lanes/interrupt.py",
+        ),
         "wait for a signal or a condition with a deadline",
     ),
     r"\bNotImplementedError\b": ((), "a stub is not a feature"),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import subprocess
 import sys
 import threading
 from queue import SimpleQueue
+from select import select
 
 import pytest
 
@@ -16,6 +18,9 @@ from tq import App
 from tq.task import Cause
 from tq.worker.context import current
 
+LARGE_BYTES = 32 * 1024 * 1024
+"""Half of it is more than a socket holds."""
+
 
 @pytest.mark.parametrize("hook", ["settrace", "setprofile"])
 @pytest.mark.parametrize("lane", ["thread", "async"])
@@ -24,16 +29,18 @@ def test_worker_goes_on_when_a_handler_blocks_just_after_it_was_told_to_stop(lan
 
 
 async def scenario(lane: str) -> None:
-    app, call_returns = App(), threading.Event()
+    app = App()
+    near, far = socket.socketpair()
+    near.settimeout(WAIT_S)  # without one the kernel sends all of it in one call
     fate: SimpleQueue[str] = SimpleQueue()
 
     @app.handler("thread")
     def blocks_late(_: bytes) -> bytes:
         try:
             while not current().cancelled:
-                call_returns.wait(0.01)
-            call_returns.wait(0.02)  # so it is seen to run once more after the stop
-            call_returns.wait()
+                select([near], [], [], 0.01)
+            select([near], [], [], 0.02)  # so it is seen to run once more after the stop
+            near.sendall(bytes(LARGE_BYTES))  # wakes whenever there is room, and runs no Python code
             while True:
                 pass
         except BaseException as error:
@@ -47,7 +54,8 @@ async def scenario(lane: str) -> None:
     async with bench(app) as it:
         ending = await it.broker.ending(it.broker.submit(lane, timeout_ms=500))
         assert ending.cause == Cause.TIMEOUT
-        call_returns.set()
+        await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
+        await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
         assert await asyncio.to_thread(fate.get) == "Stopped"
 
 

@@ -180,7 +180,7 @@ class HandlerLoop:
         """Throw Stopped into this run if it keeps the loop from turning. False: it may have to be tried again."""
         if self._pulse is None or not self._pulse.has_beaten() or self.blocker() is not run:
             return False
-        self._pulse.throw_stopped()
+        self._pulse.throw_stopped(lambda: run in self._tasks and self._thread.is_alive())
         return True
 
     def blocker(self) -> Run | None:

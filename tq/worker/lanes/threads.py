@@ -146,7 +146,7 @@ class LaneThread(threading.Thread):
             if not self._pulse.has_beaten():
                 return False
             self._was_thrown_at = True
-            self._pulse.throw_stopped()
+            self._pulse.throw_stopped(lambda: self.is_at(run))
             return True
 
     def retire(self, run: Run) -> bool:
