@@ -43,6 +43,10 @@ def ending_of_error(error: BaseException) -> Ending:
         # Its own stop is turned into timeout or cancellation by the consumer. A stop meant for another task that
         # ran on the same loop costs this one nothing.
         return Ending(RELEASED, error=f"stopped: {error}", delay_ms=0)
+    if isinstance(error, GeneratorExit):
+        # The collector ends an abandoned handler so, at any moment. A traceback is made with `ast.parse`, and on Python 3.11
+        # that breaks a parse which is under way (CPython issue 106905).
+        return Ending(ERROR, error="GeneratorExit")
     text = error_text(error)
     if isinstance(error, RetryLater):
         return Ending(ERROR, error=text, delay_ms=error.delay_ms)
