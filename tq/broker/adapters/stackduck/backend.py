@@ -268,7 +268,8 @@ class StackDuckBackend:
     async def _at_rest(self) -> None:
         """Return when nothing is under way any more."""
         while tasks := tuple(self._parts.tasks):
-            await asyncio.gather(*tasks, return_exceptions=True)
+            # Not `gather`: from Python 3.12 on it lets no turn pass for tasks that are done, and they leave the set in the next.
+            await asyncio.wait(tasks)
 
     # ------------------------------------------------------------ what is shown
 
