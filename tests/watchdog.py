@@ -18,7 +18,11 @@ from typing import TextIO
 
 import psutil
 import pytest
+from pytest_timeout import Settings, is_debugging
 
+REPORT_SECONDS_MAX = 20
+"""To look through every object of the process for tasks, on a busy machine."""
+TIMER = pytest.StashKey[threading.Timer]()
 TERMINAL = pytest.StashKey[TextIO]()
 """Standard error as it is outside of tests: what pytest has captured dies with the process."""
 
@@ -32,29 +36,38 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(terminal.close)
 
 
+def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> None:
+    """Beside pytest-timeout's own, which is called off at the first failure; this one lasts through the teardown."""
+    if item.config.getoption("usepdb") or is_debugging():
+        return
+    seconds = settings.timeout + float(item.config.getini("watchdog_grace"))
+    item.stash[TIMER] = threading.Timer(seconds, _end_process, (item,))
+    item.stash[TIMER].start()
+    _set_last_resort(item)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """pytest has just called it off."""
+    if TIMER in node.stash:
+        _set_last_resort(node)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    limit_s = _timeout_s(item)
-    if not limit_s or item.config.getoption("usepdb"):
-        return (yield)
-    grace_s = float(item.config.getini("watchdog_grace"))
-    timer = threading.Timer(limit_s + grace_s, _end_process, (item,))
-    timer.start()
-    # For code that holds the interpreter, so that the timer's thread never runs.
-    faulthandler.dump_traceback_later(limit_s + 4 * grace_s, file=item.config.stash[TERMINAL], exit=True)
     try:
         return (yield)
     finally:
-        timer.cancel()
-        timer.join()
-        faulthandler.cancel_dump_traceback_later()
+        if TIMER in item.stash:
+            item.stash[TIMER].cancel()
+            item.stash[TIMER].join()
+            faulthandler.cancel_dump_traceback_later()
 
 
-def _timeout_s(item: pytest.Item) -> float:
-    """By its mark, the command line or the configuration; 0 = none."""
-    mark = item.get_closest_marker("timeout")
-    given = mark.args[0] if mark else item.config.getoption("timeout")
-    return float(item.config.getini("timeout") if given is None else given)
+def _set_last_resort(node: pytest.Item | pytest.Collector) -> None:
+    """For an interpreter in which the timer's thread does not get on."""
+    seconds = node.stash[TIMER].interval + REPORT_SECONDS_MAX
+    faulthandler.dump_traceback_later(seconds, file=node.config.stash[TERMINAL], exit=True)
 
 
 def _end_process(item: pytest.Item) -> None:
