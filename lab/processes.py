@@ -210,6 +210,14 @@ def program(name: str) -> str:
     return str(Path(sys.executable).with_name(name))
 
 
+def has_ended(pid: int) -> bool:
+    """Of any process, not only a child; one whose exit code nobody has asked for yet has ended."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    except OSError:
+        return True
+
+
 def wait_until(
     condition: Callable[[], T | None], timeout: float, *, what: Callable[[], str], every: float = POLL_SECONDS
 ) -> T:

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Self
 
 from lab.ports import ReservedPort
-from lab.processes import Process, ProcessFailed, wait_until
+from lab.processes import Process, ProcessFailed, has_ended, wait_until
 
 READY_SECONDS_MAX = 100.0
 """RabbitMQ takes 4 s on an idle core, and several times that beside others."""
@@ -224,7 +224,7 @@ class PostgresServer(Server):
         )
         super().kill()
         wait_until(
-            lambda: not any(map(_is_left, backends)),
+            lambda: all(has_ended(int(each)) for each in backends),
             STOP_SECONDS_MAX,
             what=self._process.log_tail,
             every=0.01,
@@ -292,14 +292,6 @@ def binary(name: str) -> str:
     if path is None:
         raise ProcessFailed(f"{name} is not installed; `make servers` installs it")
     return path
-
-
-def _is_left(pid: str) -> bool:
-    """Whether the process runs; one that has ended and that nobody has asked for yet does not."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 def said(port: int, question: bytes) -> bytes:

@@ -6,10 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 
-from lab.processes import wait_until
+from lab.processes import has_ended, wait_until
 from tests.checks.sources import ROOT
 
 RUN_SECONDS_MAX = 120
@@ -76,10 +75,3 @@ def run_pytest(directory: Path, source: str) -> subprocess.CompletedProcess[str]
         *("-n", "1", "--dist", "worksteal", "-o", "watchdog_grace=3", "--basetemp", str(directory / "temp")),
     ]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=RUN_SECONDS_MAX)
-
-
-def has_ended(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True

@@ -29,6 +29,7 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tls import TlsContext
+from tq.cancelling import cancel_all
 from tq.clock import ManualClock, SystemClock
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
@@ -52,17 +53,11 @@ def run(scenario: Coroutine[Any, Any, None], seconds: float = 3 * WAIT_S) -> Non
         async with asyncio.timeout(seconds):
             await scenario
 
-    async def end_the_rest() -> None:
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
-            task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
-
     loop = _loop()
     try:
         loop.run_until_complete(bounded())
     finally:
-        loop.run_until_complete(end_the_rest())
+        loop.run_until_complete(cancel_all(asyncio.all_tasks(loop)))
         loop.set_exception_handler(None)
 
 
