@@ -359,3 +359,28 @@ def test_wait_for_a_task_follows_the_leader() -> None:
         assert pushed.tasks[0].task_id == task_id
 
     on_bench(test)
+
+
+@pytest.mark.parametrize("later", [NotLeader("no leader"), QueueFull("full")], ids=lambda error: error.code)
+def test_write_that_may_have_happened_stays_unknown_when_later_tries_are_refused(later: TqError) -> None:
+    async def test(bench: Bench) -> None:
+        bench.a.script = {Submit: [OutcomeUnknown("deposed"), later], GetTask: [OutcomeUnknown(), later]}
+        ends = await asyncio.gather(bench.ask(SUBMIT), bench.ask(GetTask(new_id())), return_exceptions=True)
+        assert isinstance(ends[0], OutcomeUnknown)
+        assert isinstance(ends[1], BrokerUnavailable | QueueFull), "a read leaves no doubt"
+
+    on_bench(test)
+
+
+def test_write_that_may_have_happened_stays_unknown_when_the_node_stops() -> None:
+    async def test(bench: Bench) -> None:
+        bench.a.script = {Submit: [OutcomeUnknown("deposed")]}
+        submitted = bench.begin(SUBMIT)
+        await until(lambda: bool(bench.a.asked))
+        bench.seat.leader = ""
+        await until(lambda: bench.seat.times_asked > 0)
+        await bench.backend.stop()
+        with pytest.raises(OutcomeUnknown):
+            await submitted
+
+    on_bench(test)

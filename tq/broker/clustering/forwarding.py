@@ -4,7 +4,8 @@ A request is answered here when it can be, and otherwise sent to the leader over
 was recognised, permitted and limited at this node's door. Ids are made before, so nothing is ever submitted twice.
 
     unavailable  did not happen: tried again, for as long as an election or two may take
-    unknown      tried again where that changes nothing more (`REPEATABLE`), told honestly elsewhere
+    unknown      tried again where that changes nothing more (`REPEATABLE`), told honestly elsewhere;
+                 a write stays unknown until a try succeeds
 
 Workers that are connected here have a link each, so that their session, its deliveries and its disconnect are their
 own (`sessions`). Who waits for tasks to end shares one, and is followed to the next leader (`watches`).
@@ -45,10 +46,13 @@ from tq.verbs import (
     Watch,
 )
 
+IDEMPOTENT_WRITES: frozenset[type[Request]] = frozenset(
+    {Submit, PauseQueue, ResumeQueue, DrainWorker, AddNode}
+)
 REPEATABLE: frozenset[type[Request]] = frozenset(
     {
         *(GetTask, ListTasks, GetStats, ListWorkers, ListQueues, ListFailures, GroupDeadLetters, GetSeries),
-        *(Submit, Watch, PauseQueue, ResumeQueue, Register, DrainWorker, AddNode),
+        *(Watch, Register, *IDEMPOTENT_WRITES),
     }
 )
 """What may be sent again when nobody knows whether it happened: reads, and what has the same effect twice."""
@@ -61,15 +65,23 @@ WAITING_MAX = 10_000
 
 
 class Errand:
-    """One request on its way to the leader. deadline: on the loop's clock; later it is not tried again."""
+    """One request on its way to the leader. deadline: on the loop's clock; later it is not tried again.
 
-    __slots__ = ("answer", "deadline", "peer", "request")
+    doubt: the answer to an earlier try of a write, which may have happened.
+    """
+
+    __slots__ = ("answer", "deadline", "doubt", "peer", "request")
 
     def __init__(self, peer: Peer, request: Request, answer: Answer, deadline: float) -> None:
         self.peer = peer
         self.request = request
         self.answer = answer
         self.deadline = deadline
+        self.doubt: OutcomeUnknown | None = None
+
+    def fail(self, error: TqError) -> None:
+        """That the last try did not happen says nothing of those before."""
+        self.answer(self.doubt or error)
 
 
 class Forwarding:
@@ -138,7 +150,7 @@ class Forwarding:
         self._sessions.close()
         waiting, self._waiting = self._waiting, []
         for errand in waiting:
-            errand.answer(BrokerUnavailable("the broker is stopping; ask another node"))
+            errand.fail(BrokerUnavailable("the broker is stopping; ask another node"))
         await self._own.stop()
 
     def leader_changed(self, leader: str) -> None:
@@ -170,15 +182,19 @@ class Forwarding:
             answered(self._seat.not_leader())
 
     def _answered(self, errand: Errand, reply: Reply | TqError) -> None:
-        if isinstance(reply, TqError) and self._may_go_again(errand, reply):
+        if not isinstance(reply, TqError):
+            errand.answer(reply)
+        elif self._may_go_again(errand, reply):
+            if isinstance(reply, OutcomeUnknown) and type(errand.request) in IDEMPOTENT_WRITES:
+                errand.doubt = reply
             self._waiting.append(errand)
             if self._timer is None:
                 self._timer = self._loop.call_later(RETRY_SECONDS, self._try_all)
         elif isinstance(reply, NotLeader):
             # Its client has nowhere else to go: this node would have gone there.
-            errand.answer(BrokerUnavailable(reply.text, retry_after_ms=reply.retry_after_ms))
+            errand.fail(BrokerUnavailable(reply.text, retry_after_ms=reply.retry_after_ms))
         else:
-            errand.answer(reply)
+            errand.fail(reply)
 
     def _may_go_again(self, errand: Errand, error: TqError) -> bool:
         if self._is_stopped or len(self._waiting) >= WAITING_MAX or self._loop.time() >= errand.deadline:
