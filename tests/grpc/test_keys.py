@@ -251,3 +251,21 @@ def test_limited_enqueue_of_stackduck_is_no_success_and_no_status() -> None:
             assert [answer.success for answer in answers] == [True, False]
 
     run(scenario())
+
+
+def test_a_wait_and_a_stream_of_updates_cost_one_each_however_often_they_look() -> None:
+    async def scenario() -> None:
+        access = keyring(key("ci", "secret", rate=2.0), key("ops", "other", rate=100.0))
+        async with serving(access=access, rates=Rates(ManualClock().monotonic_ms)) as here:
+            limited, other = here.connect("secret"), here.connect("other")
+            task_id = await other.submit()
+            updates = limited.updates(task_id)
+            await updates.read()
+            await other.ask(pb.CancelTaskRequest(task_id=task_id))
+            wait = pb.GetTaskStatusRequest(task_id=task_id, wait_seconds=5)
+
+            assert (await updates.read()).status == pb.TASK_STATUS_CANCELLED
+            assert (await limited.ask(wait)).status == pb.TASK_STATUS_CANCELLED
+            assert (await refused(limited.ask(wait))).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    run(scenario())

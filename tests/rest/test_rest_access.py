@@ -14,7 +14,7 @@ from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
 from tq.broker.rates import Rates
 from tq.errors import AuthenticationFailed, BadRequest
 from tq.ids import new_id, to_text
-from tq.verbs import GetTask, Submit
+from tq.verbs import GetTask, Submit, Watch, Watching
 
 BODIES: dict[tuple[str, str], Any] = {
     ("post", "/api/v1/tasks"): {"task_type": "t"},
@@ -197,5 +197,17 @@ def test_a_request_that_the_broker_refuses_is_paid_for_once() -> None:
             answers = [await door.http.post("/api/v1/tasks", json={"task_type": "t"}) for _ in range(3)]
 
         assert [answer.status_code for answer in answers] == [400, 400, 429]
+
+    run(scenario())
+
+
+def test_a_long_poll_is_paid_for_once() -> None:
+    async def scenario() -> None:
+        async with scripted(rates=Rates(lambda: 0, per_address=1)) as door:
+            door.backend.replies[Watch] = Watching(ended=(VIEW,), unknown=())
+            door.backend.replies[GetTask] = VIEW
+            answers = [await door.http.get(f"/api/v1/tasks/{to_text(VIEW.task_id)}?wait=5") for _ in range(2)]
+
+        assert [answer.status_code for answer in answers] == [200, 429]
 
     run(scenario())

@@ -44,13 +44,14 @@ class Caller(NamedTuple):
     """One peer that has said who it is. A door makes one per connection, or per call.
 
     address: the peer's host without port, as the socket has it; empty = not known. also: verbs that the door needs for what
-    the peer may, though it could not send them itself.
+    the peer may, though it could not send them itself. has_paid: its call has passed the rate limit with an earlier verb.
     """
 
     peer: Peer
     principal: Principal
     address: str = ""
     also: frozenset[type[Request]] = frozenset()
+    has_paid: bool = False
 
 
 class Silent:
@@ -198,7 +199,7 @@ class Service:
             return None
         if not self._access.knows(who):
             return AuthenticationFailed(f"the key {who.name!r} was withdrawn or changed; authenticate again")
-        if self._rates is None:
+        if self._rates is None or caller.has_paid:
             return None
         return self._rates.refuse(request, name=who.name, rate_per_s=who.rate_per_s, address=caller.address)
 

@@ -86,6 +86,7 @@ class TaskQueue:
             wait = _Wait()
             caller = caller._replace(peer=wait)
             await self._wait(wait, caller, task_id, _seconds_to_wait(context, wait_ms))
+            caller = caller._replace(has_paid=True)
         return tasks_out.task(await self.view(caller, GetTask(task_id, 0, asked.with_payload, level)))
 
     async def _wait(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:

@@ -47,6 +47,7 @@ class Updates:
                 subscription.take(EVENTS_MAX)
                 view = await self._calls.service.call(caller, GetTask(task_id))
                 assert isinstance(view, TaskView)
+                caller = caller._replace(has_paid=True)
                 if _look(view) != shown:
                     shown = _look(view)
                     await self._calls.write(context, tasks_out.task(view).SerializeToString())

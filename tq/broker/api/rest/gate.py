@@ -42,9 +42,11 @@ class Gate:
     async def ask(self, request: HTTPConnection, verb: Request, kind: type[R], *, peer: Peer = SILENT) -> R:
         """Find out who calls and send one verb for them; `kind` is the reply class that belongs to it.
 
-        peer: who is pushed to.
+        peer: who is pushed to. Only the first verb of a request counts for the rate limit.
         """
         caller = await self.caller(request)
+        if ASKED in request.scope:
+            caller = caller._replace(has_paid=True)
         request.scope[ASKED] = True
         return await self.send(caller if peer is SILENT else caller._replace(peer=peer), verb, kind)
 
