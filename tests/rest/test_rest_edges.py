@@ -257,3 +257,14 @@ def test_the_page_of_the_docs_shows_every_call_and_asks_nobody_for_anything() ->
         assert not re.search(r"""(src|href)\s*=\s*["']?(https?:)?//|<script|@import|url\(""", page.text)
 
     run(scenario())
+
+
+def test_a_task_id_is_hexadecimal_digits_and_not_whatever_python_reads_as_a_number() -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            answer = await door.http.post(TASKS, json={"task_type": "t", "task_id": "+0_" + "1" * 29})
+
+        assert answer.status_code == 400
+        assert "task_id: should be a UUID" in answer.json()["error"]
+
+    run(scenario())

@@ -10,7 +10,6 @@ import re
 from base64 import b64decode
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, TypeAlias, TypeGuard
-from uuid import UUID
 
 from pydantic import (
     AfterValidator,
@@ -25,7 +24,8 @@ from pydantic import (
 from pydantic_core import PydanticUseDefault
 from pydantic_core.core_schema import CoreSchema, no_info_before_validator_function
 
-from tq.ids import to_text
+from tq.errors import BadRequest
+from tq.ids import from_text, to_text
 from tq.protocol.limits import CHANGE_TASKS_MAX, FINGERPRINT_CHARS_MAX, PURGE_TASKS_MAX, TIME_MS_MAX
 from tq.retry import DELAY_MS_MAX
 from tq.task import NAME_CHARS_MAX, PRIORITY_MAX, RETRIES_MAX, TIMEOUT_MS_MAX, UNIQUE_KEY_CHARS_MAX, Priority
@@ -48,8 +48,8 @@ def _task_id(value: object) -> bytes:
         return NO_ID
     try:
         if isinstance(value, str) and len(value) <= _UUID_CHARS_MAX:
-            return UUID(value).bytes
-    except ValueError:
+            return from_text(value)
+    except BadRequest:
         pass
     raise ValueError("should be a UUID, such as 018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10")
 
