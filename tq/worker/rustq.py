@@ -17,7 +17,7 @@ from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
 from tq.client.rustq.backoff import BackoffStrategy
 from tq.client.rustq.engine import EngineOptions, NewJob, WorkerMetrics
-from tq.client.rustq.handlers import Handler, Handlers, Unfit, decoded
+from tq.client.rustq.handlers import Handler, Handlers, Unfit, call_plain, decoded
 from tq.client.rustq.job import Additions, Job, JobStatus
 from tq.client.rustq.names import names_of
 from tq.client.rustq.options import JobOptions, WorkerOptions
@@ -167,7 +167,7 @@ class BrokerWorker:
         def run(payload: bytes) -> bytes:
             data = self._decoded(handler, payload)
             with self._counting():
-                handler.function(data)
+                call_plain(handler.function, data)
             return b""
 
         return run

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -159,10 +160,26 @@ def decoded(handler: Handler, payload: bytes) -> object:
         raise Unfit(f"Deserialization error: {type(error).__name__}: {error}") from error
 
 
+def is_async_handler(function: Callable[[Any], object]) -> bool:
+    """A coroutine function, or an object whose `__call__` is one."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def call_plain(function: SyncHandler, data: object) -> None:
+    """Raises what it raises, and TypeError when it returns its work undone: in a thread nobody awaits it."""
+    returned = function(data)
+    if inspect.isawaitable(returned):
+        if inspect.iscoroutine(returned):
+            returned.close()
+        raise TypeError(
+            "a plain handler returned an awaitable; give process_async an async def that awaits it"
+        )
+
+
 def _guarded(function: SyncHandler, data: object) -> BaseException | None:
     """The error as a value: a future would take StopIteration or SystemExit for something else."""
     try:
-        function(data)
+        call_plain(function, data)
     except BaseException as error:  # noqa: BLE001  as above
         return error
     return None

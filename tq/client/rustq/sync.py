@@ -5,14 +5,13 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from inspect import iscoroutinefunction
 from types import TracebackType
 from typing import Self
 
 from tq import ids
 from tq.client.durations import Duration, duration_s
 from tq.client.rustq.engine import Engine, EngineOptions, NewJob, WorkerEngine, WorkerMetrics
-from tq.client.rustq.handlers import AsyncHandler, Decode, Handlers, SyncHandler
+from tq.client.rustq.handlers import AsyncHandler, Decode, Handlers, SyncHandler, is_async_handler
 from tq.client.rustq.job import Job, JobStatus, encode_data
 from tq.client.rustq.options import DEFAULT_OPTIONS, DEFAULT_WORKER, JobOptions, WorkerOptions
 from tq.client.rustq.plugins import engine_of, job_types
@@ -149,15 +148,17 @@ class Worker:
         decode: makes what the handler takes of the JSON value; what it raises sets the job aside.
         Raises BadRequest.
         """
-        if not iscoroutinefunction(handler):
-            raise BadRequest(f"process_async({job_type!r}) takes an def; process_sync takes a plain one")
+        if not is_async_handler(handler):
+            raise BadRequest(
+                f"process_async({job_type!r}) takes a coroutine function; process_sync takes a plain one"
+            )
         self._handlers.add(job_type, handler, is_async=True, decode=decode)
 
     def process_sync(self, job_type: str, handler: SyncHandler, *, decode: Decode | None = None) -> None:
         """The same with a plain function, in a thread: it may block. Past its time limit the job has failed, and the
         function runs on until it returns: threads cannot be stopped.
         """
-        if iscoroutinefunction(handler):
+        if is_async_handler(handler):
             raise BadRequest(
                 f"process_sync({job_type!r}) takes a plain function; process_async takes this one"
             )
@@ -167,7 +168,7 @@ class Worker:
         """Run the job types that installed packages bring (entry points `tq.rustq.job_types`); returns them."""
         types = []
         for job_type, handler in job_types():
-            self._handlers.add(job_type, handler, is_async=iscoroutinefunction(handler), decode=None)
+            self._handlers.add(job_type, handler, is_async=is_async_handler(handler), decode=None)
             types.append(job_type)
         return types
 
