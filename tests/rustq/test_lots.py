@@ -115,3 +115,27 @@ def test_adding_ends_in_its_time_though_rabbitmq_stands_still(
                 rabbit_server.resume()
 
     asyncio.run(scene())
+
+
+def test_a_job_that_is_added_again_is_queued_as_it_is_kept(deployment: Deployment) -> None:
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (_, channel):
+            job_id = await queue.add("work", "first", JobOptions(priority="high"))
+            high = await channel.get_queue(f"{deployment.name}.tq.high")
+            lost = await high.get(no_ack=True)
+            await queue.add("work", "second", job_id=job_id)
+            assert (await high.get(no_ack=True)).body == lost.body
+
+    asyncio.run(scene())
+
+
+def test_a_job_that_is_added_again_keeps_its_delay(deployment: Deployment) -> None:
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (_, channel):
+            job_id = await queue.add("work", "first", JobOptions(delay="1h"))
+            await queue.add("work", "second", job_id=job_id)
+            last = await queue.add("work", "last")
+            main = await channel.get_queue(deployment.name)
+            assert json.loads((await main.get(no_ack=True)).body)["id"] == last
+
+    asyncio.run(scene())

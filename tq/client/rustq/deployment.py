@@ -13,12 +13,12 @@ from tq.client.rustq.amqp import Link
 from tq.client.rustq.deployment_worker import DeploymentWorker
 from tq.client.rustq.engine import EngineOptions, NewJob
 from tq.client.rustq.handlers import Handlers
-from tq.client.rustq.job import NO_ADDITIONS, Additions, Job, JobStatus, to_json
+from tq.client.rustq.job import NO_ADDITIONS, Additions, BadJob, Job, JobStatus, from_json, to_json
 from tq.client.rustq.names import names_of, watch_ms
 from tq.client.rustq.options import WorkerOptions
 from tq.client.rustq.plugins import storage_of
 from tq.client.rustq.publisher import Message, Publisher
-from tq.client.rustq.recovery import COPY
+from tq.client.rustq.recovery import COPY, Recovery
 from tq.client.rustq.storage import Entry, JobStorage
 from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TqError
@@ -165,7 +165,7 @@ class DeploymentEngine:
         while True:
             try:
                 before = await self._storage.store_jobs([new.entry for new in news], self._names.main)
-                return _unread(news, before) if before else news
+                return await self._unread(news, before) if before else news
             except (BrokerUnavailable, OutcomeUnknown) as error:
                 unknown = error if isinstance(error, OutcomeUnknown) else unknown
                 pause_s = back_off_s(failures, self._rng)
@@ -175,6 +175,32 @@ class DeploymentEngine:
                         raise unknown from error
                     raise
                 await asyncio.sleep(pause_s)
+
+    async def _unread(self, news: Sequence[_New], before: Sequence[JobStatus | None]) -> list[_New]:
+        """Those whose message is missing, or may be: nobody has read it yet. before: the status of each that was known."""
+        pairs = list(zip(news, before, strict=True))
+        ids = [new.entry.job.id for new, status in pairs if status is JobStatus.PENDING]
+        try:
+            found = await self._storage.get_documents(ids) if ids else ()
+        except BrokerUnavailable as error:
+            raise _of_known(error) from error
+        kept = {job_id: document for job_id, (document, _) in zip(ids, found, strict=True)}
+        unread = []
+        for new, status in pairs:
+            if status is None:
+                unread.append(new)
+            elif status is JobStatus.PENDING:
+                unread.append(_New(new.entry, self._copy(new, kept[new.entry.job.id] or b""), is_known=True))
+        return unread
+
+    def _copy(self, new: _New, kept: bytes) -> Message:
+        """The message of a known job: as it is kept, and at its time. What is added now counts only if that is no job."""
+        try:
+            job = from_json(kept)
+        except BadJob:
+            return new.message._replace(headers=COPY)
+        left_ms = max(0, Recovery.due_ms(job) - self._clock.now_ms())
+        return Message(self._names.lane(job.additions.priority), kept, left_ms, COPY)
 
     async def _publish(self, news: Sequence[_New], deadline_ms: int) -> None:
         """Raises the gravest of the errors; the records of what surely was not queued are dropped."""
@@ -208,17 +234,6 @@ class DeploymentEngine:
             raise OutcomeUnknown(
                 f"a job was not queued, and its record may bring it back: {error.text}"
             ) from error
-
-
-def _unread(news: Sequence[_New], before: Sequence[JobStatus | None]) -> list[_New]:
-    """Those whose message is missing, or may be: nobody has read it yet. before: the status of each that was known."""
-    unread = []
-    for new, status in zip(news, before, strict=True):
-        if status is None:
-            unread.append(new)
-        elif status is JobStatus.PENDING:
-            unread.append(_New(new.entry, new.message._replace(headers=COPY), is_known=True))
-    return unread
 
 
 def _of_known(error: BaseException) -> BaseException:
