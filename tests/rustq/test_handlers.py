@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 
 import pytest
 
-from tests.rustq.places import Place, Seen, ended, serving, until
+from tests.rustq.places import WAIT_SECONDS_MAX, Place, Seen, ended, serving, until
 from tq.client.rustq import Job, JobOptions, JobStatus, Queue
 from tq.errors import BadRequest
 
@@ -52,3 +54,31 @@ def test_the_blocking_worker_says_what_process_async_takes() -> None:
         pytest.raises(BadRequest, match="takes a coroutine function"),
     ):
         queue.create_worker().process_async("work", print)  # type: ignore[arg-type]
+
+
+EXITING = """
+import asyncio, sys
+from tq.client.rustq import AsyncQueue, JobOptions
+
+async def main():
+    async def work(_):
+        worker.close()
+        sys.exit(3)
+
+    async with AsyncQueue(*sys.argv[1:]) as queue:
+        job_id = await queue.add("work", 1, JobOptions(max_retries=0))
+        worker = queue.create_worker()
+        worker.process_async("work", work)
+        await worker.run()
+        job = await queue.get_job(job_id)
+        print(job.status, worker.get_metrics().set_aside, job.last_error)
+
+asyncio.run(main())
+"""
+
+
+def test_an_async_handler_that_exits_ends_only_its_job(place: Place) -> None:
+    command = [sys.executable, "-c", EXITING, place.name, place.redis_url, place.amqp_url]
+    run = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS_MAX, check=False)
+    assert run.returncode == 0, run.stderr
+    assert run.stdout.startswith("Failed 1 Handler error: SystemExit: 3")

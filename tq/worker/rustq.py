@@ -17,7 +17,7 @@ from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
 from tq.client.rustq.backoff import BackoffStrategy
 from tq.client.rustq.engine import EngineOptions, NewJob, WorkerMetrics
-from tq.client.rustq.handlers import Handler, Handlers, Unfit, call_plain, decoded
+from tq.client.rustq.handlers import AsyncHandler, Handler, Handlers, Unfit, call_plain, decoded
 from tq.client.rustq.job import Additions, Job, JobStatus
 from tq.client.rustq.names import names_of
 from tq.client.rustq.options import JobOptions, WorkerOptions
@@ -155,10 +155,12 @@ class BrokerWorker:
     ) -> Callable[[bytes], Coroutine[Any, Any, bytes]]:
         async def run(payload: bytes) -> bytes:
             data = self._decoded(handler, payload)
-            call = cast("Callable[[object], Coroutine[Any, Any, object]]", handler.function)
+            call = cast("AsyncHandler", handler.function)
             with self._counting():
                 # What handlers share with the rest of the program belongs to the loop the worker was run on.
-                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(data), home))
+                running = asyncio.run_coroutine_threadsafe(_exit_of(call, data), home)
+                if (error := await asyncio.wrap_future(running)) is not None:
+                    raise error
             return b""
 
         return run
@@ -184,7 +186,7 @@ class BrokerWorker:
         """Count how the handler's run ended."""
         try:
             yield
-        except Exception:
+        except (Exception, SystemExit, KeyboardInterrupt):
             context = current()
             if context.attempt <= context.max_retries:
                 self._counts.retried += 1
@@ -192,6 +194,15 @@ class BrokerWorker:
                 self._counts.set_aside += 1
             raise
         self._counts.completed += 1
+
+
+async def _exit_of(function: AsyncHandler, data: object) -> BaseException | None:
+    """Run it. An exit comes back as a value: raised out of a task it would stop the loop, and the worker with it."""
+    try:
+        await function(data)
+    except (SystemExit, KeyboardInterrupt) as error:
+        return error
+    return None
 
 
 def task_of(new: NewJob, queue: str) -> Task:
