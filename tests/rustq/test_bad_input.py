@@ -107,6 +107,18 @@ def test_a_job_type_without_a_handler_is_retried_and_then_set_aside(deployment: 
     asyncio.run(scene())
 
 
+def test_a_failing_job_with_half_a_surrogate_for_its_queue_is_set_aside(deployment: Deployment) -> None:
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (_, channel):
+            await rust.push(channel, deployment.name, changed(max_retries=0, tq={"queue": "\ud800"}))
+            async with serving(queue, work=print) as worker:
+                letter = await dead_letter(deployment, channel)
+            assert "no handler" in str(letter.headers["x-tq-reason"])
+            assert worker.get_metrics().set_aside == 1
+
+    asyncio.run(scene())
+
+
 def test_a_job_whose_record_is_of_another_type_is_set_aside(deployment: Deployment) -> None:
     async def scene() -> None:
         async with deployment.queue() as queue, deployment.stores() as (redis, channel):

@@ -244,14 +244,17 @@ def _additions(value: object) -> Additions:
     """Somebody else's `tq` key, or one from a later release, is passed over part by part."""
     if not isinstance(value, dict):
         return NO_ADDITIONS
-    queue = value.get("queue")
+    try:
+        queue = _string(value, "queue")
+    except BadJob:
+        queue = ""
 
     def bounded(key: str, high: int, default: int) -> int:
         found = value.get(key)
         return found if type(found) is int and 0 <= found <= high else default
 
     return Additions(
-        queue if isinstance(queue, str) else "",
+        queue,
         bounded("priority", 255, NO_ADDITIONS.priority),
         bounded("timeout_ms", SECONDS_MAX, 0),
         bounded("due_ms", SECONDS_MAX, 0),
