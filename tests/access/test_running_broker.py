@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from lab.processes import Process, program, start_broker, start_worker, wait_until
+from lab.servers import said
 from tests.access.broker_files import TOKENS, reload, running, write_config
 from tests.access.certificates import Authority, Pair
 from tests.admin.running import Admin
@@ -304,3 +305,14 @@ def _called(address: str, token: str) -> str:
             return str(stub.GetStats(pb.GetStatsRequest(), metadata=(("authorization", f"Bearer {token}"),)))
         except grpc.RpcError as error:
             return f"{error}"
+
+
+def test_failed_handshakes_at_the_grpc_port_do_not_fill_the_log(guarded: tuple[Process, str]) -> None:
+    broker = guarded[0]
+    addresses: Any = broker.wait_for_event("ready")["addresses"]
+    port = int(addresses["grpc"].rpartition(":")[2])
+
+    for _ in range(20):
+        said(port, b"this is no handshake of TLS\r\n")
+
+    assert [line for line in broker.log_path.read_text().splitlines() if not line.startswith("{")] == []

@@ -110,6 +110,8 @@ def _run(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], Broker
     from tq.logs import configure
 
     configure(config.monitoring.log_level, config.monitoring.log_format)
+    # Otherwise the core of grpcio writes a line, not in JSON, for each handshake that a stranger lets fail.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_serve(config, tls, load))
