@@ -149,15 +149,15 @@ class Consumer:
             while True:
                 if taker.error is not None:
                     raise self._ending(taker.error)
-                if not taker.is_claiming:
+                if not (taker.is_claiming or taker.is_away):
                     self._claim()
                 if self._next is not None and (not taker.arrived or _takes_a_while(taker.arrived[0])):
                     await self._write(context, self._next)
                 elif taker.arrived:
-                    await self._prepare(context, taker.arrived.popleft())
+                    await self._prepare(context, taker.next_one())
                 else:
                     taker.news.clear()
-                    if taker.is_claiming:
+                    if taker.is_claiming or taker.is_away:
                         await taker.news.wait()
         finally:
             if self._next is not None:
@@ -185,6 +185,7 @@ class Consumer:
             self.taker.arrived.appendleft(task)  # it goes back with the others when the stream ends
             raise
         if shown is None:
+            self.taker.in_hand.pop(task.task_id, None)
             return
         word = notification_of(task, is_backlog=is_backlog, was_tried=shown.was_tried)
         message = pb.JobMessage(job=message_of(shown.job), notification_type=word)

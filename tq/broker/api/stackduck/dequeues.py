@@ -115,6 +115,7 @@ class Dequeues:
             if shown is not None:
                 self._holdings.add(task.task_id, held_by(counter.taker, task, shown.job))
                 return shown.job
+            counter.taker.in_hand.pop(task.task_id, None)
         return None
 
     async def _claim(self, counter: _Counter, caller: Caller, task_type: str) -> Delivery | None:
@@ -128,7 +129,7 @@ class Dequeues:
             except LeaseLost:
                 await self._register(counter, caller, task_type)
                 await self._ask(taker, caller)
-        return taker.arrived.popleft() if taker.arrived else None
+        return taker.next_one() if taker.arrived else None
 
     async def _ask(self, taker: Taker, caller: Caller) -> None:
         """Have the next task in `arrived`, if there is one. When the caller leaves before it comes, it goes back."""

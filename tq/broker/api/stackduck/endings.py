@@ -17,7 +17,7 @@ from tq.broker.api.stackduck.holdings import Held, Holdings
 from tq.broker.compat.stackduck.enqueue import retry_delay_s
 from tq.broker.compat.stackduck.names import QUEUE
 from tq.broker.service import Caller, Service
-from tq.errors import InvalidStatus, Outcome, TaskNotFound, TqError
+from tq.errors import InvalidStatus, LeaseLost, Outcome, TaskNotFound, TqError
 from tq.ids import to_text
 from tq.task import DEAD_LETTER, Cause, TaskView
 from tq.verbs import SETTLED_OK, Cancel, GetTask, Reply, Retry, Settle, Settled, SettleItem
@@ -110,7 +110,8 @@ class Endings:
         if isinstance(reply, TqError):
             loop = asyncio.get_running_loop()
             # While another node becomes leader, say. The lease makes it safe to say so twice.
-            if reply.outcome is not Outcome.REJECTED and loop.time() < ending.until:
+            is_early = isinstance(reply, LeaseLost) and ending.held.taker.is_away
+            if (is_early or reply.outcome is not Outcome.REJECTED) and loop.time() < ending.until:
                 loop.call_later(AGAIN_S, self._settle, ending)
             else:
                 ending.done(reply)

@@ -29,6 +29,7 @@ class Holdings:
         if before is not None:
             before.taker.tokens.pop(job_id, None)
         self._held[job_id] = held
+        held.taker.in_hand.pop(job_id, None)
         held.taker.tokens[job_id] = held.token
 
     def find(self, job_id: bytes) -> Held | None:

@@ -2,6 +2,8 @@
 
 StackDuck's clients have no slots: they take as many jobs as they can read, and end each by its id whenever they
 like. So a session has no capacity, and each claim asks for so many leases beyond it.
+
+Nor do they know of sessions: when another node leads, the session is taken there for them, with all that they hold.
 """
 
 from __future__ import annotations
@@ -10,10 +12,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from tq.broker.awaiting import awaited
+from tq.broker.backend import Answer
 from tq.broker.compat.stackduck.enqueue import LEASE_MS
 from tq.broker.compat.stackduck.names import QUEUE
 from tq.broker.service import Caller, Service
-from tq.errors import TqError
+from tq.errors import Outcome, RateLimited, TqError
 from tq.protocol.limits import HEARTBEAT_MS_MAX
 from tq.protocol.validate import check_request
 from tq.task import Cause
@@ -36,6 +40,8 @@ from tq.verbs import (
 
 ARRIVED_BYTES = 2 * 1024 * 1024
 """Of jobs that are not handed on yet: with more than that here, no others are read."""
+COME_BACK_S = 0.2
+"""Between two tries to open a session again."""
 
 
 class Taker:
@@ -43,10 +49,11 @@ class Taker:
 
     task_types: what it asks for. arrived: leased and not yet handed on. tokens: handed on and not yet settled.
     news: set when something arrived. claimed, claimed_bytes: how many jobs the last claim brought, and of what size. error: why
-    it brought none.
+    it brought none. in_hand: taken from `arrived`, and about to be handed on. is_away: dismissed, and not registered again yet.
     """
 
     caller: Caller
+    _registration: Register
 
     def __init__(self, service: Service, on_lost: Callable[[bytes, int], None]) -> None:
         """on_lost: told of each handed-on lease that was taken away."""
@@ -54,6 +61,7 @@ class Taker:
         self._on_lost = on_lost
         self.task_types: tuple[str, ...] = ()
         self.arrived: deque[Delivery] = deque()
+        self.in_hand: dict[bytes, int] = {}
         self.tokens: dict[bytes, int] = {}
         self.news = asyncio.Event()
         self.grace_ms = 0
@@ -61,6 +69,10 @@ class Taker:
         self.claimed: int | None = None
         self.claimed_bytes = 0
         self.error: TqError | None = None
+        self.is_away = False
+        self._dismissals = 0
+        self._registering = asyncio.Lock()
+        self._coming_back: asyncio.Task[None] | None = None
         self._is_over = False
         self._is_gone = False
 
@@ -80,8 +92,11 @@ class Taker:
     def dismiss(self, error: TqError) -> None:
         """The session is to be opened again, where tasks are handed out now."""
         self.task_types = ()
-        self.error = error
-        self.news.set()
+        self.is_away = True
+        self._dismissals += 1
+        self.arrived.clear()  # what a registration does not list is delivered again
+        if not self._is_gone and (self._coming_back is None or self._coming_back.done()):
+            self._coming_back = asyncio.get_running_loop().create_task(self._come_back())
 
     # ------------------------------------------------------------ taking
 
@@ -94,30 +109,76 @@ class Taker:
         answers.
         """
         self.caller = caller
-        holds = tuple(self.tokens.items())
-        request = Register(session_id, worker, (QUEUE,), task_types, 0, holds, HEARTBEAT_MS_MAX)
         self.task_types = ()
-        reply = await self._service.call(caller, check_request(request))
-        assert isinstance(reply, Registered)
-        self.task_types = task_types
-        self.grace_ms = reply.grace_ms
-        for task_id, token in reply.lost:
-            self._on_lost(task_id, token)
+        request = check_request(Register(session_id, worker, (QUEUE,), task_types, 0, (), HEARTBEAT_MS_MAX))
+        async with self._registering:
+            self._registration = request
+            await awaited(self._open)
+        if not self.is_away:
+            self.task_types = task_types
+
+    def _open(self, answer: Answer) -> None:
+        """Register with what is held now. Raises BadRequest."""
+
+        def registered(reply: Reply | TqError) -> None:
+            if isinstance(reply, Registered):
+                self.is_away = False
+                self.grace_ms = reply.grace_ms
+                for task_id, token in reply.lost:
+                    self._on_lost(task_id, token)
+                if self._is_gone:
+                    self._close()
+                self.news.set()
+            answer(reply)
+
+        request = self._registration._replace(holds=tuple((self.tokens | self.in_hand).items()))
+        self._service.handle(self.caller, check_request(request), registered)
+
+    async def _come_back(self) -> None:
+        """Register again, before the grace is over. A stream ends when no leader is found: its client may know another node."""
+        while self.is_away:
+            try:
+                async with self._registering:
+                    if self.is_away:
+                        await awaited(self._open)
+            except TqError as error:
+                if not isinstance(error, RateLimited):
+                    self.error = error
+                    self.news.set()
+                if error.outcome is Outcome.REJECTED:
+                    self._lose_all()
+                    return
+                await asyncio.sleep(COME_BACK_S)
 
     def claim(self, limit: int, wait_ms: int) -> None:
         """Ask for up to `limit` jobs; they turn up in `arrived`, or an error in `error`."""
         self.is_claiming = True
+        self.task_types = self._registration.task_types
+        dismissals = self._dismissals
 
-        def claimed(reply: Reply | TqError) -> None:
+        def failed(error: TqError) -> None:
             self.is_claiming = False
-            if isinstance(reply, Claimed):
-                self.claimed, self.claimed_bytes = len(reply.tasks), bytes_of(reply.tasks)
-                self.take(reply.tasks)
-            elif isinstance(reply, TqError):
-                self.error = reply
+            if dismissals == self._dismissals:
+                self.error = error
             self.news.set()
 
+        def claimed(reply: Reply | TqError) -> None:
+            if isinstance(reply, TqError):
+                # A link to the leader that breaks answers first, and dismisses then.
+                asyncio.get_running_loop().call_soon(failed, reply)
+                return
+            assert isinstance(reply, Claimed)
+            self.is_claiming = False
+            self.claimed, self.claimed_bytes = len(reply.tasks), bytes_of(reply.tasks)
+            self.take(reply.tasks)
+
         self._service.handle(self.caller, Claim(limit, wait_ms), claimed)
+
+    def next_one(self) -> Delivery:
+        """The first of `arrived`, which is in hand from now on."""
+        task = self.arrived.popleft()
+        self.in_hand[task.task_id] = task.token
+        return task
 
     def take(self, tasks: tuple[Delivery, ...]) -> None:
         """Have these in `arrived`; what is not asked for any more goes back."""
@@ -165,6 +226,7 @@ class Taker:
     def hand_back(self) -> None:
         """Hand back, uncharged, what was not handed on."""
         waiting, self.arrived = self.arrived, deque()
+        self.in_hand.clear()
         self._release(waiting)
 
     def give_up(self) -> None:
@@ -183,8 +245,16 @@ class Taker:
         if self._is_gone:
             return
         self._is_gone = True
+        if self._coming_back is not None:
+            self._coming_back.cancel()
+        self._lose_all()
+        self._close()
+
+    def _lose_all(self) -> None:
         for task_id, token in list(self.tokens.items()):
             self._on_lost(task_id, token)
+
+    def _close(self) -> None:
         self._service.handle(self.caller, Deregister(), lambda _: self._service.disconnected(self))
 
     def _release(self, tasks: Iterable[Delivery]) -> None:

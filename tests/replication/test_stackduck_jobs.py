@@ -1,0 +1,74 @@
+"""Three real brokers: jobs that StackDuck's clients have in hand stay theirs when another node leads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import grpc
+import pytest
+
+from lab.processes import wait_until
+from tests.replication.brokers import ANSWER_SECONDS, Brokers
+from tq.proto import stackduck_pb2 as sd
+from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
+
+
+class Holder:
+    """A client of one node with three jobs in hand: two dequeued, and one from a stream that stands."""
+
+    def __init__(self, channel: grpc.Channel, name: str) -> None:
+        self.duck = StackDuckServiceStub(channel)
+        self._name = name
+        self._stream: Iterator[sd.JobMessage] = self.duck.ConsumeJobs(
+            sd.ConsumeJobsRequest(worker_id=name, job_types=[f"stream-{name}"]), timeout=ANSWER_SECONDS
+        )
+        self.good, self.bad, self.streamed = self.dequeue_new(), self.dequeue_new(), self.consume_new()
+
+    def _enqueue(self, job_type: str) -> str:
+        request = sd.EnqueueJobRequest(job_type=job_type, payload="{}", delay=600, max_retries=2)
+        return str(self.duck.EnqueueJob(request, timeout=ANSWER_SECONDS).job_id)
+
+    def dequeue_new(self) -> str:
+        job_id = self._enqueue(self._name)
+        taken = self.duck.DequeueJob(sd.DequeueJobRequest(queue_name=self._name), timeout=ANSWER_SECONDS)
+        assert taken.job.id == job_id
+        return job_id
+
+    def consume_new(self) -> str:
+        job_id = self._enqueue(f"stream-{self._name}")
+        assert next(self._stream).job.id == job_id
+        return job_id
+
+    def complete(self, job_id: str) -> None:
+        assert self.duck.CompleteJob(sd.CompleteJobRequest(job_id=job_id), timeout=ANSWER_SECONDS).success
+
+
+@pytest.mark.parametrize("change", ["transfer", "kill"])
+def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change: str) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack)
+        leader, followers = brokers.leader(), brokers.followers()
+        holders = [
+            Holder(stack.enter_context(grpc.insecure_channel(brokers.door(name, "grpc"))), name)
+            for name in (followers if change == "kill" else [leader, *followers])
+        ]
+        if change == "kill":
+            brokers.kill(leader)
+        else:
+            brokers.ask(leader, "POST", "/cluster/transfer", {"node_id": followers[0]})
+            wait_until(lambda: brokers.leader() != leader or None, ANSWER_SECONDS, what=lambda: "a successor")
+
+        def shown(job_id: str) -> tuple[bool, int, int]:
+            task = brokers.ask(followers[0], "GET", f"/tasks/{job_id}")[1]
+            return task["status"] == "completed", task["retry_count"], len(task["attempts"])
+
+        for each in holders:
+            each.complete(each.good)
+            assert each.duck.FailJob(sd.FailJobRequest(job_id=each.bad), timeout=ANSWER_SECONDS).success
+            each.complete(each.consume_new())
+            each.complete(each.dequeue_new())
+            each.complete(each.streamed)
+            assert shown(each.good) == shown(each.streamed) == (True, 0, 1)
+            assert shown(each.bad) == (False, 1, 1)
