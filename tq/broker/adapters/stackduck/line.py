@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import asyncpg
 
 from tq.broker.adapters.stackduck.database_url import read_url
-from tq.broker.adapters.stackduck.stores import Store
+from tq.broker.adapters.stackduck.stores import RETRY_MS, Refused, Store
 from tq.logs import get_logger
 
 _log = get_logger("stackduck")
@@ -18,6 +18,10 @@ R = TypeVar("R")
 CONNECT_S = 3.0
 ANSWER_S = 5.0
 """StackDuck waits so long for a connection; here a server that is silent for so long counts as away."""
+LOCK_S = 2
+"""How long the server waits for what somebody else has locked. Less than ANSWER_S: a lock is no outage."""
+STATEMENT_S = 6
+"""When the server ends a statement that was given up here: while it works or waits it does not see its connection go."""
 _2000_US = 946_684_800_000_000
 FIRST_US = _2000_US - 2**63
 """PostgreSQL's '-infinity'."""
@@ -56,7 +60,12 @@ class Line:
     def __init__(self, url: str, store: Store, *, settings: dict[str, str] | None = None) -> None:
         """settings: of the server; they count, whatever the URL says of them."""
         self._url, others = read_url(url)
-        self._settings = others | (settings or {})
+        self._settings = {
+            "statement_timeout": f"{STATEMENT_S}s",
+            **others,
+            "lock_timeout": f"{LOCK_S}s",
+            **(settings or {}),
+        }
         self._store = store
         self._connection: asyncpg.Connection | None = None
         self._turn = asyncio.Lock()
@@ -65,7 +74,7 @@ class Line:
 
     async def run(self, use: Callable[[asyncpg.Connection], Awaitable[R]], *, is_probe: bool = False) -> R:
         """Raises StoreAway, at once while PostgreSQL is known to be away, StoreCut when the statement may have been
-        done; and asyncpg's errors about the statement.
+        done, Refused when somebody's lock was in its way; and asyncpg's errors about the statement.
 
         is_probe: try even so.
         """
@@ -80,7 +89,11 @@ class Line:
                 was_asked = True
                 return await self._within(ANSWER_S, connection, use(connection))
             except (*AWAY, asyncpg.PostgresError) as error:
-                if was_asked and not isinstance(error, AWAY):
+                is_locked = isinstance(error, asyncpg.LockNotAvailableError)
+                if is_locked and was_asked and not is_probe:
+                    text = "another transaction holds a lock in PostgreSQL; try again"
+                    raise Refused(text, retry_after_ms=RETRY_MS) from error
+                if was_asked and not is_locked and not isinstance(error, AWAY):
                     raise
                 self._throw_away()
                 was_asked = was_asked and isinstance(error, CUT)
@@ -125,8 +138,6 @@ class Line:
 
     async def _prepare(self, connection: Any) -> None:
         await _set_codecs(connection)
-        if not self._settings:
-            return
         rows = await connection.fetch(_SET, *zip(*self._settings.items(), strict=True))
         known = {row["name"] for row in rows}
         unknown = sorted(self._settings.keys() - known)

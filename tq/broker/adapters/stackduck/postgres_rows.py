@@ -18,7 +18,7 @@ from tq.broker.adapters.stackduck.lane import Lane
 from tq.broker.adapters.stackduck.line import FIRST_US, Line
 from tq.broker.adapters.stackduck.portions import portions, weight, weight_of, weight_of_all
 from tq.broker.adapters.stackduck.schema import prepare
-from tq.broker.adapters.stackduck.stores import Store, StoreAway
+from tq.broker.adapters.stackduck.stores import Refused, Store, StoreAway
 from tq.broker.compat.stackduck.payloads import InvalidJson, normalise
 from tq.broker.compat.stackduck.stored import ROW_STATUS, StoredJob
 from tq.broker.compat.stackduck.tasks import wrapped
@@ -125,6 +125,8 @@ class PostgresRows:
         self._writing, self._changing, self._reading = (Line(url, store) for _ in range(3))
         # A mark that is lost with the machine is found again: the job is in the running set then, or in its queue.
         self._marking = Line(url, store, settings={"synchronous_commit": "off"})
+        # What is owed is tried again and again while its row is locked, and new ends are not to wait behind that.
+        self._repaying = Line(url, store, settings={"lock_timeout": "100ms"})
         self.inserts: Lane[Sequence[StoredJob], set[bytes]] = Lane(
             self._insert, on_fatal, weigh=weight_of_all
         )
@@ -217,12 +219,17 @@ class PostgresRows:
 
     async def write_down(self, changes: Sequence[Change]) -> dict[bytes, TqError]:
         """Ends that the record missed, or has already; those that PostgreSQL refuses, with its reason."""
-        return _refusals(await self._change_all(changes, _WRITE_DOWN))
+        try:
+            ends = await self._change_all(changes, _WRITE_DOWN)
+        except Refused:
+            ends = await self._change_apart(changes, _WRITE_DOWN)
+        locked = {job_id: end for job_id, end in ends.items() if isinstance(end, Refused)}
+        return {**_refusals({job_id: ends[job_id] for job_id in ends.keys() - locked.keys()}), **locked}
 
     async def close(self) -> None:
         await self.inserts.stop()
         await self.changes.stop()
-        for line in (self._writing, self._changing, self._reading, self._marking):
+        for line in (self._writing, self._changing, self._reading, self._marking, self._repaying):
             await line.close()
 
     # ------------------------------------------------------------ batches
@@ -335,7 +342,8 @@ class PostgresRows:
                     await connection.execute(_RESULT, *zip(*kept, strict=True))
                 return rows
 
-        return {row["id"] for row in await self._changing.run(use)}
+        line = self._repaying if statement == _WRITE_DOWN else self._changing
+        return {row["id"] for row in await line.run(use)}
 
 
 def _refusals(ends: Mapping[bytes, object]) -> dict[bytes, TqError]:
