@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.metrics.logged import logged
 from tests.stackduck.serving import Deployment, Servers, deployed, run
 from tq.ids import new_id
+from tq.proto import stackduck_pb2 as duck
 from tq.retry import EXPONENTIAL, RetryPolicy
 from tq.task import TaskSpec, TaskView
 from tq.verbs import GetTask, Submit
@@ -132,5 +133,19 @@ def test_what_is_rounded_is_shown_counted_and_logged_once(servers: Servers) -> N
         views = [await broker.ask(GetTask(each.task_id)) for each in rounded]
         assert [view.priority for view in views if isinstance(view, TaskView)] == [200, 150]
         assert [view.retry.jitter_permille for view in views if isinstance(view, TaskView)] == [0, 0]
+
+    run(scenario())
+
+
+def test_payload_is_refused_for_a_nul_and_not_for_text_that_looks_like_one(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            for payload in (r'"C:\\u0000dir"', r'"\\\\u0000"'):
+                await broker.enqueue(payload=payload)
+                assert (await broker.dequeued()).payload == payload
+            for payload in (r'"\u0000"', r'"\\\u0000"'):
+                answer = await broker.client.duck(duck.EnqueueJobRequest(job_type="mail", payload=payload))
+                assert not answer.success
 
     run(scenario())

@@ -155,7 +155,7 @@ def payload_bytes(text: str) -> bytes:
 
 def check_payload(job: StoredJob) -> None:
     """Raises BadRequest for what PostgreSQL's JSON does not take."""
-    if "\\u0000" in job.payload:
+    if "\\u0000" in job.payload.replace("\\\\", ""):  # an escaped backslash begins no escape
         raise BadRequest("payload: PostgreSQL keeps no \\u0000 in JSON")
 
 
