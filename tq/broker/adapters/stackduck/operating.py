@@ -53,6 +53,10 @@ SELECT lower(status) AS status, job_type, COALESCE(priority, 2) AS rank,
          (WHERE isfinite(COALESCE(scheduled_at, created_at)))), 0)::float8 AS oldest_s
 FROM jobs GROUP BY 1, 2, 3, 4, 5
 """
+_ENDED_BY_TYPE = """
+SELECT job_type, array_agg(id::text) AS ids, bool_or(lower(status) = 'cancelled') AS has_cancelled
+FROM jobs WHERE id = ANY($1::uuid[]) AND lower(status) IN ('completed', 'failed', 'cancelled') GROUP BY 1
+"""
 
 
 class Operating:
@@ -226,6 +230,7 @@ class Operating:
     async def purge(self, request: Purge) -> Purged:
         if request.queue and request.queue not in QUEUES:
             return Purged(0, False)
+        self._need_redis()
         values: list[object] = [(self._parts.clock.now_ms() - request.older_than_ms) * 1000]
         where = f"updated_at <= $1::timestamptz AND {where_of(request.state, request.task_type, values)}"
         rows = await self._parts.rows.fetch(
@@ -263,8 +268,20 @@ class Operating:
         cursor = rows[-1]["created_at"] if len(rows) == request.limit else 0
         return [row["id"] for row in rows], cursor
 
+    def _need_redis(self) -> None:
+        """Raises StoreAway. Only its row keeps a job that has ended, and that Redis still has, from running."""
+        store = self._parts.redis.store
+        if not store.is_up:
+            raise store.away()
+
     async def _forget(self, ids: list[bytes]) -> int:
-        """Rows that have ended go, with their results."""
+        """Rows that have ended go, with their results and what Redis has left of them. Raises StoreAway."""
+        self._need_redis()
+        remains = self._parts.redis.remains
+        for group in await self._parts.rows.fetch(_ENDED_BY_TYPE, ids):
+            named = {each.encode() for each in group["ids"]}
+            if group["has_cancelled"]:
+                await remains.drop_queued(group["job_type"], named)
         rows = await self._parts.rows.fetch(
             "WITH gone AS (DELETE FROM jobs WHERE id = ANY($1::uuid[]) AND"
             " lower(status) IN ('completed', 'failed', 'cancelled') RETURNING id),"

@@ -17,6 +17,7 @@ from tq.broker.adapters.stackduck import scripts
 from tq.broker.adapters.stackduck.owed import Owed
 from tq.broker.adapters.stackduck.portions import PAGE, PAGE_BYTES, portions, weight
 from tq.broker.adapters.stackduck.redis_line import AWAY, RedisLine
+from tq.broker.adapters.stackduck.remains import Remains
 from tq.broker.adapters.stackduck.stores import Store
 from tq.broker.adapters.stackduck.wire import Argument, OnSent, Script
 from tq.broker.compat.stackduck.stored import (
@@ -101,6 +102,7 @@ class RedisQueue:
         self._alive_ms = alive_ms
         self._line = line = RedisLine(url, store)
         self.owed = Owed(line)
+        self.remains = Remains(line)
         self._some = line.client.register_script(scripts.SOME)
         self._members = line.client.register_script(scripts.MEMBERS)
         # New jobs, runs that begin and runs that end do not wait for each other.
