@@ -44,3 +44,22 @@ def test_purge_is_refused_until_redis_is_back_and_leaves_nothing_to_run(servers:
             assert await broker.dequeue() is None
 
     run(scenario())
+
+
+def test_failure_that_is_told_again_spends_no_retry(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            job_id = await broker.enqueue(max_retries=1, delay=600)
+            await broker.dequeued()
+            async with redis_away(servers, broker):
+                assert await broker.fail(job_id) and await broker.fail(job_id)
+                assert await here.status(job_id) == "Queued"
+                await here.sql("UPDATE jobs SET scheduled_at = NOW() - INTERVAL '1 second'")
+                assert not await broker.fail(job_id), (
+                    "it is due, and a StackDuck server may have handed it out"
+                )
+                row = await here.row(job_id)
+                assert (row["status"], row["retry_count"]) == ("Queued", 1)
+
+    run(scenario())

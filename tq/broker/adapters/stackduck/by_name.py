@@ -25,7 +25,7 @@ from tq.broker.compat.stackduck.stored import BadJob, StoredJob, read_job
 from tq.broker.compat.stackduck.tasks import state_of
 from tq.errors import InvalidStatus, TaskNotFound, TqError
 from tq.ids import to_text
-from tq.task import CANCELLED, DEAD_LETTER, PENDING, STATUS_OF_STATE, Cause
+from tq.task import CANCELLED, DEAD_LETTER, IN_PROGRESS, PENDING, STATUS_OF_STATE, Cause
 from tq.verbs import SettleItem, TaskRef
 
 
@@ -83,10 +83,20 @@ class ByName:
                 return
             place = await self._place(job)
             # One that waits to run again has failed, and somebody else said so; but it may be done all the same.
-            may = bool(place.member) or not place.is_queued or item.cause == Cause.DONE
+            may = item.cause == Cause.DONE or not self._waits(job, place)
             done(await self._end(job, place, item) if may else False)
         except TqError as error:
             done(error)
+
+    def _waits(self, job: StoredJob, place: Place) -> bool:
+        """Raises StoreAway when only Redis could tell: a StackDuck server does not mark the row of what it hands out."""
+        store = self._parts.redis.store
+        if store.is_up or place.member or place.is_queued:
+            return place.is_queued
+        state = state_of(job, self._parts.now_us)
+        if state == PENDING:
+            raise store.away()
+        return state != IN_PROGRESS
 
     async def _end(self, job: StoredJob, place: Place, item: SettleItem) -> bool:
         """Raises TqError."""
