@@ -334,3 +334,17 @@ def test_no_task_is_refused_for_the_sake_of_its_trace(servers: Servers) -> None:
             assert (await broker.dequeued()).id == str(UUID(bytes=traced.task_id))
 
     run(scenario())
+
+
+def test_job_that_a_server_enqueues_for_a_time_long_past_is_handed_out(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            await rust.enqueue(here, scheduled_at="2099-01-01T00:00:00Z")
+            await rust.enqueue(here)
+            await broker.dequeued()  # its queue has been looked through
+            for priority in (1, 2):
+                job_id = await rust.enqueue(here, priority=priority, scheduled_at=rust.ago(minutes=1))
+                assert (await broker.dequeued()).id == job_id
+
+    run(scenario())

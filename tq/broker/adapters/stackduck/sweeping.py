@@ -41,6 +41,8 @@ _log = get_logger("stackduck")
 
 WINDOW_S = 10
 """Scores are looked at so far behind the clock, for servers whose clocks are behind."""
+REST = 20
+"""A queue is looked through again once a sweep, but not before so many times as long as that took."""
 _NONE: Mapping[bytes, Lease] = MappingProxyType({})
 
 
@@ -51,6 +53,7 @@ class Sweeping:
         self._orphans = Orphans(parts, intake)
         self._orphans_ms = 0
         self._scanned: dict[str, int] = {}
+        self._again_ms: dict[str, int] = {}
         self.job_types: list[str] = []
         """Every type that has a queue, as of the last look."""
         self._misused: dict[str, str] = {}
@@ -194,8 +197,8 @@ class Sweeping:
         """Jobs that a StackDuck server enqueued and that are due go into the band of their priority.
 
         Its scores are shifted by priority, so what has just become due stands at now, now + 1000 or now + 2000. What was
-        there before is looked through when its type is first seen. What workers of this broker ask for is looked at even if
-        it had no queue at the last look around.
+        there before is looked through when its type is first seen, and again now and then: a job for a time that has passed
+        stands anywhere between. What workers of this broker ask for is looked at even if it had no queue at the last look around.
         """
         asked = {job_type for session in self._parts.sessions for job_type in session.job_types}
         for job_type in sorted(asked.union(self.job_types)):
@@ -204,8 +207,12 @@ class Sweeping:
 
     async def _rescore_type(self, job_type: str, now_s: int) -> None:
         since = self._scanned.get(job_type)
-        if since is None:
+        clock = self._parts.clock
+        began_ms = clock.monotonic_ms()
+        if since is None or began_ms >= self._again_ms[job_type]:
             await self._rescore_between(job_type, READY_BELOW, now_s + 2 * PRIORITY_OFFSET_S)
+            took_ms = clock.monotonic_ms() - began_ms
+            self._again_ms[job_type] = began_ms + max(self._parts.pace.sweep_ms, REST * took_ms)
         else:
             for offset in (0, PRIORITY_OFFSET_S, 2 * PRIORITY_OFFSET_S):
                 low = READY_BELOW if not offset else since - WINDOW_S + offset
