@@ -17,6 +17,8 @@ from tests.admin.running import Admin
 from tests.stackduck import rust
 from tests.stackduck.serving import Deployment, Servers, deployed, run, until
 from tq.client.aio import AsyncClient
+from tq.ids import from_text
+from tq.verbs import ForgetMany
 
 
 async def admin(here: Deployment, address: str, *arguments: str, code: int = 0) -> Any:
@@ -276,5 +278,24 @@ def test_check_names_what_one_store_has_and_the_other_has_not(servers: Servers) 
             assert (await broker.dequeued("norow")).id == ids["redis_only"]
             found = await admin(here, "127.0.0.1:1", "stackduck", "check")
             assert not any(found["findings"].values())
+
+    run(scenario(), PROGRAMS_S)
+
+
+def test_purged_jobs_are_not_adopted_as_dead_letters(servers: Servers, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            dead, kept, revived = [await broker.enqueue() for _ in range(3)]
+            for _ in range(3):
+                assert await broker.fail((await broker.dequeued()).id)
+            assert await broker.retry(revived)
+            assert await broker.complete((await broker.dequeued()).id)
+            await broker.ask(ForgetMany(task_ids=(from_text(dead), from_text(revived))))
+            letters = await here.redis.lrange("Stackduck:dlq:mail", 0, -1)
+            assert [json.loads(each)["job_id"] for each in letters] == [kept]
+            with start_broker(tmp_path, *TCP_ALONE) as native:
+                address = await asyncio.to_thread(broker_address, native)
+                assert (await admin(here, address, "stackduck", "adopt"))["moved"] == 1
 
     run(scenario(), PROGRAMS_S)

@@ -280,6 +280,7 @@ class Operating:
         remains = self._parts.redis.remains
         for group in await self._parts.rows.fetch(_ENDED_BY_TYPE, ids):
             named = {each.encode() for each in group["ids"]}
+            await remains.drop_letters(group["job_type"], named)
             if group["has_cancelled"]:
                 await remains.drop_queued(group["job_type"], named)
         rows = await self._parts.rows.fetch(

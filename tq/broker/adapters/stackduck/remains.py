@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Set
 
+from tq.broker.adapters.stackduck import scripts
+from tq.broker.adapters.stackduck.portions import PAGE, PAGE_BYTES
 from tq.broker.adapters.stackduck.redis_line import RedisLine
-from tq.broker.compat.stackduck.stored import QUEUE_PREFIX
+from tq.broker.compat.stackduck.stored import DLQ_PREFIX, QUEUE_PREFIX
+
+_JOB_ID = re.compile(rb'"job_id":"([^"]*)"')
+"""The first in a dead letter is its own: the payload comes after it."""
 
 
 class Remains:
@@ -13,6 +19,7 @@ class Remains:
 
     def __init__(self, line: RedisLine) -> None:
         self._line = line
+        self._some = line.client.register_script(scripts.SOME)
 
     async def drop_queued(self, job_type: str, ids: Set[bytes]) -> None:
         """A job that was cancelled while Redis was away is still in its queue."""
@@ -22,3 +29,17 @@ class Remains:
         async for member, _ in line.each(line.client.zscan, key):
             if member.removeprefix(b'{"id":"')[:36] in ids:
                 await line.ask(line.client.zrem(key, member))
+
+    async def drop_letters(self, job_type: str, ids: Set[bytes]) -> None:
+        """A job has one for each time it was given up, however it ended at last."""
+        line, key = self._line, DLQ_PREFIX + job_type
+        if await line.ask(line.client.type(key)) != b"list":
+            return
+        start, length = 0, await line.ask(line.client.llen(key))
+        while page := await line.ask(self._some(keys=[key], args=["", "", start, PAGE, PAGE_BYTES])):
+            pipe = line.client.pipeline(transaction=False)
+            for entry in page:
+                if (found := _JOB_ID.search(entry)) and found[1] in ids:
+                    pipe.lrem(key, 1 if 2 * start < length else -1, entry)  # from the nearer end
+            dropped = len(await line.ask(pipe.execute()))
+            start, length = start + len(page) - dropped, length - dropped
