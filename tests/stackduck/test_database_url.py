@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncpg
 import pytest
 
+from tests.metrics.logged import logged
 from tests.stackduck.serving import Deployment, Servers, deployed, run
 from tq.broker.adapters.stackduck.line import Line
 from tq.broker.adapters.stackduck.stores import Store, StoreAway
@@ -15,7 +16,7 @@ UNKNOWN = "channel_binding=require&schema=hunter2&connect_timeout=5&statement-ca
 
 
 def test_parameters_that_postgresql_has_no_setting_for_are_left_out_and_told_once_without_values(
-    servers: Servers, capfd: pytest.CaptureFixture[str]
+    servers: Servers,
 ) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
@@ -27,8 +28,9 @@ def test_parameters_that_postgresql_has_no_setting_for_are_left_out_and_told_onc
             await broker.stop()
             assert broker.defects == []
 
-    run(scenario())
-    said = capfd.readouterr().err
+    with logged("warning") as log:
+        run(scenario())
+    said = log.text
     assert said.count("parameters_left_out") == 1
     assert "channel_binding, connect_timeout, schema, statement-cache-capacity" in said
     assert "hunter2" not in said

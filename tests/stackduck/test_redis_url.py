@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.metrics.logged import logged
 from tests.stackduck.serving import Deployment, Servers, deployed, run
 from tq.broker.adapters.stackduck.redis_line import RedisLine
 from tq.broker.adapters.stackduck.stores import Store
@@ -12,9 +13,7 @@ from tq.errors import BadRequest
 from tq.verbs import GetHealth, Health
 
 
-def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(
-    servers: Servers, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             url = f"{here.redis_url}?protocol=resp3&socket_timeout=x&pool=hunter2&client_name=duck"
@@ -27,8 +26,9 @@ def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(
             await broker.stop()
             assert broker.defects == []
 
-    run(scenario())
-    said = capfd.readouterr().err
+    with logged("warning") as log:
+        run(scenario())
+    said = log.text
     assert "redis_url: pool, protocol, socket_timeout" in said
     assert "hunter2" not in said
 
