@@ -22,6 +22,7 @@ LOCK_S = 2
 """How long the server waits for what somebody else has locked. Less than ANSWER_S: a lock is no outage."""
 STATEMENT_S = 6
 """When the server ends a statement that was given up here: while it works or waits it does not see its connection go."""
+_LOCKED = "another transaction holds a lock in PostgreSQL; try again"
 _2000_US = 946_684_800_000_000
 FIRST_US = _2000_US - 2**63
 """PostgreSQL's '-infinity'."""
@@ -69,20 +70,25 @@ class Line:
         self._store = store
         self._connection: asyncpg.Connection | None = None
         self._turn = asyncio.Lock()
+        self._lockouts = 0
         # What one line has noticed the others need not wait for.
         store.on_gone.append(self._throw_away)
 
     async def run(self, use: Callable[[asyncpg.Connection], Awaitable[R]], *, is_probe: bool = False) -> R:
         """Raises StoreAway, at once while PostgreSQL is known to be away, StoreCut when the statement may have been
-        done, Refused when somebody's lock was in its way; and asyncpg's errors about the statement.
+        done, Refused when somebody's lock was in its way or in that of one it waited behind; and asyncpg's errors about
+        the statement.
 
         is_probe: try even so.
         """
         if not self._store.is_up and not is_probe:
             raise self._store.away()
+        lockouts = self._lockouts
         async with self._turn:
             if not self._store.is_up and not is_probe:
                 raise self._store.away()  # it went while others were before us, and each would wait for it anew
+            if lockouts != self._lockouts and not is_probe:
+                raise Refused(_LOCKED, retry_after_ms=RETRY_MS)  # and so would each for a table's lock
             was_asked = False
             try:
                 connection = await self._connected()
@@ -91,8 +97,8 @@ class Line:
             except (*AWAY, asyncpg.PostgresError) as error:
                 is_locked = isinstance(error, asyncpg.LockNotAvailableError)
                 if is_locked and was_asked and not is_probe:
-                    text = "another transaction holds a lock in PostgreSQL; try again"
-                    raise Refused(text, retry_after_ms=RETRY_MS) from error
+                    self._lockouts += 1
+                    raise Refused(_LOCKED, retry_after_ms=RETRY_MS) from error
                 if was_asked and not is_locked and not isinstance(error, AWAY):
                     raise
                 self._throw_away()
