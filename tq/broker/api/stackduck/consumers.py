@@ -86,7 +86,7 @@ class Consumers:
     def keep(self) -> None:
         """Keep the leases of all that is in the hands of open streams. To be called every few minutes."""
         for consumer in self._open:
-            consumer.keep()
+            consumer.taker.keep()
 
     def stop(self) -> None:
         """Give back everything at once, uncharged: the broker goes, not the consumers."""
@@ -137,10 +137,6 @@ class Consumer:
     def end(self, error: TqError) -> None:
         self.taker.error = error
         self.taker.news.set()
-
-    def keep(self) -> None:
-        """Keep the leases of all it has, read or not."""
-        self.taker.keep(*([] if self._next is None else [self._next.task]))
 
     async def run(self, context: Context) -> None:
         """Claim and write, one overlapping the other. Returns never; raises what ends the stream."""

@@ -198,15 +198,12 @@ class Taker:
 
     # ------------------------------------------------------------ keeping and ending
 
-    def keep(self, *next_ones: Delivery) -> None:
-        """Say that the worker lives, and move the deadline of what it has. For a stream, whose end is noticed.
-
-        next_ones: taken from `arrived`, and not handed on yet.
-        """
+    def keep(self) -> None:
+        """Say that the worker lives, and move the deadline of what it has. For a stream, whose end is noticed."""
         self.beat()
-        leases = dict(self.tokens)
+        leases = self.tokens | self.in_hand
         # Waiting to be read is not the consumers' time: a job without retries would be dead before anybody saw it.
-        leases.update((each.task_id, each.token) for each in (*next_ones, *self.arrived))
+        leases.update((each.task_id, each.token) for each in self.arrived)
         if leases:
             items = tuple((task_id, token, LEASE_MS) for task_id, token in leases.items())
             self._service.handle(self.caller, Extend(items), _ignore)
