@@ -367,6 +367,7 @@ def test_write_that_may_have_happened_stays_unknown_when_later_tries_are_refused
         bench.a.script = {Submit: [OutcomeUnknown("deposed"), later], GetTask: [OutcomeUnknown(), later]}
         ends = await asyncio.gather(bench.ask(SUBMIT), bench.ask(GetTask(new_id())), return_exceptions=True)
         assert isinstance(ends[0], OutcomeUnknown)
+        assert ends[0].text == f"deposed; tried again: {later.text}"
         assert isinstance(ends[1], BrokerUnavailable | QueueFull), "a read leaves no doubt"
 
     on_bench(test)

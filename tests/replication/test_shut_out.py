@@ -6,6 +6,8 @@ import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import pytest
+
 from lab.processes import ProcessFailed, wait_until
 from tests.admin.running import Admin
 from tests.replication.brokers import ANSWER_SECONDS, Brokers
@@ -106,13 +108,17 @@ def test_node_whose_record_of_its_peers_is_damaged_takes_them_from_the_log(tmp_p
         until_held(brokers, "n1", submitted(brokers))
 
 
-def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path, role: str) -> None:
     with ExitStack() as stack:
         brokers = Brokers(tmp_path, stack)
-        brokers.leader()
-        for name in ("n2", "n3"):
+        left = brokers.leader() if role == "leader" else brokers.followers()[0]
+        gone = [name for name in brokers.running if name != left]
+        for name in gone:
             brokers.kill(name)
-        status, refusal = brokers.ask("n1", "POST", "/tasks", {"task_type": "echo"})
-        assert status == 503
-        assert "n2, n3 cannot be reached, and 2 of the 3 nodes that vote must be up" in refusal["error"]
-        assert "n2, n3 cannot be reached" in problems(brokers, "n1")
+        missing = f"{', '.join(gone)} cannot be reached, and 2 of the 3 nodes that vote must be up"
+        # A leader takes it into its log unless it has stepped down already, and then cannot know what becomes of it.
+        status, refusal = brokers.ask(left, "POST", "/tasks", {"task_type": "echo"})
+        assert (status, refusal["outcome"]) in {(503, "unavailable"), (504, "unknown")}
+        assert missing in refusal["error"]
+        assert missing in problems(brokers, left)

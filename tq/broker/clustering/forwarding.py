@@ -80,8 +80,10 @@ class Errand:
         self.doubt: OutcomeUnknown | None = None
 
     def fail(self, error: TqError) -> None:
-        """That the last try did not happen says nothing of those before."""
-        self.answer(self.doubt or error)
+        """That the last try did not happen says nothing of those before; but it says what is wrong now."""
+        if self.doubt is not None and not isinstance(error, OutcomeUnknown):
+            error = OutcomeUnknown(f"{self.doubt.text}; tried again: {error.text}")
+        self.answer(error)
 
 
 class Forwarding:
