@@ -1,4 +1,4 @@
-"""Three real brokers: jobs that StackDuck's clients have in hand stay theirs when another node leads."""
+"""Three real brokers: jobs that StackDuck's clients have in hand stay theirs when another node leads, and end anywhere."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ class Holder:
         )
         self.good, self.bad, self.streamed = self.dequeue_new(), self.dequeue_new(), self.consume_new()
 
-    def _enqueue(self, job_type: str) -> str:
-        request = sd.EnqueueJobRequest(job_type=job_type, payload="{}", delay=600, max_retries=2)
+    def _enqueue(self, job_type: str, max_retries: int = 2) -> str:
+        request = sd.EnqueueJobRequest(job_type=job_type, payload="{}", delay=600, max_retries=max_retries)
         return str(self.duck.EnqueueJob(request, timeout=ANSWER_SECONDS).job_id)
 
-    def dequeue_new(self) -> str:
-        job_id = self._enqueue(self._name)
+    def dequeue_new(self, max_retries: int = 2) -> str:
+        job_id = self._enqueue(self._name, max_retries)
         taken = self.duck.DequeueJob(sd.DequeueJobRequest(queue_name=self._name), timeout=ANSWER_SECONDS)
         assert taken.job.id == job_id
         return job_id
@@ -43,6 +43,14 @@ class Holder:
 
     def complete(self, job_id: str) -> None:
         assert self.duck.CompleteJob(sd.CompleteJobRequest(job_id=job_id), timeout=ANSWER_SECONDS).success
+
+    def fail(self, job_id: str) -> None:
+        request = sd.FailJobRequest(job_id=job_id, error_message="no")
+        assert self.duck.FailJob(request, timeout=ANSWER_SECONDS).success
+
+    def retry(self, job_id: str) -> None:
+        request = sd.RetryJobRequest(job_id=job_id, error_message="no")
+        assert self.duck.RetryJob(request, timeout=ANSWER_SECONDS).success
 
 
 @pytest.mark.parametrize("change", ["transfer", "kill"])
@@ -66,9 +74,36 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
 
         for each in holders:
             each.complete(each.good)
-            assert each.duck.FailJob(sd.FailJobRequest(job_id=each.bad), timeout=ANSWER_SECONDS).success
+            each.fail(each.bad)
             each.complete(each.consume_new())
             each.complete(each.dequeue_new())
             each.complete(each.streamed)
             assert shown(each.good) == shown(each.streamed) == (True, 0, 1)
             assert shown(each.bad) == (False, 1, 1)
+
+
+def test_job_is_ended_at_any_node(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack)
+        brokers.leader()
+        holders = [
+            Holder(stack.enter_context(grpc.insecure_channel(brokers.door(name, "grpc"))), name)
+            for name in brokers.running
+        ]
+
+        def shown(job_id: str) -> tuple[str, int, list[str | None]]:
+            task = brokers.ask("n1", "GET", f"/tasks/{job_id}")[1]
+            return task["status"], task["retry_count"], [each["error"] for each in task["attempts"]]
+
+        for holder, other in zip(holders, holders[1:] + holders[:1], strict=True):
+            retried, spent = holder.dequeue_new(), holder.dequeue_new(max_retries=0)
+            for _ in ("once", "and again, which changes nothing"):
+                other.complete(holder.good)
+                other.complete(holder.streamed)
+                other.fail(holder.bad)
+                other.retry(retried)
+                other.retry(spent)
+            holder.fail(holder.good)
+            assert shown(holder.good) == shown(holder.streamed) == ("completed", 0, [None])
+            assert shown(holder.bad) == shown(retried) == ("failed", 1, ["no"])
+            assert shown(spent) == ("scheduled", 0, ["no"])

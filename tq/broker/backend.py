@@ -51,7 +51,8 @@ class Capabilities(NamedTuple):
 
     priorities: each of the 256 counts; otherwise a task is kept, and shown, with that of its tier. jitter: retries are spread
     as their policy says; otherwise they are not, and the policy is shown without.
-    ends_by_id: a SettleItem with token 0 ends a task whoever holds it, and the caller need not be a worker.
+    ends_by_id: a SettleItem with token 0 ends a task whoever holds it, or though it waits; otherwise only a job that one of
+    StackDuck's clients has in hand. The caller need not be a worker.
     """
 
     dependencies: bool = True

@@ -235,6 +235,11 @@ class Settle(NamedTuple):
 
     items: tuple[SettleItem, ...]
 
+    @property
+    def is_by_id(self) -> bool:
+        """One item without a token: how StackDuck's clients, which have no session, end a job."""
+        return len(self.items) == 1 and not self.items[0].token
+
 
 class Extend(NamedTuple):
     """Move the deadline of held leases. -> Settled

@@ -21,7 +21,7 @@ from tq.broker.backend import Answer, Backend, Capabilities, Peer
 from tq.broker.clustering.gate import HERE, level_of
 from tq.broker.clustering.links import Links
 from tq.broker.clustering.seat import Seat
-from tq.broker.clustering.sessions import OF_SESSIONS, Sessions
+from tq.broker.clustering.sessions import Sessions, goes_by_session
 from tq.broker.clustering.watches import Watches
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TooManyConnections, TqError
 from tq.task import TaskSpec
@@ -174,7 +174,7 @@ class Forwarding:
     def _try(self, errand: Errand) -> None:
         leader = self._seat.leader
         answered: Answer = partial(self._answered, errand)
-        if type(errand.request) in OF_SESSIONS:
+        if goes_by_session(errand.request):
             self._sessions.send(errand.peer, errand.request, answered)
         elif self._seat.leads:
             self._own.handle(errand.peer, errand.request, answered)
@@ -212,7 +212,7 @@ class Forwarding:
         # Said once for all: to find out for each of thousands would hold up the very election they wait for.
         refusal = None if is_led else self._seat.not_leader()
         for errand in waiting:
-            if refusal is None or type(errand.request) in OF_SESSIONS:
+            if refusal is None or goes_by_session(errand.request):
                 self._try(errand)
             else:
                 self._answered(errand, refusal)

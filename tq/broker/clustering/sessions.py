@@ -13,10 +13,14 @@ from tq.broker.clustering.seat import Seat
 from tq.errors import NotLeader
 from tq.verbs import Claim, Deregister, Extend, Heartbeat, Register, Request, SetCapacity, Settle
 
-OF_SESSIONS: frozenset[type[Request]] = frozenset(
+_OF_SESSIONS: frozenset[type[Request]] = frozenset(
     {Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister}
 )
-"""What goes by the session of the peer that asks."""
+
+
+def goes_by_session(request: Request) -> bool:
+    """Whether it needs the session of the peer that asks."""
+    return type(request) in _OF_SESSIONS and not (isinstance(request, Settle) and request.is_by_id)
 
 
 class Sessions:

@@ -1,7 +1,7 @@
 """What workers ask of the backend: registering, beating, claiming, settling, leaving.
 
-Everything but the registration goes by the session of the peer that asks: a peer that has none, or whose session was
-closed meanwhile, is told to register again.
+Everything but the registration, and the end of a StackDuck job by its id, goes by the session of the peer that asks: a peer that
+has none, or whose session was closed meanwhile, is told to register again.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from tq.broker.backend import Answer, Peer
+from tq.broker.compat.stackduck.names import QUEUE as JOBS_QUEUE
 from tq.broker.engine.announcer import CAPACITY, DISCONNECTED, DRAINING, GONE, LOST, REGISTERED, Announcer
 from tq.broker.engine.deliveries import Deliveries
 from tq.broker.engine.proposer import Proposer, ignore
@@ -31,6 +32,8 @@ from tq.broker.machine.state import State
 from tq.errors import TqError
 from tq.task import BLOCKED, PENDING, Cause
 from tq.verbs import (
+    SETTLED_LEASE_LOST,
+    Abort,
     Claim,
     Claimed,
     Deregister,
@@ -44,6 +47,7 @@ from tq.verbs import (
     Reply,
     SetCapacity,
     Settle,
+    Settled,
     SettleItem,
 )
 
@@ -121,12 +125,31 @@ class Attendance:
             answer(Done())
 
     def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
+        if request.is_by_id:
+            self._settle_by_id(request.items[0], answer)
+            return
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             command = SettleTasks(session_id, request.items)
             is_patient = not self._is_urgent(request.items)
             size = sum([len(item.result) + len(item.error) for item in request.items])
             self._proposer.add(command, answer, tasks=len(request.items), size=size, is_patient=is_patient)
+
+    def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
+        """End a job in the name of the session without slots that holds it, at whichever node; any other lease needs its token."""
+        head = self._state.heads.get(item.task_id)
+        hold = head.hold if head is not None and head.terms.kind.queue == JOBS_QUEUE else None
+        if hold is None or self._state.sessions[hold.session_id].capacity:
+            answer(Settled(bytes([SETTLED_LEASE_LOST])))
+            return
+
+        def settled(reply: Reply | TqError) -> None:
+            if isinstance(reply, Settled):
+                self._roster.push(hold.session_id, Abort(((item.task_id, hold.token, "ended by its id"),)))
+            answer(reply)
+
+        command = SettleTasks(hold.session_id, (item._replace(token=hold.token),))
+        self._proposer.add(command, settled, size=len(item.result) + len(item.error))
 
     def _is_urgent(self, items: Sequence[SettleItem]) -> bool:
         """Whether anybody is worse off when these end a few milliseconds later: tasks that wait for a slot or for

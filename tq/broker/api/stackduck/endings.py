@@ -1,8 +1,8 @@
 """CompleteJob, FailJob and RetryJob: a job is ended by its id, by anybody, however often.
 
-A job that a client of this broker holds is settled with the lease it was handed out by. Otherwise its client lost
-it: the stream broke, half an hour passed, the broker restarted. StackDuck does not know of ownership and answers
-yes all the same; what is done then is what comes closest and never runs a job that its worker says is done.
+A job that a client of this broker holds is settled with the lease it was handed out by, and one that another node
+handed out by its id. Otherwise its client lost it: the stream broke, half an hour passed. StackDuck does not know of ownership
+and answers yes all the same; what is done then is what comes closest and never runs a job that its worker says is done.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from typing import NamedTuple, TypeAlias
 
 from tq.broker.api.stackduck.holdings import Held, Holdings
 from tq.broker.compat.stackduck.enqueue import retry_delay_s
+from tq.broker.compat.stackduck.jobs import delay_of
 from tq.broker.compat.stackduck.names import QUEUE
 from tq.broker.service import Caller, Service
 from tq.errors import InvalidStatus, LeaseLost, Outcome, TaskNotFound, TqError
 from tq.ids import to_text
-from tq.task import DEAD_LETTER, Cause, TaskView
+from tq.task import DEAD_LETTER, IN_PROGRESS, Cause, TaskView
 from tq.verbs import SETTLED_OK, Cancel, GetTask, Reply, Retry, Settle, Settled, SettleItem
 
 Done: TypeAlias = Callable[[bool | Exception], None]
@@ -32,6 +33,18 @@ AGAIN_S, AGAIN_UNTIL_S = 0.2, 8.0
 """How often, and for how long, the end of a job that is held is tried again while nobody can take it."""
 _DETOURS = frozenset({GetTask, Cancel, Retry})
 """What a worker's word about a job that nobody holds any more may take: whoever may end jobs may have this done."""
+
+
+class _Elsewhere(NamedTuple):
+    """What stands for `Held` when the job was not handed out here."""
+
+    retry_count: int
+    max_retries: int
+    delay_s: int
+    token: int = 0
+
+
+_ItemOf: TypeAlias = Callable[[Held | _Elsewhere], SettleItem]
 
 
 class _Ending(NamedTuple):
@@ -59,7 +72,7 @@ class Endings:
         """The job is done. One that waits again is cancelled, where it cannot be ended by its id; one that has ended already
         stays as it is."""
 
-        def item(held: Held) -> SettleItem:
+        def item(held: Held | _Elsewhere) -> SettleItem:
             return SettleItem(job_id, held.token, Cause.DONE)
 
         self._end(caller, job_id, item, done, otherwise=lambda who: self._complete_unheld(who, job_id))
@@ -67,7 +80,7 @@ class Endings:
     def fail(self, caller: Caller, job_id: bytes, error: str, done: Done) -> None:
         """This attempt failed. A job that nobody holds waits to run again, or has ended, and stays as it is."""
 
-        def item(held: Held) -> SettleItem:
+        def item(held: Held | _Elsewhere) -> SettleItem:
             return SettleItem(job_id, held.token, Cause.ERROR, b"", error)
 
         self._end(caller, job_id, item, done, otherwise=lambda who: self._fail_unheld(who, job_id, error))
@@ -75,7 +88,7 @@ class Endings:
     def retry(self, caller: Caller, job_id: bytes, error: str, done: Done) -> None:
         """Run it again after its delay, even if its retries are used up; a dead-lettered one is brought back."""
 
-        def item(held: Held) -> SettleItem:
+        def item(held: Held | _Elsewhere) -> SettleItem:
             if held.retry_count < held.max_retries:
                 return SettleItem(job_id, held.token, Cause.ERROR, b"", error)
             # One more failure would bury it; what is handed back costs nothing.
@@ -90,14 +103,14 @@ class Endings:
         self,
         caller: Caller,
         job_id: bytes,
-        item_of: Callable[[Held], SettleItem],
+        item_of: _ItemOf,
         done: Done,
         *,
         otherwise: Detour,
     ) -> None:
         held = self._holdings.find(job_id)
         if held is None:
-            self._go(otherwise, caller, done)
+            self._go(lambda who: self._end_elsewhere(who, job_id, item_of, otherwise), caller, done)
             return
         until = asyncio.get_running_loop().time() + AGAIN_UNTIL_S
         self._settle(_Ending(caller, job_id, held, item_of(held), done, otherwise, until))
@@ -136,6 +149,18 @@ class Endings:
 
     # ------------------------------------------------------------ without it
 
+    async def _end_elsewhere(
+        self, caller: Caller, job_id: bytes, item_of: _ItemOf, otherwise: Detour
+    ) -> bool:
+        """Another node of the cluster may have handed it out, or this broker before it restarted."""
+        if not self._service.capabilities.ends_by_id:
+            # No rate limit holds up the end of a job, wherever it is told.
+            view = await self._view(caller._replace(has_paid=True), job_id)
+            item = item_of(_Elsewhere(view.retry_count, view.max_retries, delay_of(view)))
+            if view.state == IN_PROGRESS and await self._is_settled(caller, item):
+                return True
+        return await otherwise(caller)
+
     async def _complete_unheld(self, caller: Caller, job_id: bytes) -> bool:
         if await self._end_by_id(caller, SettleItem(job_id, 0, Cause.DONE)):
             return True
@@ -165,9 +190,13 @@ class Endings:
         """For a backend that several brokers share: the job may be out at any of them. False when it was not running."""
         if not self._service.capabilities.ends_by_id:
             return False
+        is_settled = await self._is_settled(caller, item)
+        self._holdings.forget(item.task_id)
+        return is_settled
+
+    async def _is_settled(self, caller: Caller, item: SettleItem) -> bool:
         reply = await self._service.call(caller, Settle((item,)))
         assert isinstance(reply, Settled)
-        self._holdings.forget(item.task_id)
         return reply.codes[0] == SETTLED_OK
 
     async def _view(self, caller: Caller, job_id: bytes) -> TaskView:

@@ -101,7 +101,7 @@ def priority_of(priority: int) -> int:
     return 2 if priority >= PRIORITY_NORMAL_MIN else 3
 
 
-def delay_of(task: Delivery) -> int:
+def delay_of(task: Delivery | TaskView) -> int:
     """The base of its retry delay in seconds."""
     return _number(task.metadata.get(DELAY_KEY)) or DEFAULT_DELAY_S
 
