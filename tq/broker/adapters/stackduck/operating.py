@@ -6,6 +6,7 @@ from tq.broker.adapters.stackduck.by_name import ByName
 from tq.broker.adapters.stackduck.parts import Parts
 from tq.broker.adapters.stackduck.reading import where_of
 from tq.broker.adapters.stackduck.sessions import Session
+from tq.broker.adapters.stackduck.walk import Walk
 from tq.broker.compat.stackduck.names import QUEUE, task_type_of
 from tq.broker.compat.stackduck.tasks import QUEUES, ms_of
 from tq.errors import InvalidStatus, TaskNotFound, Unsupported
@@ -258,14 +259,12 @@ class Operating:
         values: list[object] = []
         where = " OR ".join(f"({where_of(state, '', values)})" for state in states)
         where = f"({where})" + where_of(0, request.task_type, values).removeprefix("TRUE")
-        if request.cursor:
-            values.append(request.cursor)
-            where += f" AND created_at < ${len(values)}::timestamptz"
+        walk = Walk(self._parts.rows)
+        where += f" AND {await walk.ahead_of(request.cursor, values)}"
         rows = await self._parts.rows.fetch(
-            f"SELECT id, created_at FROM jobs WHERE {where} ORDER BY created_at DESC LIMIT {request.limit}",
-            *values,
+            f"SELECT created_at, id FROM jobs WHERE {where} {walk.order} LIMIT {request.limit}", *values
         )
-        cursor = rows[-1]["created_at"] if len(rows) == request.limit else 0
+        cursor = await walk.cursor_after(*rows[-1].values()) if len(rows) == request.limit else 0
         return [row["id"] for row in rows], cursor
 
     def _need_redis(self) -> None:

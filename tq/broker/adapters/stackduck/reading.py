@@ -8,12 +8,12 @@ from collections.abc import Callable, Coroutine
 from tq.broker.adapters.stackduck.by_name import ByName
 from tq.broker.adapters.stackduck.parts import Parts
 from tq.broker.adapters.stackduck.stores import StoreAway, outward
+from tq.broker.adapters.stackduck.walk import Walk
 from tq.broker.backend import Answer, Peer
 from tq.broker.compat.stackduck.names import job_type_of
 from tq.broker.compat.stackduck.stored import RUNNING, StoredJob
 from tq.broker.compat.stackduck.tasks import QUEUES, view_of
 from tq.errors import TqError
-from tq.protocol.limits import TIME_MS_MAX
 from tq.task import (
     BLOCKED,
     CANCELLED,
@@ -172,13 +172,13 @@ class Reading:
         total = (await self._parts.rows.fetch(f"SELECT count(*) AS n FROM jobs WHERE {where}", *values))[0][
             "n"
         ]
-        if request.cursor:
-            values.append(request.cursor)
-            where += f" AND created_at {'>' if request.oldest_first else '<'} ${len(values)}::timestamptz"
-        order = "ASC" if request.oldest_first else "DESC"
-        tail = f"ORDER BY created_at {order}, id {order} LIMIT {request.limit + 1} OFFSET {request.offset}"
+        walk = Walk(self._parts.rows, oldest_first=request.oldest_first)
+        where += f" AND {await walk.ahead_of(request.cursor, values)}"
+        tail = f"{walk.order} LIMIT {request.limit + 1} OFFSET {request.offset}"
         jobs = await self._parts.rows.list_jobs(f"WHERE {where} {tail}", *values)
-        shown, cursor = cut(jobs, request.limit)
+        shown, cursor = jobs[: request.limit], 0
+        if len(jobs) > request.limit:
+            cursor = await walk.cursor_after(shown[-1].created_us or 0, shown[-1].job_id)
         views = tuple(self.view(job)._replace(payload=None) for job in shown)
         return TaskPage(views, total, request.limit, request.offset, cursor)
 
@@ -194,16 +194,3 @@ def where_of(state: int, task_type: str, values: list[object]) -> str:
         values.append(job_type_of(task_type))
         where += f" AND job_type = ${len(values)}"
     return where
-
-
-def cut(jobs: list[StoredJob], limit: int) -> tuple[list[StoredJob], int]:
-    """(page, cursor of the next or 0). Rows made in the same microsecond stay together, unless they are a page by
-    themselves: the cursor is the time."""
-    if len(jobs) <= limit:
-        return jobs, 0
-    end = limit
-    while end > 1 and jobs[end].created_us == jobs[end - 1].created_us:
-        end -= 1
-    if end == 1 and jobs[1].created_us == jobs[0].created_us:
-        end = limit
-    return jobs[:end], min(max(jobs[end - 1].created_us or 0, 0), TIME_MS_MAX * 1000)
