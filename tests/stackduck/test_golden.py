@@ -85,11 +85,12 @@ def test_rows_and_status_words_are_stackducks(servers: Servers) -> None:
             await until(shown_running)
             assert await broker.fail(job_id)
             assert (await cache_of(here, job_id))["status"] == "Queued"
-            assert await here.redis.ttl(f"Stackduck:job:{job_id}") > 3600
+            assert 3500 < await here.redis.ttl(f"Stackduck:job:{job_id}") <= 3600
             assert (await broker.dequeued()).id == job_id
             assert await broker.fail(job_id, "bust")
             assert await here.status(job_id) == "failed"
             assert (await cache_of(here, job_id))["status"] == "Failed"
+            assert 5300 < await here.redis.ttl(f"Stackduck:job:{job_id}") <= 5400
 
     run(scenario())
 

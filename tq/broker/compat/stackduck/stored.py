@@ -90,8 +90,8 @@ class StoredJob(NamedTuple):
 
     @property
     def cache_s(self) -> int:
-        """How long its picture in the cache lives."""
-        return CACHE_S + self.retries * CACHE_RETRY_S
+        """How long its picture in the cache lives: StackDuck adds for retries when it changes one, not when it queues the job."""
+        return CACHE_S if self.status == QUEUED else CACHE_S + self.retries * CACHE_RETRY_S
 
 
 def write_job(job: StoredJob) -> str:
