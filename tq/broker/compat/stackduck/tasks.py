@@ -131,9 +131,12 @@ def _delay_s(spec: TaskSpec) -> int:
 def payload_text(payload: bytes) -> str:
     """The payload as a job has it."""
     try:
-        return normalise(payload.decode())
+        text = normalise(payload.decode())
     except (InvalidJson, UnicodeDecodeError):
         return wrapped(payload)
+    if text.startswith(_WRAP_START) and payload_bytes(text) != text.encode():
+        return wrapped(text.encode())  # or it would be taken for a wrapping of ours
+    return text
 
 
 def wrapped(payload: bytes) -> str:
