@@ -299,3 +299,20 @@ def test_purged_jobs_are_not_adopted_as_dead_letters(servers: Servers, tmp_path:
                 assert (await admin(here, address, "stackduck", "adopt"))["moved"] == 1
 
     run(scenario(), PROGRAMS_S)
+
+
+def test_redis_that_takes_no_writes_is_checked_and_read(servers: Servers, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            await deployment_of_every_kind(here)
+            await here.redis.replicaof("127.0.0.1", 1)
+            try:
+                with start_broker(tmp_path, *TCP_ALONE) as native:
+                    address = await asyncio.to_thread(broker_address, native)
+                    dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+                    assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
+                    assert "rows_in_no_queue" in str(await admin(here, address, "stackduck", "check", code=1))
+            finally:
+                await here.redis.replicaof("NO", "ONE")
+
+    run(scenario(), PROGRAMS_S)

@@ -65,11 +65,11 @@ class Deployment:
     async def open(self) -> None:
         """Raises StoreAway."""
         await self.rows.look(may_migrate=False)
-        await self.redis.look()
+        await self.redis.reach()
 
     async def close(self) -> None:
         await self.rows.close()
-        await self.redis.close()
+        await self.redis.close(leaves_leases=True)  # it has no sign of life to delete
 
     async def all_rows(self) -> AsyncIterator[StoredJob]:
         """Oldest first."""

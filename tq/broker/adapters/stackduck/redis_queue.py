@@ -116,6 +116,11 @@ class RedisQueue:
         await self._line.ask(question, is_probe=True)
         self.store.back()
 
+    async def reach(self) -> None:
+        """See whether Redis is there, and write nothing. Raises StoreAway."""
+        await self._line.ask(self._line.client.exists(RUNNING_KEY), is_probe=True)
+        self.store.back()
+
     async def close(self, *, leaves_leases: bool = False) -> None:
         """leaves_leases: the others are to believe this broker alive for as long as after a crash, and take none of them."""
         if not leaves_leases:
