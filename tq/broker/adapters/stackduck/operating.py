@@ -6,6 +6,7 @@ from tq.broker.adapters.stackduck.by_name import ByName
 from tq.broker.adapters.stackduck.parts import Parts
 from tq.broker.adapters.stackduck.reading import where_of
 from tq.broker.adapters.stackduck.sessions import Session
+from tq.broker.adapters.stackduck.statements import ENDED
 from tq.broker.adapters.stackduck.walk import Walk
 from tq.broker.compat.stackduck.names import QUEUE, task_type_of
 from tq.broker.compat.stackduck.tasks import QUEUES, ms_of
@@ -54,9 +55,9 @@ SELECT lower(status) AS status, job_type, COALESCE(priority, 2) AS rank,
          (WHERE isfinite(COALESCE(scheduled_at, created_at)))), 0)::float8 AS oldest_s
 FROM jobs GROUP BY 1, 2, 3, 4, 5
 """
-_ENDED_BY_TYPE = """
+_ENDED_BY_TYPE = f"""
 SELECT job_type, array_agg(id::text) AS ids, bool_or(lower(status) = 'cancelled') AS has_cancelled
-FROM jobs WHERE id = ANY($1::uuid[]) AND lower(status) IN ('completed', 'failed', 'cancelled') GROUP BY 1
+FROM jobs WHERE id = ANY($1::uuid[]) AND lower(status) IN {ENDED} GROUP BY 1
 """
 
 
@@ -284,7 +285,7 @@ class Operating:
                 await remains.drop_queued(group["job_type"], named)
         rows = await self._parts.rows.fetch(
             "WITH gone AS (DELETE FROM jobs WHERE id = ANY($1::uuid[]) AND"
-            " lower(status) IN ('completed', 'failed', 'cancelled') RETURNING id),"
+            f" lower(status) IN {ENDED} RETURNING id),"
             " results AS (DELETE FROM tq_results WHERE job_id IN (SELECT id FROM gone)) SELECT id FROM gone",
             ids,
         )

@@ -1,4 +1,4 @@
-"""StackDuck's table: every statement that touches it. Rows and jobs are the same thing here.
+"""StackDuck's table: how it is read and written. Rows and jobs are the same thing here.
 
 Rules of the file:
 - A row that has ended is changed by nobody but an operator's retry, and by an earlier end that was acknowledged while
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import asyncpg
 
+from tq.broker.adapters.stackduck import statements
 from tq.broker.adapters.stackduck.lane import Lane
 from tq.broker.adapters.stackduck.line import FIRST_US, Line
 from tq.broker.adapters.stackduck.portions import portions, weight, weight_of, weight_of_all
@@ -25,69 +26,6 @@ from tq.broker.compat.stackduck.tasks import wrapped
 from tq.broker.measures import DISK_BOUNDS_NS, Histogram
 from tq.clock import Clock
 from tq.errors import BadRequest, TqError
-
-_COLUMNS = (
-    "id, job_type, payload, status, priority, retry_count, max_retries, error_message, delay, scheduled_at,"
-    " started_at, completed_at, created_at, updated_at"
-)
-_INSERT = f"""
-INSERT INTO jobs ({_COLUMNS})
-SELECT u.id, u.job_type, u.payload::jsonb, u.status, u.priority, u.retry_count, u.max_retries, u.error_message, u.delay,
-       u.scheduled_at, u.started_at, u.completed_at, COALESCE(u.created_at, NOW()), COALESCE(u.updated_at, NOW())
-FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::int[], $6::int[], $7::int[], $8::text[], $9::int[],
-            $10::timestamptz[], $11::timestamptz[], $12::timestamptz[], $13::timestamptz[], $14::timestamptz[])
-  AS u({_COLUMNS})
-ON CONFLICT (id) DO NOTHING RETURNING id
-"""
-_INSERT_ONE = f"""
-INSERT INTO jobs ({_COLUMNS})
-VALUES ($1, $2, $3::text::jsonb, $4, $5, $6, $7, $8, $9, $10, $11, $12, COALESCE($13, NOW()), COALESCE($14, NOW()))
-ON CONFLICT (id) DO NOTHING RETURNING id
-"""
-"""The same for one: it takes two thirds of the time, and jobs mostly come one by one."""
-_ENDED = "('completed', 'failed', 'cancelled')"
-_UPDATE = """
-UPDATE jobs SET status = u.status, retry_count = u.retry_count, max_retries = u.max_retries,
-       error_message = u.error_message, scheduled_at = u.scheduled_at, completed_at = u.completed_at,
-       started_at = CASE WHEN u.completed_at IS NULL THEN u.started_at ELSE COALESCE(jobs.started_at, u.started_at) END
-FROM unnest($1::uuid[], $2::text[], $3::int[], $4::int[], $5::text[], $6::timestamptz[], $7::timestamptz[],
-            $8::timestamptz[], $9::bool[])
-  AS u(id, status, retry_count, max_retries, error_message, scheduled_at, started_at, completed_at, revives)
-WHERE jobs.id = u.id
-"""
-_CHANGE = f"""{_UPDATE}
-  AND (lower(jobs.status) IN {_ENDED}) = u.revives
-  AND (u.revives OR u.status = 'completed' OR u.retry_count >= COALESCE(jobs.retry_count, 0))
-RETURNING jobs.id
-"""
-"""A retry may have been counted for somebody who had lost the lease: what is done is done all the same."""
-_REVIVED_SINCE = """COALESCE(jobs.retry_count, 0) = 0 AND jobs.scheduled_at > u.completed_at
-      AND jobs.scheduled_at IS DISTINCT FROM u.scheduled_at"""
-"""As `revived` leaves a job. One that ended before its time, being cancelled, has the time that it had."""
-_WRITE_DOWN = f"""{_UPDATE}
-  AND CASE WHEN lower(u.status) IN {_ENDED}
-      THEN lower(jobs.status) NOT IN ('completed', lower(u.status)) AND ({_REVIVED_SINCE}) IS NOT TRUE
-      ELSE lower(jobs.status) NOT IN {_ENDED} AND u.retry_count >= COALESCE(jobs.retry_count, 0) END
-RETURNING jobs.id
-"""
-"""An end that was acknowledged while PostgreSQL was away: whoever ended the job otherwise meanwhile was not told so. Another broker
-may have written it down before, and an operator brought the job back."""
-_MARK = f"""
-UPDATE jobs SET status = 'running', started_at = $2
-WHERE id = ANY($1::uuid[]) AND lower(status) NOT IN {_ENDED} AND (lower(status) = 'queued' OR NOT $3)
-RETURNING id
-"""
-_OVER = f"""
-SELECT jobs.id FROM unnest($1::uuid[], $2::int[]) AS run(id, retries) JOIN jobs USING (id)
-WHERE lower(jobs.status) IN {_ENDED} OR jobs.retry_count > run.retries
-"""
-_RESULT = (
-    "INSERT INTO tq_results SELECT * FROM unnest($1::uuid[], $2::bytea[]) ON CONFLICT (job_id) DO NOTHING"
-)
-_RESULT_WITHOUT_ROW = """
-INSERT INTO tq_results SELECT * FROM unnest($1::uuid[], $2::bytea[]) AS given(id, result)
-WHERE NOT EXISTS (SELECT FROM jobs WHERE jobs.id = given.id) ON CONFLICT (job_id) DO NOTHING
-"""
 
 OLDEST = (FIRST_US, bytes(16))
 """Before the (created_at, id) of every row: where a walk through them begins."""
@@ -150,18 +88,18 @@ class PostgresRows:
     async def mark_running(self, ids: Sequence[bytes], *, at_us: int, is_strict: bool) -> set[bytes]:
         """Those that may run: not ended. is_strict: nor running anywhere."""
         try:
-            rows = await self._marking.run(lambda c: c.fetch(_MARK, ids, at_us, is_strict))
+            rows = await self._marking.run(lambda c: c.fetch(statements.MARK, ids, at_us, is_strict))
         except asyncpg.PostgresError as error:
             raise _refusal(error) from error
         return {row["id"] for row in rows}
 
     async def over(self, runs: Sequence[tuple[bytes, int]]) -> set[bytes]:
         """Of these runs, (job id, retries before it), those that somebody has ended."""
-        return {row["id"] for row in await self.fetch(_OVER, *zip(*runs, strict=True))}
+        return {row["id"] for row in await self.fetch(statements.OVER, *zip(*runs, strict=True))}
 
     async def have_ended(self, ids: Sequence[bytes]) -> dict[bytes, bool]:
         """Of those that have a row."""
-        statement = f"SELECT id, lower(status) IN {_ENDED} AS has_ended FROM jobs WHERE id = ANY($1::uuid[])"
+        statement = f"SELECT id, lower(status) IN {statements.ENDED} AS has_ended FROM jobs WHERE id = ANY($1::uuid[])"
         return {row["id"]: row["has_ended"] for row in await self.fetch(statement, ids)}
 
     async def find(self, ids: Iterable[bytes]) -> dict[bytes, StoredJob]:
@@ -172,7 +110,7 @@ class PostgresRows:
         return await self._find(wanted)
 
     async def _find(self, ids: Sequence[bytes]) -> dict[bytes, StoredJob]:
-        rows = await self.fetch(f"SELECT {_COLUMNS} FROM jobs WHERE id = ANY($1::uuid[])", ids)
+        rows = await self.fetch(f"SELECT {statements.COLUMNS} FROM jobs WHERE id = ANY($1::uuid[])", ids)
         return {row["id"]: self._job_of(row) for row in rows}
 
     def _job_of(self, row: asyncpg.Record) -> StoredJob:
@@ -220,9 +158,9 @@ class PostgresRows:
     async def write_down(self, changes: Sequence[Change]) -> dict[bytes, TqError]:
         """Ends that the record missed, or has already; those that PostgreSQL refuses, with its reason."""
         try:
-            ends = await self._change_all(changes, _WRITE_DOWN)
+            ends = await self._change_all(changes, statements.WRITE_DOWN)
         except Refused:
-            ends = await self._change_apart(changes, _WRITE_DOWN)
+            ends = await self._change_apart(changes, statements.WRITE_DOWN)
         locked = {job_id: end for job_id, end in ends.items() if isinstance(end, Refused)}
         return {**_refusals({job_id: ends[job_id] for job_id in ends.keys() - locked.keys()}), **locked}
 
@@ -266,11 +204,11 @@ class PostgresRows:
     async def _insert_all(self, jobs: Sequence[StoredJob]) -> set[bytes]:
         began_ns = self._clock.monotonic_ns()
         if len(jobs) == 1:
-            rows = await self._writing.run(lambda c: c.fetch(_INSERT_ONE, *_row(jobs[0])))
+            rows = await self._writing.run(lambda c: c.fetch(statements.INSERT_ONE, *_row(jobs[0])))
         else:
             # Of an id that comes twice the first counts.
             columns = zip(*({job.job_id: _row(job) for job in reversed(jobs)}).values(), strict=True)
-            rows = await self._writing.run(lambda c: c.fetch(_INSERT, *columns))
+            rows = await self._writing.run(lambda c: c.fetch(statements.INSERT, *columns))
         self.commits.observe(self._clock.monotonic_ns() - began_ns)
         return {row["id"] for row in rows}
 
@@ -291,7 +229,7 @@ class PostgresRows:
         return ends
 
     async def _change_all(
-        self, changes: Sequence[Change], statement: str = _CHANGE
+        self, changes: Sequence[Change], statement: str = statements.CHANGE
     ) -> dict[bytes, bool | TqError]:
         """What became of each. A job that Redis knew and PostgreSQL did not is put on record as it ends."""
         try:
@@ -307,7 +245,7 @@ class PostgresRows:
         if results:
             try:
                 # Before the row: once that says that the job has ended, nobody brings its result again.
-                await self.fetch(_RESULT_WITHOUT_ROW, list(results), list(results.values()))
+                await self.fetch(statements.RESULT_WITHOUT_ROW, list(results), list(results.values()))
             except TqError as error:
                 ends |= dict.fromkeys(results, error)
         jobs = [each.job for each in unknown if each.job.job_id not in ends]
@@ -316,7 +254,7 @@ class PostgresRows:
         return ends
 
     async def _change_apart(
-        self, changes: Sequence[Change], statement: str = _CHANGE
+        self, changes: Sequence[Change], statement: str = statements.CHANGE
     ) -> dict[bytes, bool | TqError]:
         """Each for itself, whatever becomes of the others."""
         ends: dict[bytes, bool | TqError] = {}
@@ -339,10 +277,10 @@ class PostgresRows:
                 ids = {row["id"] for row in rows}
                 kept = [each for each in results if each[0] in ids]
                 if kept:
-                    await connection.execute(_RESULT, *zip(*kept, strict=True))
+                    await connection.execute(statements.RESULT, *zip(*kept, strict=True))
                 return rows
 
-        line = self._repaying if statement == _WRITE_DOWN else self._changing
+        line = self._repaying if statement == statements.WRITE_DOWN else self._changing
         return {row["id"] for row in await line.run(use)}
 
 
