@@ -43,6 +43,13 @@ class Change(NamedTuple):
     result: bytes = b""
 
 
+class _Way(NamedTuple):
+    """How changes get into the table."""
+
+    line: Line
+    statement: str
+
+
 class PostgresRows:
     """Raises StoreAway wherever it awaits."""
 
@@ -60,11 +67,12 @@ class PostgresRows:
         self._on_foreign = on_foreign
         self._clock = clock
         self.commits = Histogram(DISK_BOUNDS_NS)
-        self._writing, self._changing, self._reading = (Line(url, store) for _ in range(3))
+        self._writing, self._reading = Line(url, store), Line(url, store)
+        self._changing = _Way(Line(url, store), statements.CHANGE)
         # A mark that is lost with the machine is found again: the job is in the running set then, or in its queue.
         self._marking = Line(url, store, settings={"synchronous_commit": "off"})
         # What is owed is tried again and again while its row is locked, and new ends are not to wait behind that.
-        self._repaying = Line(url, store, settings={"lock_timeout": "100ms"})
+        self._repaying = _Way(Line(url, store, settings={"lock_timeout": "100ms"}), statements.WRITE_DOWN)
         self.inserts: Lane[Sequence[StoredJob], set[bytes]] = Lane(
             self._insert, on_fatal, weigh=weight_of_all
         )
@@ -158,16 +166,16 @@ class PostgresRows:
     async def write_down(self, changes: Sequence[Change]) -> dict[bytes, TqError]:
         """Ends that the record missed, or has already; those that PostgreSQL refuses, with its reason."""
         try:
-            ends = await self._change_all(changes, statements.WRITE_DOWN)
+            ends = await self._change_all(changes, self._repaying)
         except Refused:
-            ends = await self._change_apart(changes, statements.WRITE_DOWN)
+            ends = await self._change_apart(changes, self._repaying)
         locked = {job_id: end for job_id, end in ends.items() if isinstance(end, Refused)}
         return {**_refusals({job_id: ends[job_id] for job_id in ends.keys() - locked.keys()}), **locked}
 
     async def close(self) -> None:
         await self.inserts.stop()
         await self.changes.stop()
-        for line in (self._writing, self._changing, self._reading, self._marking, self._repaying):
+        for line in (self._writing, self._changing.line, self._reading, self._marking, self._repaying.line):
             await line.close()
 
     # ------------------------------------------------------------ batches
@@ -219,26 +227,24 @@ class PostgresRows:
         for position, change in enumerate(changes):
             if first.setdefault(change.job.job_id, position) != position:
                 later.append(position)
-        done = await self._change_all([changes[position] for position in first.values()])
+        done = await self._change_all([changes[position] for position in first.values()], self._changing)
         for job_id, position in first.items():
             ends[position] = done.get(job_id, False)
         # The second of two changes of one job sees what the first made of it.
         for position in later:
-            done = await self._change_apart([changes[position]])
+            done = await self._change_apart([changes[position]], self._changing)
             ends[position] = done.get(changes[position].job.job_id, False)
         return ends
 
-    async def _change_all(
-        self, changes: Sequence[Change], statement: str = statements.CHANGE
-    ) -> dict[bytes, bool | TqError]:
+    async def _change_all(self, changes: Sequence[Change], way: _Way) -> dict[bytes, bool | TqError]:
         """What became of each. A job that Redis knew and PostgreSQL did not is put on record as it ends."""
         try:
-            done = await self._update(changes, statement)
+            done = await self._update(changes, way)
         except asyncpg.PostgresError as error:
             if len(changes) == 1:
                 return {changes[0].job.job_id: _refusal(error)}
             # One of them is at fault; the others must not suffer for it.
-            return await self._change_apart(changes, statement)
+            return await self._change_apart(changes, way)
         ends: dict[bytes, bool | TqError] = dict.fromkeys(done, True)
         unknown = [each for each in changes if each.job.job_id not in done]
         results = {each.job.job_id: each.result for each in unknown if each.result}
@@ -253,35 +259,32 @@ class PostgresRows:
             ends[job_id] = end if isinstance(end, TqError) else bool(end)
         return ends
 
-    async def _change_apart(
-        self, changes: Sequence[Change], statement: str = statements.CHANGE
-    ) -> dict[bytes, bool | TqError]:
+    async def _change_apart(self, changes: Sequence[Change], way: _Way) -> dict[bytes, bool | TqError]:
         """Each for itself, whatever becomes of the others."""
         ends: dict[bytes, bool | TqError] = {}
         for each in changes:
             try:
-                ends |= await self._change_all([each], statement)
+                ends |= await self._change_all([each], way)
             except StoreAway as error:
                 ends[each.job.job_id] = error
         return ends
 
-    async def _update(self, changes: Sequence[Change], statement: str) -> set[bytes]:
+    async def _update(self, changes: Sequence[Change], way: _Way) -> set[bytes]:
         columns = list(zip(*map(_change_row, changes), strict=True))
         results = [(change.job.job_id, change.result) for change in changes if change.result]
 
         async def use(connection: asyncpg.Connection) -> list[asyncpg.Record]:
             if not results:
-                return list(await connection.fetch(statement, *columns))
+                return list(await connection.fetch(way.statement, *columns))
             async with connection.transaction():
-                rows = list(await connection.fetch(statement, *columns))
+                rows = list(await connection.fetch(way.statement, *columns))
                 ids = {row["id"] for row in rows}
                 kept = [each for each in results if each[0] in ids]
                 if kept:
                     await connection.execute(statements.RESULT, *zip(*kept, strict=True))
                 return rows
 
-        line = self._repaying if statement == statements.WRITE_DOWN else self._changing
-        return {row["id"] for row in await line.run(use)}
+        return {row["id"] for row in await way.line.run(use)}
 
 
 def _refusals(ends: Mapping[bytes, object]) -> dict[bytes, TqError]:
