@@ -286,3 +286,26 @@ def test_end_that_postgres_refuses_for_now_is_written_down_later(
         assert await here.status(job_id) == "completed"
 
     run(scenario())
+
+
+def test_failure_that_is_written_down_late_is_counted_and_leaves_the_next_run_running(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await broker.enqueue(max_retries=1, delay=1)
+            await broker.dequeued()
+            servers.postgres.kill()
+            try:
+                assert await broker.fail(job_id)
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+            await until(lambda: healthy(broker))
+            await broker.dequeued()
+            began = (await here.row(job_id))["started_at"]
+            await broker.ask(GetTask(from_text(job_id)))  # which writes it down
+            row = await here.row(job_id)
+            assert (row["status"], row["started_at"]) == ("running", began)
+            assert (row["retry_count"], row["error_message"]) == (1, "boom")
+
+    run(scenario())

@@ -318,7 +318,7 @@ def _change_row(change: Change) -> tuple[object, ...]:
     status = ROW_STATUS.get(job.status, job.status)
     return (
         *(job.job_id, status, job.retries, job.retries_max, _kept(job.error_message)),
-        *(job.scheduled_us, job.started_us, job.completed_us, change.revives),
+        *(job.scheduled_us, job.started_us, job.completed_us, job.updated_us, change.revives),
     )
 
 

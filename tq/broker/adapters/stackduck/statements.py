@@ -25,15 +25,17 @@ ON CONFLICT (id) DO NOTHING RETURNING id
 """The same for one: it takes two thirds of the time, and jobs mostly come one by one."""
 ENDED = "('" + "', '".join(stored.ENDED) + "')"
 _UPDATE = """
-UPDATE jobs SET status = u.status, retry_count = u.retry_count, max_retries = u.max_retries,
+UPDATE jobs SET status = CASE WHEN {runs_again} THEN jobs.status ELSE u.status END,
+       retry_count = u.retry_count, max_retries = u.max_retries,
        error_message = u.error_message, scheduled_at = u.scheduled_at, completed_at = u.completed_at,
-       started_at = CASE WHEN u.completed_at IS NULL THEN u.started_at ELSE COALESCE(jobs.started_at, u.started_at) END
+       started_at = CASE WHEN {runs_again} THEN jobs.started_at
+                         WHEN u.completed_at IS NULL THEN u.started_at ELSE COALESCE(jobs.started_at, u.started_at) END
 FROM unnest($1::uuid[], $2::text[], $3::int[], $4::int[], $5::text[], $6::timestamptz[], $7::timestamptz[],
-            $8::timestamptz[], $9::bool[])
-  AS u(id, status, retry_count, max_retries, error_message, scheduled_at, started_at, completed_at, revives)
+            $8::timestamptz[], $9::timestamptz[], $10::bool[])
+  AS u(id, status, retry_count, max_retries, error_message, scheduled_at, started_at, completed_at, updated_at, revives)
 WHERE jobs.id = u.id
 """
-CHANGE = f"""{_UPDATE}
+CHANGE = f"""{_UPDATE.format(runs_again="FALSE")}
   AND (lower(jobs.status) IN {ENDED}) = u.revives
   AND (u.revives OR u.status = 'completed' OR u.retry_count >= COALESCE(jobs.retry_count, 0))
 RETURNING jobs.id
@@ -42,7 +44,9 @@ RETURNING jobs.id
 _REVIVED_SINCE = """COALESCE(jobs.retry_count, 0) = 0 AND jobs.scheduled_at > u.completed_at
       AND jobs.scheduled_at IS DISTINCT FROM u.scheduled_at"""
 """As `revived` leaves a job. One that ended before its time, being cancelled, has the time that it had."""
-WRITE_DOWN = f"""{_UPDATE}
+_RUNS_AGAIN = "lower(u.status) = 'queued' AND jobs.status = 'running' AND jobs.started_at > u.updated_at"
+"""It was handed out after this end. The retries do not tell: a mark counts none, nor does a job that is handed back."""
+WRITE_DOWN = f"""{_UPDATE.format(runs_again=_RUNS_AGAIN)}
   AND CASE WHEN lower(u.status) IN {ENDED}
       THEN lower(jobs.status) NOT IN ('completed', lower(u.status)) AND ({_REVIVED_SINCE}) IS NOT TRUE
       ELSE lower(jobs.status) NOT IN {ENDED} AND u.retry_count >= COALESCE(jobs.retry_count, 0) END
