@@ -6,9 +6,12 @@ import asyncio
 
 import asyncpg
 
-from tests.stackduck.serving import Servers, deployed, run, until
+from tests.stackduck.serving import WAIT_S, Servers, deployed, run, until
+from tests.stackduck.test_without_redis import redis_away
+from tests.stackduck.workers import Worker
 from tq.broker.adapters.stackduck.line import LOCK_S
 from tq.errors import BrokerUnavailable
+from tq.ids import to_text
 from tq.verbs import ListTasks
 
 
@@ -50,5 +53,42 @@ def test_calls_do_not_wait_for_a_locked_table_one_after_the_other(servers: Serve
             finally:
                 await holder.close()
             await broker.ask(ListTasks())
+
+    run(scenario())
+
+
+def test_locked_row_keeps_no_other_from_being_marked_and_no_ended_job_runs_for_it(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            locked, free, ended = [await broker.enqueue() for _ in range(3)]
+            await here.sql("UPDATE jobs SET status = 'Cancelled' WHERE id = $1", ended)
+            holder, worker = await asyncpg.connect(here.database_url), Worker(broker, "mail")
+            try:
+                await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
+                await worker.register(3)
+                await worker.task(WAIT_S)
+                assert {to_text(task.task_id) for task in worker.tasks} == {locked, free}
+                assert await here.status(free) == "running"
+            finally:
+                await holder.close()
+
+    run(scenario())
+
+
+def test_without_redis_the_job_of_a_locked_row_waits_alone(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            async with redis_away(servers, broker):
+                locked, free = await broker.enqueue(priority=1), await broker.enqueue()
+                holder = await asyncpg.connect(here.database_url)
+                try:
+                    await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
+                    job = await broker.dequeue()
+                    assert job is not None and job.id == free
+                finally:
+                    await holder.close()
+                assert (await broker.dequeued()).id == locked
 
     run(scenario())

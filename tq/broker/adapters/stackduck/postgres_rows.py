@@ -70,7 +70,7 @@ class PostgresRows:
         self._writing, self._reading = Line(url, store), Line(url, store)
         self._changing = _Way(Line(url, store), statements.CHANGE)
         # A mark that is lost with the machine is found again: the job is in the running set then, or in its queue.
-        self._marking = Line(url, store, settings={"synchronous_commit": "off"})
+        self._marking = Line(url, store, settings={"synchronous_commit": "off", "lock_timeout": "100ms"})
         # What is owed is tried again and again while its row is locked, and new ends are not to wait behind that.
         self._repaying = _Way(Line(url, store, settings={"lock_timeout": "100ms"}), statements.WRITE_DOWN)
         self.inserts: Lane[Sequence[StoredJob], set[bytes]] = Lane(
@@ -94,9 +94,11 @@ class PostgresRows:
         self.store.back()
 
     async def mark_running(self, ids: Sequence[bytes], *, at_us: int, is_strict: bool) -> set[bytes]:
-        """Those that may run: not ended. is_strict: nor running anywhere."""
+        """Those that were marked: not ended, nor locked by somebody. is_strict: nor running anywhere."""
         try:
             rows = await self._marking.run(lambda c: c.fetch(statements.MARK, ids, at_us, is_strict))
+        except Refused:
+            rows = await self.fetch(statements.MARK_UNLOCKED, ids, at_us, is_strict)
         except asyncpg.PostgresError as error:
             raise _refusal(error) from error
         return {row["id"] for row in rows}

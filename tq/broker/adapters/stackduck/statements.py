@@ -59,6 +59,11 @@ UPDATE jobs SET status = 'running', started_at = $2
 WHERE id = ANY($1::uuid[]) AND lower(status) NOT IN {ENDED} AND (lower(status) = 'queued' OR NOT $3)
 RETURNING id
 """
+MARK_UNLOCKED = MARK.replace(
+    "ANY($1::uuid[])",
+    "ANY(ARRAY(SELECT id FROM jobs WHERE id = ANY($1::uuid[]) FOR NO KEY UPDATE SKIP LOCKED))",
+)
+"""The second try only: most locks are a broker's own, and over in a moment."""
 OVER = f"""
 SELECT jobs.id FROM unnest($1::uuid[], $2::int[]) AS run(id, retries) JOIN jobs USING (id)
 WHERE lower(jobs.status) IN {ENDED} OR jobs.retry_count > run.retries

@@ -3,7 +3,8 @@
 Rules of the file:
 - One round at a time. It begins when something may have become ready here, when another broker says so, and every POLL_S
   while a worker has room: what a StackDuck server enqueues nobody tells of.
-- A job is leased in Redis, then marked in PostgreSQL, then handed out. With PostgreSQL away it is handed out all the same.
+- A job is leased in Redis, then marked in PostgreSQL, then handed out. With PostgreSQL away, or its row locked,
+  it is handed out all the same.
 - With Redis away only jobs are handed out that came since: the others are in its queues, and other brokers will have them.
 """
 
@@ -49,6 +50,8 @@ class Taking:
         self._token = 0
         self._cut_us: deque[int] = deque(maxlen=CUT_MAX)
         """When jobs were marked as running without an answer: those that are found so marked are this broker's."""
+        self._locked: list[StoredJob] = []
+        """Jobs from memory whose rows are locked: out of the backlog for this round, so that those behind them get their turn."""
 
     async def run(self) -> None:
         """Until `stop`."""
@@ -84,6 +87,9 @@ class Taking:
                     break
                 count, has_more = await self._serve(job_types, group, limit)
                 left -= count
+        if self._locked:
+            self._parts.backlog.add(self._locked, self._parts.now_us)
+            self._locked.clear()
         for session, claim in impatient:
             if session.claim is claim:
                 sessions.end_claim(session)
@@ -153,7 +159,7 @@ class Taking:
         unfit = {
             job_id: "duplicate: the job has ended"
             for job_id, row in known.items()
-            if row.has_ended or row.started_us not in self._cut_us
+            if row.has_ended or (is_strict and row.started_us not in self._cut_us)
         }
         missing = [job for job in rest if job.job_id not in known]
         if missing:
@@ -161,6 +167,9 @@ class Taking:
             unfit |= {
                 job_id: error.text for job_id, error in (await parts.rows.insert_missing(missing)).items()
             }
+        if is_strict:
+            waiting = {job_id for job_id, row in known.items() if row.status.lower() == "queued"}
+            self._locked += [job for job in rest if job.job_id in waiting and job.job_id in unfit]
         return unfit
 
     async def _set_aside(self, queued: bytes, reason: str, job: StoredJob | None = None) -> None:
