@@ -129,7 +129,7 @@ class Deployment:
     async def letters(self) -> AsyncIterator[StoredJob]:
         for job_type in (await self.redis.dead_letter_lists()).fit:
             start = 0
-            while page := await self.redis.dead_letters(job_type, start):
+            while page := await self.redis.remains.letters(job_type, start):
                 start += len(page)
                 for entry in page:
                     job = self._letter(entry)

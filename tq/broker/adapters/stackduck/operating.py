@@ -56,7 +56,9 @@ SELECT lower(status) AS status, job_type, COALESCE(priority, 2) AS rank,
 FROM jobs GROUP BY 1, 2, 3, 4, 5
 """
 _ENDED_BY_TYPE = f"""
-SELECT job_type, array_agg(id::text) AS ids, bool_or(lower(status) = 'cancelled') AS has_cancelled
+SELECT job_type, array_agg(id::text) AS ids, array_agg((EXTRACT(EPOCH FROM
+         CASE WHEN completed_at BETWEEN 'epoch' AND '9999-01-01' THEN completed_at END) * 1000000)::bigint) AS ended_us,
+       bool_or(lower(status) = 'cancelled') AS has_cancelled
 FROM jobs WHERE id = ANY($1::uuid[]) AND lower(status) IN {ENDED} GROUP BY 1
 """
 
@@ -235,8 +237,9 @@ class Operating:
         self._need_redis()
         values: list[object] = [(self._parts.clock.now_ms() - request.older_than_ms) * 1000]
         where = f"updated_at <= $1::timestamptz AND {where_of(request.state, request.task_type, values)}"
+        order = "ORDER BY completed_at" if request.state == DEAD_LETTER else ""  # as their list is read
         rows = await self._parts.rows.fetch(
-            f"SELECT id FROM jobs WHERE {where} LIMIT {request.limit}", *values
+            f"SELECT id FROM jobs WHERE {where} {order} LIMIT {request.limit}", *values
         )
         ids = [row["id"] for row in rows]
         if request.state in LIVE_STATES:
@@ -279,10 +282,10 @@ class Operating:
         self._need_redis()
         remains = self._parts.redis.remains
         for group in await self._parts.rows.fetch(_ENDED_BY_TYPE, ids):
-            named = {each.encode() for each in group["ids"]}
+            named = dict(zip(map(str.encode, group["ids"]), group["ended_us"], strict=True))
             await remains.drop_letters(group["job_type"], named)
             if group["has_cancelled"]:
-                await remains.drop_queued(group["job_type"], named)
+                await remains.drop_queued(group["job_type"], named.keys())
         rows = await self._parts.rows.fetch(
             "WITH gone AS (DELETE FROM jobs WHERE id = ANY($1::uuid[]) AND"
             f" lower(status) IN {ENDED} RETURNING id),"

@@ -307,10 +307,6 @@ class RedisQueue:
         async for member, _ in self._line.each(self._line.client.zscan, QUEUE_PREFIX + job_type):
             yield member
 
-    async def dead_letters(self, job_type: str, start: int) -> list[bytes]:
-        """Some entries of a dead-letter list, newest first; none only when there are no more."""
-        return await self._first(DLQ_PREFIX + job_type, "", "", start)
-
     async def _first(self, key: str, low: str, high: Argument, offset: int = 0) -> list[bytes]:
         return list(await self._line.ask(self._some(keys=[key], args=[low, high, offset, PAGE, PAGE_BYTES])))
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Set
+from collections.abc import Mapping, Set
 
 from tq.broker.adapters.stackduck import scripts
 from tq.broker.adapters.stackduck.portions import PAGE, PAGE_BYTES
 from tq.broker.adapters.stackduck.redis_line import RedisLine
-from tq.broker.compat.stackduck.stored import DLQ_PREFIX, QUEUE_PREFIX
+from tq.broker.compat.stackduck.stored import DLQ_PREFIX, QUEUE_PREFIX, parse_time
 
+_FAILED_AT = re.compile(rb'"failed_at":"([^"]*)"')
 _JOB_ID = re.compile(rb'"job_id":"([^"]*)"')
 """The first in a dead letter is its own: the payload comes after it."""
 
@@ -30,16 +31,35 @@ class Remains:
             if member.removeprefix(b'{"id":"')[:36] in ids:
                 await line.ask(line.client.zrem(key, member))
 
-    async def drop_letters(self, job_type: str, ids: Set[bytes]) -> None:
-        """A job has one for each time it was given up, however it ended at last."""
+    async def letters(self, job_type: str, start: int, *, oldest_first: bool = False) -> list[bytes]:
+        """Some entries of a dead-letter list, newest first; none only when there are no more."""
+        args = ["", "back" if oldest_first else "", start, PAGE, PAGE_BYTES]
+        return list(await self._line.ask(self._some(keys=[DLQ_PREFIX + job_type], args=args)))
+
+    async def drop_letters(self, job_type: str, ended_us: Mapping[bytes, int | None]) -> None:
+        """A job has one for each time it was given up, however it ended at last.
+
+        ended_us: job id -> when that was. The list is read from its old end, until each job's letter of that time is found.
+        """
         line, key = self._line, DLQ_PREFIX + job_type
         if await line.ask(line.client.type(key)) != b"list":
             return
+        sought = set(ended_us)
         start, length = 0, await line.ask(line.client.llen(key))
-        while page := await line.ask(self._some(keys=[key], args=["", "", start, PAGE, PAGE_BYTES])):
+        while sought and (page := await self.letters(job_type, start, oldest_first=True)):
             pipe = line.client.pipeline(transaction=False)
             for entry in page:
-                if (found := _JOB_ID.search(entry)) and found[1] in ids:
-                    pipe.lrem(key, 1 if 2 * start < length else -1, entry)  # from the nearer end
+                if (found := _JOB_ID.search(entry)) and found[1] in ended_us:
+                    pipe.lrem(key, -1 if 2 * start < length else 1, entry)  # from the nearer end
+                    if _is_last(entry, ended_us[found[1]]):
+                        sought.discard(found[1])
             dropped = len(await line.ask(pipe.execute()))
             start, length = start + len(page) - dropped, length - dropped
+
+
+def _is_last(letter: bytes, ended_us: int | None) -> bool:
+    found = _FAILED_AT.search(letter)
+    try:
+        return found is not None and ended_us is not None and parse_time(found[1].decode()) >= ended_us
+    except ValueError:
+        return False

@@ -168,13 +168,16 @@ return out
 )
 
 SOME = """
--- KEYS: a set with scores, or a list. ARGV: lowest score, or '' for a list; highest; first entry, most entries, most bytes. Returns
--- the entries from the first on; at least one, if there is one.
+-- KEYS: a set with scores, or a list. ARGV: lowest score, or '' for a list; highest, or 'back' to read a list from its end;
+-- first entry, most entries, most bytes. Returns the entries from the first on; at least one, if there is one.
 local first, last, step, bytes, out = tonumber(ARGV[3]), tonumber(ARGV[3]) + tonumber(ARGV[4]), 1, 0, {}
 while first < last do
   local some = math.min(step, last - first)
   local found
-  if ARGV[1] == '' then found = redis.call('LRANGE', KEYS[1], first, first + some - 1)
+  if ARGV[2] == 'back' then
+    found = {}
+    for _, entry in ipairs(redis.call('LRANGE', KEYS[1], -first - some, -first - 1)) do table.insert(found, 1, entry) end
+  elseif ARGV[1] == '' then found = redis.call('LRANGE', KEYS[1], first, first + some - 1)
   else found = redis.call('ZRANGEBYSCORE', KEYS[1], ARGV[1], ARGV[2], 'LIMIT', first, some) end
   for _, entry in ipairs(found) do
     if bytes > tonumber(ARGV[5]) then return out end
