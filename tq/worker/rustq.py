@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, cast
 
+from tq import ids
 from tq.client.aio import AsyncClient
 from tq.client.durations import duration_s
 from tq.client.info import TaskInfo
@@ -81,14 +82,20 @@ class BrokerEngine:
         await self._client.submit_tasks([task_of(new, self._queue) for new in jobs])
 
     async def get_job(self, job_id: str) -> Job | None:
-        try:
-            return job_of(await self._client.get_task(job_id, with_payload=True))
-        except TaskNotFound:
-            return None
+        task = await self._task(job_id, with_payload=True)
+        return None if task is None else job_of(task)
 
     async def get_job_status(self, job_id: str) -> JobStatus | None:
+        task = await self._task(job_id, with_payload=False)
+        return None if task is None else status_of(task)
+
+    async def _task(self, job_id: str, *, with_payload: bool) -> TaskInfo | None:
         try:
-            return status_of(await self._client.get_task(job_id))
+            ids.from_text(job_id)
+        except BadRequest:
+            return None  # no task has such an id
+        try:
+            return await self._client.get_task(job_id, with_payload=with_payload)
         except TaskNotFound:
             return None
 
