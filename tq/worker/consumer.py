@@ -71,6 +71,12 @@ class Consumer:
         """(task type, cause) -> how many attempts ended so."""
         self.run_ms: Counter[str] = Counter()
         """task type -> milliseconds its attempts took together."""
+        self.retried = 0
+        self.failed_for_good = 0
+
+    def ended_by(self, cause: int) -> int:
+        """How many attempts of any type ended so. From any thread."""
+        return sum(self.ended[name, cause] for name in self._registry)
 
     @property
     def running(self) -> int:
@@ -211,7 +217,7 @@ class Consumer:
         )
 
     def _report(self, run: Run, ending: Ending, took_ms: int) -> None:
-        """A line for what went wrong: an error when it was the last attempt, a warning when a retry follows.
+        """A count and a line for what went wrong: an error when it was the last attempt, a warning when a retry follows.
 
         What a handler's exception says is not told, only its type: it may quote the payload. It is in the task.
         """
@@ -228,6 +234,8 @@ class Consumer:
                 self._log.warning("task_slow", f"{name} took {took_ms / 1000:.1f} s", **fields)
             return
         is_last = ending.cause == FATAL or delivery.attempt > delivery.max_retries
+        self.failed_for_good += is_last
+        self.retried += not is_last
         if self._flood.lets("error" if is_last else "warning", "task_failed", name):
             found = _ERROR_TYPE.match(ending.error) if ending.cause in (ERROR, FATAL) else None
             what = f": {found[0]}" if found else ""

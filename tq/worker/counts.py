@@ -9,7 +9,7 @@ class Counts(NamedTuple):
     """What a worker did and does.
 
     slots: its concurrency. abandoned: handlers given up that still hold a thread or a loop. unsettled: endings the
-    broker has not answered for. connected: 1 while registered.
+    broker has not answered for. connected: 1 while registered. The last four count attempts by how they ended here.
     """
 
     slots: int
@@ -20,3 +20,7 @@ class Counts(NamedTuple):
     unsettled: int
     reconnects: int
     connected: int
+    completed: int
+    retried: int
+    failed_for_good: int
+    handed_back: int

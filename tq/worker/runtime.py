@@ -28,6 +28,7 @@ from tq.worker.app import App
 from tq.worker.consumer import ABANDONED_MAX, Consumer
 from tq.worker.counts import Counts
 from tq.worker.definition import Definition, Kind
+from tq.worker.ending import DONE, RELEASED
 from tq.worker.lanes.lane import Lane
 from tq.worker.lanes.loops import LoopLane
 from tq.worker.lanes.processes import ProcessLane
@@ -170,6 +171,10 @@ class Worker:
             unsettled=self._settler.count,
             reconnects=self._uplink.reconnects,
             connected=int(self._uplink.is_registered),
+            completed=self._consumer.ended_by(DONE),
+            retried=self._consumer.retried,
+            failed_for_good=self._consumer.failed_for_good,
+            handed_back=self._consumer.ended_by(RELEASED),
         )
 
     # ------------------------------------------------------------ the uplink's side (Session)

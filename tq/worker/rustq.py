@@ -7,8 +7,7 @@ entry point `tq.rustq.engines` leads here.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, cast
 
 from tq import ids
@@ -27,7 +26,6 @@ from tq.client.task import Task
 from tq.errors import BadRequest, BrokerUnavailable, TaskNotFound, Unsupported
 from tq.task import TIMEOUT_MS_MAX, State
 from tq.worker.app import App
-from tq.worker.context import current
 from tq.worker.control import Fatal
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker
 from tq.worker.runtime import WorkerOptions as RuntimeOptions
@@ -145,8 +143,10 @@ class BrokerWorker:
     def metrics(self) -> WorkerMetrics:
         counts = self._counts
         if self._worker is not None:
-            counts.active_tasks = self._worker.counts.running
-            counts.reconnects = self._worker.counts.reconnects
+            now = self._worker.counts
+            counts.active_tasks, counts.reconnects = now.running, now.reconnects
+            counts.completed, counts.handed_back = now.completed, now.handed_back
+            counts.retried, counts.set_aside = now.retried, now.failed_for_good
         counts.available_slots = counts.max_concurrency - counts.active_tasks
         return counts
 
@@ -163,11 +163,10 @@ class BrokerWorker:
         async def run(payload: bytes) -> bytes:
             data = self._decoded(handler, payload)
             call = cast("AsyncHandler", handler.function)
-            with self._counting():
-                # What handlers share with the rest of the program belongs to the loop the worker was run on.
-                running = asyncio.run_coroutine_threadsafe(_exit_of(call, data), home)
-                if (error := await asyncio.wrap_future(running)) is not None:
-                    raise error
+            # What handlers share with the rest of the program belongs to the loop the worker was run on.
+            running = asyncio.run_coroutine_threadsafe(_exit_of(call, data), home)
+            if (error := await asyncio.wrap_future(running)) is not None:
+                raise error
             return b""
 
         return run
@@ -175,8 +174,7 @@ class BrokerWorker:
     def _sync_run(self, handler: Handler) -> Callable[[bytes], bytes]:
         def run(payload: bytes) -> bytes:
             data = self._decoded(handler, payload)
-            with self._counting():
-                call_plain(handler.function, data)
+            call_plain(handler.function, data)
             return b""
 
         return run
@@ -185,22 +183,7 @@ class BrokerWorker:
         try:
             return decoded(handler, payload)
         except Unfit as unfit:
-            self._counts.set_aside += 1
             raise Fatal(str(unfit)) from unfit
-
-    @contextmanager
-    def _counting(self) -> Iterator[None]:
-        """Count how the handler's run ended."""
-        try:
-            yield
-        except (Exception, SystemExit, KeyboardInterrupt):
-            context = current()
-            if context.attempt <= context.max_retries:
-                self._counts.retried += 1
-            else:
-                self._counts.set_aside += 1
-            raise
-        self._counts.completed += 1
 
 
 async def _exit_of(function: AsyncHandler, data: object) -> BaseException | None:
