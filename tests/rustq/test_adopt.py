@@ -83,7 +83,9 @@ def test_a_dry_run_counts_and_changes_nothing_and_the_run_moves_everything_once(
 
     first = adopt(deployment, broker)
     assert {name: first[name] for name in moved} == moved
+    foreseen = adopt(deployment, broker, "--dry-run")
     second = adopt(deployment, broker)
+    assert foreseen == second | {"dry_run": True}
     assert (second["moved"], second["messages"], second["unreadable"]) == (0, 1, 1)
     kept = Admin(broker).document("status", ids["completed"])
     assert (kept["status"], kept["retry_count"]) == ("completed", 2)

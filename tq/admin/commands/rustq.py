@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,7 +19,7 @@ from tq.admin.session import ask, changing, options_of, refuse, say
 from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.values import usage_errors
 from tq.clock import SystemClock
-from tq.errors import TqError
+from tq.errors import TaskNotFound, TqError
 
 if TYPE_CHECKING:
     from tq.client.rustq.adoption import Adoption
@@ -64,9 +65,9 @@ def adopt(
 
             asyncio.run(_run(adoption, may_share=force or dry_run))
         except (TqError, KeyboardInterrupt):
-            say(
-                f"tq-admin: {words.number(adoption.counts['moved'])} jobs were moved before this; run it again"
-            )
+            if not dry_run:
+                moved = words.number(adoption.counts["moved"])
+                say(f"tq-admin: {moved} jobs were moved before this; run it again")
             raise
     _show(context, adoption)
     if adoption.types_left:
@@ -92,10 +93,10 @@ def _adoption(
         from tq.client.rustq.plugins import storage_of
 
         async def submit(tasks: Sequence[Task]) -> int:
-            return await to_thread(_submit, client, tasks)
+            return await to_thread(_known if is_dry else _submit, client, tasks)
 
         async def bring_in(tasks: Sequence[EndedTask]) -> int:
-            return await to_thread(_import, client, tasks)
+            return await to_thread(_known if is_dry else _import, client, tasks)
 
         return Adoption(
             names=names_of(queue),
@@ -140,6 +141,19 @@ def _import(client: Client, tasks: Sequence[EndedTask]) -> int:
     from tq.client.batches import imports
 
     return sum(ask(client, request, verbs.Changed).skipped for request in imports(tasks))
+
+
+def _known(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
+    """How many of them the broker has."""
+    from tq.client.task import Task
+
+    known = 0
+    for task in tasks:
+        task_id = task.spec_with(b"").task_id if isinstance(task, Task) else task.task_id
+        with suppress(TaskNotFound):
+            client.call(verbs.GetTask(task_id, with_result=False))
+            known += 1
+    return known
 
 
 def _show(context: typer.Context, adoption: Adoption) -> None:

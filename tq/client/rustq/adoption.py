@@ -59,7 +59,7 @@ COUNTS = (
 
 @dataclass
 class Adoption:
-    """One run. submit, bring_in: how tasks get into the broker; neither is called when is_dry.
+    """One run. submit, bring_in: how tasks get into the broker; when is_dry they must only count.
 
     job_types: of the documents that do not say their queue (rustq's never do) those of these types are taken; empty =
         those of the messages that were found in the queue. on_step: told how many jobs each step dealt with.
@@ -189,12 +189,12 @@ class Adoption:
         tasks = self._fitting(
             jobs, lambda job: task_of(job, self.names.main, 0 if are_due else self._left_ms(job))
         )
-        existing = await self.submit(tasks) if tasks and not self.is_dry else 0
+        existing = await self.submit(tasks) if tasks else 0
         return self._count(len(tasks), existing)
 
     async def _move_ended(self, jobs: Sequence[Job], status: JobStatus) -> None:
         tasks = self._fitting(jobs, lambda job: ended_of(job, self.names.main, status))
-        existing = await self.bring_in(tasks) if tasks and not self.is_dry else 0
+        existing = await self.bring_in(tasks) if tasks else 0
         self.counts[status.value.lower()] += self._count(len(tasks), existing)
 
     def _fitting(self, jobs: Sequence[Job], task_for: Callable[[Job], Each]) -> list[Each]:
