@@ -109,6 +109,8 @@ def test_a_rounded_delay_is_never_shorter_and_at_most_one_percent_longer(delay: 
         lambda: BackoffStrategy.custom([]),
         lambda: BackoffStrategy.fixed("60d"),
         lambda: names_of(""),
+        lambda: names_of("mail\n"),
+        lambda: names_of("b\udcfcro"),
         lambda: names_of("amq.mine"),
         lambda: names_of("x" * 250),
     ],

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -18,6 +19,7 @@ import aio_pika
 from aiormq import exceptions
 from aiormq.abc import AbstractConnection
 from aiormq.channel import Channel
+from pamqp.constants import DOMAIN_REGEX
 
 from tq.addresses import check_address
 from tq.client.routing import Rng, back_off_s
@@ -80,6 +82,7 @@ class Link:
 
     def __init__(self, url: str, name: str, rng: Rng, context: ssl.SSLContext | None = None) -> None:
         """url: amqp:// or amqps://. name: what RabbitMQ's lists show. Raises BadRequest."""
+        _allow_all_queue_names()
         self._url = amqp_url(url)
         self._host = unquote(urlsplit(url).path.removeprefix("/")) or "/"
         self._name = name
@@ -175,6 +178,11 @@ class Link:
                     await answered(connection.close())
 
     close = drop
+
+
+def _allow_all_queue_names() -> None:
+    """RabbitMQ and rustq take any UTF-8, the library some of ASCII. It has one rule for the whole process, and no option."""
+    DOMAIN_REGEX["queue-name"] = re.compile(".*")
 
 
 async def _declare(channel: Channel, declaration: Declaration, *, passive: bool) -> None:

@@ -8,6 +8,7 @@ mail.tq.delay.2000      waits for so many milliseconds, then goes to `mail`; del
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -65,6 +66,8 @@ def names_of(queue: str) -> QueueNames:
         raise BadRequest(f"the queue's name is {queue!r:.80}; it is a text of 1 to {QUEUE_BYTES_MAX} bytes")
     if queue.startswith("amq."):
         raise BadRequest(f"the queue's name is {queue!r:.80}; RabbitMQ keeps amq. for itself")
+    if re.search(r"[\r\n\ud800-\udfff]", queue):  # RabbitMQ drops line breaks from the name it declares
+        raise BadRequest(f"the queue's name is {queue!r:.80}; it is one line of valid Unicode")
     return QueueNames(queue)
 
 
