@@ -157,7 +157,7 @@ class Brokers:
                 "secret": SECRET,
                 "election_timeout_ms": self._election_ms,
             },
-            "api": {"rest_port": None, "grpc_port": None},
+            "api": {"rest_port": own.rest_port, "grpc_port": own.grpc_port},
         }
         return json.dumps(config)  # which is YAML
 

@@ -1,8 +1,8 @@
 """A network of loopback addresses with a gate in front of every node: it works on every machine, without rights.
 
 Node k listens at 127.0.1.k and is known as 127.0.2.k, where its gate listens at the same ports and carries every byte
-on. Who dials a node's Raft port says so in the hello of the peers' protocol, which the gate reads; who dials the
-other port is a client. So a connection belongs to a pair of names and its two directions to two ways, and each can be
+on. Who dials a node's Raft port says so in the hello of the peers' protocol, which the gate reads; who dials
+another port is a client. So a connection belongs to a pair of names and its two directions to two ways, and each can be
 held, slowed or broken by itself. What a gate cannot do is lose a packet: TCP's own time-outs never go off behind it.
 
 Gates run on an event loop in a thread of their own: a harness that is busy must not look like a slow network.
@@ -34,7 +34,9 @@ _Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Corou
 class Gates:
     """Serves `network.Network`. Made, it is open."""
 
-    def __init__(self, nodes: Sequence[str]) -> None:
+    def __init__(self, nodes: Sequence[str], *, all_doors: bool = False) -> None:
+        """all_doors: the nodes serve REST and gRPC, too."""
+        self._all_doors = all_doors
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="gates", daemon=True)
         self._thread.start()
@@ -69,18 +71,25 @@ class Gates:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_SECONDS)
 
     async def _open(self, node: str, host: str, known_as: str) -> Seat:
-        """One gate for clients and one for peers, at ports that the system chose."""
+        """A gate for each door of clients and one for peers, at ports that the system chose."""
 
-        async def from_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await self._carry(reader, writer, (CLIENTS, node), (host, tcp_port), b"")
+        async def open_door() -> int:
+            async def from_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                await self._carry(reader, writer, (CLIENTS, node), (host, port), b"")
+
+            port = await self._listen(known_as, from_client)
+            return port
 
         async def from_peer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             peer, hello = await _hello(reader)
             await self._carry(reader, writer, (peer, node), (host, raft_port), hello)
 
-        tcp_port = await self._listen(known_as, from_client)
+        tcp_port = await open_door()
         raft_port = await self._listen(known_as, from_peer)
-        return Seat(host, known_as, tcp_port, raft_port)
+        seat = Seat(host, known_as, tcp_port, raft_port)
+        if self._all_doors:
+            return seat._replace(rest_port=await open_door(), grpc_port=await open_door())
+        return seat
 
     async def _listen(self, host: str, serve: _Serve) -> int:
         async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

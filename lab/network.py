@@ -15,13 +15,18 @@ CLIENTS = "clients"
 
 
 class Seat(NamedTuple):
-    """Where a node listens and where everybody else finds it; command stands before that of the broker."""
+    """Where a node listens and where everybody else finds it; command stands before that of the broker.
+
+    rest_port, grpc_port: None = that door stays shut.
+    """
 
     host: str
     advertised_host: str
     tcp_port: int
     raft_port: int
     command: tuple[str, ...] = ()
+    rest_port: int | None = None
+    grpc_port: int | None = None
 
     @property
     def client_address(self) -> str:

@@ -73,7 +73,8 @@ async def run(
                 *(brokers, stage.network, workers, history, rng, stage.clocks, operator, load.weigh_down),
                 stage.disks,
             )
-            loading = asyncio.create_task(load.run(submitters=options.submitters))
+            seats = [stage.network.seat(name) for name in brokers.names]
+            loading = asyncio.create_task(load.run(seats, submitters=options.submitters))
             await _strike_on(scene, load, faults, options)
             load.stop()
             await loading

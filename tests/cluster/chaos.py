@@ -114,7 +114,7 @@ def _stage(
         stack.callback(disks.close)
         faults |= DISK_FAULTS
     else:
-        network = Gates(names)
+        network = Gates(names, all_doors=True)
     stack.callback(network.close)
     clocks = Clocks(directory, names)
     data_dir = disks.data_dir if disks is not None else None

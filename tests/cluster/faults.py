@@ -5,7 +5,9 @@ What the context gives is whether a majority can go on working meanwhile.
 
 from __future__ import annotations
 
+import asyncio
 import signal
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
@@ -14,12 +16,15 @@ from typing import TypeAlias
 from lab.network import CLIENTS, Way
 from tests.cluster.partitions import SHAPES, Shape, leaves_majority
 from tests.cluster.scene import Scene
+from tq.broker.foundation import PATIENCE_ELECTIONS
 
 Fault: TypeAlias = Callable[[Scene], AbstractAsyncContextManager[bool]]
 
 DEAD_SECONDS_MAX = 2.0
 WORKER_PAUSE_SECONDS = 12.0
 """Above the grace of a silent worker: its tasks are given to others, and then it wakes up and settles."""
+LEADERLESS_SECONDS = PATIENCE_ELECTIONS + 2.0
+"""Longer than a node looks for a leader on behalf of a request; an election's time-out is a second here."""
 FLAPS = 6
 FLAP_SECONDS_MAX = 0.8
 LATE_SECONDS = (0.01, 0.15)
@@ -87,6 +92,21 @@ async def partitioned_and_killed(scene: Scene) -> AsyncIterator[bool]:
         await scene.pause(DEAD_SECONDS_MAX)
         await scene.start(victim)
         yield leaves_majority(scene.names, ways, leader)
+    finally:
+        await scene.off(scene.network.heal)
+
+
+@asynccontextmanager
+async def follower_deaf(scene: Scene) -> AsyncIterator[bool]:
+    """What it forwards is committed, and it has to answer its callers without ever hearing so."""
+    leader = scene.leader()
+    deaf = scene.rng.choice([name for name in scene.names if name != leader])
+    ways = {(name, deaf) for name in scene.names if name != deaf}
+    await scene.off(partial(scene.network.cut, ways, resets=False))
+    end = time.monotonic() + LEADERLESS_SECONDS
+    try:
+        yield True
+        await asyncio.sleep(end - time.monotonic())
     finally:
         await scene.off(scene.network.heal)
 
@@ -194,6 +214,7 @@ FAULTS: dict[str, Fault] = {
         for name, shape in SHAPES.items()
         for how, resets in (("silent", False), ("reset", True))
     },
+    "a follower deaf for long": follower_deaf,
     "flapping links": flapping,
     "slow links": slow,
     "rolling restart": rolling_restart,

@@ -25,6 +25,10 @@ async def judge(addresses: str, history: History, register: Register) -> None:
             )
             return
         views = await views_of(client.call, [*history.acknowledged, *history.doubtful, *history.refused])
+        # A submit whose caller had given up may arrive after the queue was seen empty.
+        if late := [each for each in history.doubtful & views.keys() if not views[each].has_ended]:
+            await drained(client.call, QUEUE, DRAIN_SECONDS_MAX)
+            views |= await views_of(client.call, late)
     for task_id in history.acknowledged - views.keys():
         history.violated(f"task {task_id.hex()} was acknowledged and is lost")
     for task_id in history.refused & views.keys():

@@ -17,6 +17,7 @@ from tests.cluster.shell import run, try_to
 
 INSIDE = "CHAOS_INSIDE"
 """Environment variable: this process is in namespaces of its own already."""
+REST_PORT, GRPC_PORT = 8080, 9090
 TCP_PORT, RAFT_PORT = 6379, 7379
 CUT, LOCAL = "100", "200"
 """Priorities of routing rules: those that cut come before the one that delivers."""
@@ -54,7 +55,9 @@ class Namespaces:
 
     def seat(self, node: str) -> Seat:
         address = self._address(node)
-        return Seat(address, address, TCP_PORT, RAFT_PORT, ("ip", "netns", "exec", node))
+        return Seat(
+            address, address, TCP_PORT, RAFT_PORT, ("ip", "netns", "exec", node), REST_PORT, GRPC_PORT
+        )
 
     def cut(self, ways: Collection[Way], *, resets: bool) -> None:
         self.heal()

@@ -12,9 +12,11 @@ from lab.cluster import Brokers
 from lab.gates import Gates
 from tests.cluster.campaign import Options, Stage, run
 from tests.cluster.clocks import Clocks
+from tests.cluster.doors import DOORS
 from tests.cluster.faults import FAULTS
 
-SEED = 4
+SEED = 245
+"""One with which `follower_deaf` and the loss of the leader come early: the time is not enough for all faults."""
 STRIKING_SECONDS = 150
 SECONDS_MAX = 480
 """Start, the last fault and the judging come on top: half a minute on a quiet machine, and two on one with a load of 20."""
@@ -26,15 +28,17 @@ FAULTS_LEAST = 10
 @pytest.mark.timeout(SECONDS_MAX)
 def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) -> None:
     print(f"seed {SEED}")
-    with closing(Gates(NODES)) as network:
+    with closing(Gates(NODES, all_doors=True)) as network:
         clocks = Clocks(tmp_path, NODES)
         brokers = Brokers(tmp_path, network, NODES, env=clocks.env, command=clocks.command)
         stage = Stage(tmp_path, brokers, network, clocks)
 
-        history = asyncio.run(run(stage, Options(SEED, STRIKING_SECONDS), FAULTS, print))
+        history = asyncio.run(run(stage, Options(SEED, STRIKING_SECONDS, FAULTS_LEAST), FAULTS, print))
 
     assert history.violations == []
     assert len(history.acknowledged) > 200
+    assert all(history.counts[f"submits by {door}: acknowledged"] for door in DOORS)
     assert history.counts["status reads"] > 20
     assert history.counts["terms with a leader"] > 1
     assert len(history.faults) >= FAULTS_LEAST
+    assert "a follower deaf for long" in history.faults, "choose a seed with which it comes early"

@@ -6,7 +6,11 @@ import asyncio
 import random
 import time
 from collections import OrderedDict
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
+from lab.network import Seat
+from tests.cluster.doors import DOORS
 from tests.cluster.history import History
 from tq import AsyncClient, ids
 from tq.errors import Outcome, TaskNotFound, TqError
@@ -21,6 +25,8 @@ MAX_RETRIES = 100
 HEAVY_BATCH_BYTES, HEAVY_TASKS = 1024**2, 8
 CALL_SECONDS = 6.0
 """Longer than an election, shorter than most faults: some calls must end unknown."""
+DOOR_SUBMITTERS, DOOR_PAUSE_SECONDS = 4, 0.4
+"""For each of REST and gRPC. Several and slow: when a fault strikes, some ask a node before it knows."""
 KEEPALIVE_SECONDS = 2.0
 RECOVERY_SECONDS_MAX = 45.0
 LINEARIZABLE = 2
@@ -42,13 +48,15 @@ class Workloads:
     def client(self) -> AsyncClient:
         return AsyncClient(self._addresses, timeout=CALL_SECONDS, keepalive=KEEPALIVE_SECONDS)
 
-    async def run(self, *, submitters: int) -> None:
+    async def run(self, seats: Sequence[Seat], *, submitters: int) -> None:
         """Until `stop`; what has begun by then is ended."""
         rngs = [random.Random(self._rng.random()) for _ in range(submitters + 1)]
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read_on(rngs.pop()))
             for rng in rngs:
                 group.create_task(self._submit_on(rng))
+            for door in [*DOORS] * DOOR_SUBMITTERS:
+                group.create_task(self._submit_through(door, seats, random.Random(self._rng.random())))
 
     def stop(self) -> None:
         self._stop.set()
@@ -81,6 +89,22 @@ class Workloads:
                 await self._submit(client, tuple(_task(rng) for _ in range(size)))
                 await asyncio.sleep(self._pause)
 
+    async def _submit_through(self, door: str, seats: Sequence[Seat], rng: random.Random) -> None:
+        """To any node, which has to find the leader itself."""
+        loop = asyncio.get_running_loop()
+        with ThreadPoolExecutor(1) as thread:  # the loop's own few are needed to end a fault
+            while not self._stop.is_set():
+                task = _task(rng)
+                failure = await loop.run_in_executor(thread, DOORS[door], rng.choice(seats), task)
+                self._history.counts[f"submits by {door}: {failure or 'acknowledged'}"] += 1
+                if failure is None:
+                    self._acknowledged([task.task_id])
+                elif failure is Outcome.UNKNOWN:
+                    self._history.doubtful.add(task.task_id)
+                else:
+                    self._history.refused.add(task.task_id)
+                await asyncio.sleep(DOOR_PAUSE_SECONDS)
+
     async def _submit(self, client: AsyncClient, tasks: tuple[TaskSpec, ...]) -> bool:
         """Whether it was acknowledged. The client repeats what is safe to repeat; what it then says is final."""
         task_ids = [task.task_id for task in tasks]
@@ -91,11 +115,14 @@ class Workloads:
             return False
         if answered != [ids.to_text(task_id) for task_id in task_ids]:
             self._history.violated(f"a submit of {task_ids} was answered with {answered}")
+        self._acknowledged(task_ids)
+        return True
+
+    def _acknowledged(self, task_ids: list[bytes]) -> None:
         self._history.acknowledged.update(task_ids)
         self._watched.update(dict.fromkeys(task_ids))
         while len(self._watched) > WATCHED_MAX:
             self._watched.popitem(last=False)
-        return True
 
     def _failed(self, task_ids: list[bytes], error: TqError) -> None:
         history = self._history

@@ -1,0 +1,75 @@
+"""One submit through REST or gRPC, as a program without tq's client makes it: to one node, once. Both block.
+
+Only the broker's own word makes a failure definite; a connection that fails or stays silent leaves it unknown.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Callable
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from typing import TypeAlias
+
+import grpc
+
+from lab.network import Seat
+from tq import ids
+from tq.errors import Outcome
+from tq.proto import taskqueue_pb2 as pb
+from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
+from tq.task import TaskSpec
+
+Door: TypeAlias = Callable[[Seat, TaskSpec], Outcome | None]
+"""None = acknowledged."""
+
+CALL_SECONDS = 15.0
+"""Longer than a node looks for a leader: what it says when it gives up must be heard."""
+ONCE_AND_DIRECT = (
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.use_local_subchannel_pool", 1),
+)
+
+
+def by_rest(seat: Seat, task: TaskSpec) -> Outcome | None:
+    body = {
+        "task_id": ids.to_text(task.task_id),
+        "task_type": task.task_type,
+        "queue": task.queue,
+        "payload": base64.b64encode(task.payload).decode(),
+        "max_retries": task.max_retries,
+    }
+    try:
+        with closing(HTTPConnection(seat.advertised_host, seat.rest_port, CALL_SECONDS)) as connection:
+            connection.request(
+                "POST", "/api/v1/tasks", json.dumps(body), {"Content-Type": "application/json"}
+            )
+            with connection.getresponse() as response:
+                answer = json.load(response)
+    except (OSError, HTTPException, json.JSONDecodeError):
+        return Outcome.UNKNOWN
+    return None if response.status in (HTTPStatus.OK, HTTPStatus.CREATED) else Outcome(answer["outcome"])
+
+
+def by_grpc(seat: Seat, task: TaskSpec) -> Outcome | None:
+    spec = pb.TaskSpec(
+        task_id=ids.to_text(task.task_id),
+        task_type=task.task_type,
+        queue=task.queue,
+        payload=task.payload,
+        max_retries=task.max_retries,
+    )
+    with grpc.insecure_channel(f"{seat.advertised_host}:{seat.grpc_port}", ONCE_AND_DIRECT) as channel:
+        stub = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
+        try:
+            stub.SubmitTask(pb.SubmitTaskRequest(task=spec), timeout=CALL_SECONDS)
+        except grpc.RpcError as error:
+            said = {each.key: str(each.value) for each in error.trailing_metadata() or ()}
+            return Outcome(said.get("tq-outcome", Outcome.UNKNOWN))
+    return None
+
+
+DOORS: dict[str, Door] = {"REST": by_rest, "gRPC": by_grpc}
