@@ -65,3 +65,27 @@ def test_small_differences_and_old_words_leave_a_node_its_own_clock() -> None:
     own.step_wall(-YEAR_MS)
 
     assert clock.now_ms() == own.now_ms()
+
+
+@pytest.mark.parametrize("stopped_ms", [4_000, 8_000, 60_000])
+def test_words_that_waited_while_the_node_was_stopped_do_not_set_it_back(stopped_ms: int) -> None:
+    own = ManualClock()
+    clock = ClusterClock(own)
+    clock.told("n2", own.now_ms())
+    for _ in range(3):
+        own.advance(stopped_ms)
+        for said_ms in range(own.now_ms() - stopped_ms, own.now_ms(), 2_000):
+            clock.told("n2", said_ms)
+
+            assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
+
+
+def test_peer_that_stays_behind_is_believed() -> None:
+    own = ManualClock()
+    clock = ClusterClock(own)
+    clock.told("n2", own.now_ms())
+    for _ in range(3):
+        own.advance(2_000)
+        clock.told("n2", own.now_ms() - YEAR_MS)
+
+    assert clock.now_ms() == own.now_ms() - YEAR_MS

@@ -20,6 +20,9 @@ FRESH_MS = 10_000
 """What a peer said longer ago does not count: it is gone, or hangs."""
 TELL_SECONDS = 2.0
 """How often nodes tell each other."""
+DOUBT_MS = 3_000
+"""Longer than from one word to the next. A peer that falls behind is believed once it has said so for this long, with no
+pause as long."""
 
 
 class ClusterClock:
@@ -31,15 +34,22 @@ class ClusterClock:
         self.monotonic_ns: Callable[[], int] = own.monotonic_ns
         self._heard: dict[str, tuple[int, int]] = {}
         """Peer -> its wall clock less our monotonic one, and when it said so."""
+        self._doubted_ms: dict[str, int] = {}
+        """Peer -> since when its words are behind what counts of it."""
         self._is_off = False
 
     def told(self, peer: str, now_ms: int) -> None:
         """A peer says what time it is; a later word takes the place of an earlier one."""
         at_ms = self.monotonic_ms()
-        before_ms, said_ms = self._heard.get(peer, (-1, -FRESH_MS))
-        # What waited behind something large comes late, and makes the peer look behind: its latest time counts a while longer.
-        if now_ms - at_ms >= before_ms or at_ms - said_ms > FRESH_MS // 2:
-            self._heard[peer] = (now_ms - at_ms, at_ms)
+        ahead_ms = now_ms - at_ms
+        before_ms, said_ms = self._heard.get(peer, (ahead_ms, at_ms))
+        since_ms = self._doubted_ms.pop(peer, at_ms)
+        if at_ms - said_ms > DOUBT_MS:
+            since_ms = at_ms
+        # What waited behind something large, or while this process was stopped, comes late and makes the peer look behind.
+        if ahead_ms < before_ms - TOLERANCE_MS // 2 and at_ms - since_ms < DOUBT_MS:
+            ahead_ms, self._doubted_ms[peer] = before_ms, since_ms
+        self._heard[peer] = (ahead_ms, at_ms)
         self._look()
 
     def now_ms(self) -> int:
