@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import ssl
@@ -55,7 +56,15 @@ def test_three_brokers_with_the_sample_are_one_queue(tmp_path: Path, monkeypatch
             assert client.get_task(task_id).task_type == "t"
             assert {member.node_id for member in client.cluster().members} == set(NODES)
 
+        before = shown_at(seats[0])
         renewed = authority.issue("broker")
+        broken = re.sub(r"tls_key_path: .*", f"tls_key_path: {authority.issue('other').key}", sample)
+        (tmp_path / "cluster.yaml").write_text(broken)
+        os.kill(brokers[0].pid, signal.SIGHUP)
+        brokers[0].wait_for_event("reload_refused")
+        assert shown_at(seats[0]) == before
+
+        (tmp_path / "cluster.yaml").write_text(sample)
         for broker, seat in zip(brokers, seats, strict=True):
             os.kill(broker.pid, signal.SIGHUP)
             broker.wait_for_event("reloaded")

@@ -160,6 +160,7 @@ class Node:
         Raises ConfigProblems; then nothing has changed.
         """
         assert self._door is not None
+        use = await self._security.prepare(config)
         if self._member is not None:
             try:
                 await asyncio.to_thread(self._member.renew_certificates)
@@ -167,7 +168,7 @@ class Node:
                 text = f"the certificates cannot be used: {error.strerror or error}"
                 remedy = "give PEM files of a certificate, its key, and its authority"
                 raise ConfigProblems([Problem("settings", 0, 0, "raft.tls_cert", text, remedy)]) from error
-        await self._security.reload(config)
+        use()
         self._door.expel_strangers()
 
     async def stop(self, hurry: asyncio.Event) -> None:

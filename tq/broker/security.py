@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
 from tq.broker.access import Access, OpenAccess, Permission, principal
@@ -40,12 +40,13 @@ class Security:
             )
             self.access = self._keys
 
-    async def reload(self, config: BrokerConfig) -> None:
-        """Take keys and certificates from here. Raises ConfigProblems; then nothing has changed.
+    async def prepare(self, config: BrokerConfig) -> Callable[[], None]:
+        """Read keys and certificates from here; nothing changes until what is returned is called. Raises ConfigProblems.
 
         Whether there are keys, TLS and client certificates at all stays as it was: that takes a restart.
         """
         tls, files = self.tls, _files_of(config.api)
+        loaded = None
         if tls is not None and files is not None:
             if (files.client_ca_path is None) != (tls.files.client_ca_path is None):
                 files = files._replace(client_ca_path=tls.files.client_ca_path)
@@ -53,9 +54,14 @@ class Security:
                 loaded = await asyncio.to_thread(tls.load, files)
             except TlsUnusable as error:
                 raise _problem(error) from error
-            tls.use(loaded)
-        if self._keys is not None and config.auth.enabled:
-            self._keys.replace(_keys_of(config.auth))
+
+        def use() -> None:
+            if tls is not None and loaded is not None:
+                tls.use(loaded)
+            if self._keys is not None and config.auth.enabled:
+                self._keys.replace(_keys_of(config.auth))
+
+        return use
 
     def close(self) -> None:
         """Keys that are being checked get no verdict any more."""
