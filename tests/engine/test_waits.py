@@ -9,8 +9,19 @@ import pytest
 
 from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
 from tq.errors import BrokerUnavailable, TaskNotFound
-from tq.task import COMPLETED, PENDING, Cause, TaskView
-from tq.verbs import Cancel, ForgetMany, GetTask, ListTasks, Retry, Settle, SettleItem
+from tq.task import CANCELLED, COMPLETED, PENDING, Cause, TaskView
+from tq.verbs import (
+    Cancel,
+    ForgetMany,
+    GetTask,
+    ListTasks,
+    Purge,
+    Retry,
+    Settle,
+    SettleItem,
+    TaskEnded,
+    Watch,
+)
 
 WAIT_MS = 300_000
 
@@ -104,5 +115,20 @@ def test_a_wait_that_is_over_while_the_end_of_its_task_is_read_is_answered_once(
         view = await asyncio.wait_for(wait, WAIT_SECONDS)
         assert isinstance(view, TaskView)
         assert (view.state, view.result) == (COMPLETED, b"r")
+
+    with_engine(run)
+
+
+def test_who_watches_a_task_that_is_purged_is_told_that_it_was_cancelled() -> None:
+    async def run(engine: Engine) -> None:
+        [task_id] = await engine.submit(spec())
+        await engine.call(Watch((task_id,)))
+
+        await engine.call(Purge(PENDING, 0))
+        await engine.call(ListTasks())  # behind the read of its end
+
+        [push] = engine.peer.pushes
+        assert isinstance(push, TaskEnded)
+        assert [(view.task_id, view.state) for view in push.tasks] == [(task_id, CANCELLED)]
 
     with_engine(run)

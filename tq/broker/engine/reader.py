@@ -16,7 +16,7 @@ from tq.broker.engine.lists import plan_list, read_page
 from tq.broker.engine.page_room import PageRoom
 from tq.broker.engine.reads import Reads, as_error
 from tq.broker.engine.roster import Roster
-from tq.broker.engine.views import PageViews, ViewReader, has_past, live_view
+from tq.broker.engine.views import PageViews, ViewReader, forgotten_view, has_past, live_view
 from tq.broker.engine.waiters import Tell, Waiters
 from tq.broker.engine.waits import Waits
 from tq.broker.machine.effects import Outcome
@@ -25,7 +25,7 @@ from tq.broker.machine.machine import Machine
 from tq.broker.storage.store import Store
 from tq.errors import TaskNotFound, TqError
 from tq.ids import to_text
-from tq.task import TaskView
+from tq.task import COMPLETED, TaskView
 from tq.verbs import (
     GetTask,
     GroupDeadLetters,
@@ -134,28 +134,31 @@ class Reader:
 
     def tell(self, outcome: Outcome) -> None:
         """Tell those who wait for tasks this entry ended. Its rows are on their way to the disk, and read behind."""
-        awaited = [head.task_id for head in outcome.ended if self._waiters.is_awaited(head.task_id)]
+        awaited = {head.task_id: head for head in outcome.ended if self._waiters.is_awaited(head.task_id)}
         if not awaited:
             return
-        waiting = [(task_id, *self._waiters.take(task_id)) for task_id in awaited]
+        waiting = [(head, *self._waiters.take(task_id)) for task_id, head in awaited.items()]
 
         def read(result: list[tuple[bytes, TaskView | None]] | Exception) -> None:
             if isinstance(result, Exception):
                 return
             self._tell_all(waiting, dict(result))
 
-        self._reads.call(lambda: self._read_ended(awaited), read)
+        self._reads.call(lambda: self._read_ended(list(awaited)), read)
 
     def _tell_all(
-        self, waiting: list[tuple[bytes, list[Peer], list[Tell]]], views: dict[bytes, TaskView | None]
+        self, waiting: list[tuple[Head, list[Peer], list[Tell]]], views: dict[bytes, TaskView | None]
     ) -> None:
         pushes: dict[Peer, list[TaskView]] = {}
-        for task_id, peers, tells in waiting:
+        for head, peers, tells in waiting:
+            task_id = head.task_id
             for tell in tells:
                 tell()
             view = views[task_id]
+            if view is None and head.state > COMPLETED and task_id not in self._state.heads:
+                view = forgotten_view(head)
             if view is None:
-                # Ended and brought back, or forgotten, before it could be read: wait on, or hear nothing.
+                # Ended and brought back, or its result forgotten, before it could be read: wait on, or hear nothing.
                 for peer in peers:
                     if task_id in self._state.heads:
                         self._waiters.watch(peer, task_id)

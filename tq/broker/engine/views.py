@@ -18,6 +18,12 @@ def live_view(machine: Machine, head: Head, progress: tuple[int, str] | None = N
     return _view(head, machine.why_waiting(head), progress)
 
 
+def forgotten_view(head: Head) -> TaskView:
+    """What is left to tell of a task that ended without a result, and whose rows are gone."""
+    reason = "it was purged"
+    return _view(head, reason, None)._replace(error=reason, ended_ms=head.updated_ms)
+
+
 class PageViews:
     """`live_view` for the tasks of one page: why they wait is worked out once for all pending ones of a kind."""
 
