@@ -101,7 +101,7 @@ class TaskSpec(NamedTuple):
 
     task_id: 16 bytes, made by the client, so that sending again is safe.
     schedule_at_ms: wall time before which it is not handed out; 0 = at once.
-    delay_ms: the same counted from the broker's clock at arrival; used when schedule_at_ms is 0.
+    delay_ms: the same counted from the broker's clock at arrival; one of the two.
     timeout_ms: longest run time of one attempt, 1 to TIMEOUT_MS_MAX.
     retry: None = DEFAULT_RETRY.
     dependencies: ids of tasks that exist already or stand earlier in the same batch.

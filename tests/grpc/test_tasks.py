@@ -142,6 +142,7 @@ def test_batch_is_answered_in_order_and_taken_whole_or_not_at_all() -> None:
         ({"timeout_seconds": float("nan")}, "task.timeout_seconds"),
         ({"timeout_seconds": 1e300}, "task.timeout_seconds"),
         ({"delay_seconds": -1.0}, "task.delay_seconds"),
+        ({"schedule_at": Timestamp(seconds=5), "delay_seconds": 1}, "task.schedule_at: and delay_seconds"),
         ({"schedule_at": Timestamp(seconds=-5)}, "task.schedule_at"),
         ({"schedule_at": Timestamp(seconds=2**62)}, "task.schedule_at"),
         ({"retry": pb.RetryPolicy(strategy=pb.RetryPolicy.CUSTOM)}, "task.retry.delays_seconds"),

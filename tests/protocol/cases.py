@@ -97,7 +97,7 @@ FULL_TASK = TaskSpec(
     queue="images",
     priority=255,
     schedule_at_ms=1_700_000_000_000,
-    delay_ms=1,
+    delay_ms=0,
     timeout_ms=60_000,
     max_retries=0,
     retry=RetryPolicy(CUSTOM, 1_000, 1_500, 60_000, 0, (1_000, 5_000)),
@@ -190,7 +190,7 @@ CASES = [
     Case(Submit((TaskSpec(A, "echo", b"hi"), FULL_TASK)),
          "000000b3 01 9201929fc410000102030405060708090a0b0c0d0e0fa46563686fc4026869a764656661756c"
          "74cc960000ce000493e003c09000a000809fc410101112131415161718191a1b1c1d1e1fa6726573697a65c4"
-         "0200ffa6696d61676573ccffcf0000018bcfe5680001cdea60009603cd03e8cd05dccdea600092cd03e8cd13"
+         "0200ffa6696d61676573ccffcf0000018bcfe5680000cdea60009603cd03e8cd05dccdea600092cd03e8cd13"
          "8891c410000102030405060708090a0b0c0d0e0fcf0000e677d21fdbffa76772c3b6c39f65ce0036ee8081a6"
          "74656e616e74a161"),
     Case(GetTask(A, 30_000, True, 2, False),

@@ -97,24 +97,28 @@ policies = st.builds(
     st.integers(0, 1000),
     listed(delays),
 )
-tasks = st.builds(
-    TaskSpec,
-    ids,
-    names,
-    blobs,
-    queue=names,
-    priority=st.integers(0, 255),
-    schedule_at_ms=times,
-    delay_ms=delays,
-    timeout_ms=st.integers(1, 30 * 24 * 3600 * 1000),
-    max_retries=st.integers(0, 1000),
-    retry=st.none() | policies,
-    dependencies=listed(ids, distinct=lambda value: value),
-    expires_at_ms=times,
-    unique_key=lines,
-    unique_ttl_ms=delays,
-    metadata=maps,
-).map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
+tasks = (
+    st.builds(
+        TaskSpec,
+        ids,
+        names,
+        blobs,
+        queue=names,
+        priority=st.integers(0, 255),
+        schedule_at_ms=times,
+        delay_ms=delays,
+        timeout_ms=st.integers(1, 30 * 24 * 3600 * 1000),
+        max_retries=st.integers(0, 1000),
+        retry=st.none() | policies,
+        dependencies=listed(ids, distinct=lambda value: value),
+        expires_at_ms=times,
+        unique_key=lines,
+        unique_ttl_ms=delays,
+        metadata=maps,
+    )
+    .map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
+    .map(lambda task: task._replace(delay_ms=0) if task.schedule_at_ms else task)
+)
 plain_tasks = st.tuples(ids, names, blobs).map(lambda fields: TaskSpec(*fields))
 ended_tasks = st.builds(
     EndedTask,

@@ -62,6 +62,10 @@ TASK_FAULTS: list[tuple[dict[str, object], str]] = [
         {"schedule_at_ms": limits.TIME_MS_MAX + 1},
         "tasks[0].schedule_at_ms: 253402300800000 is out of range; 0 to 253402300799999",
     ),
+    (
+        {"schedule_at_ms": 1, "delay_ms": 1},
+        "tasks[0].schedule_at_ms: and delay_ms are both given; one of them says when",
+    ),
     ({"delay_ms": -1}, "tasks[0].delay_ms: -1 is out of range; 0 to 31536000000"),
     ({"timeout_ms": 0}, "tasks[0].timeout_ms: 0 is out of range; 1 to 2592000000"),
     ({"max_retries": 1001}, "tasks[0].max_retries: 1001 is out of range; 0 to 1000"),
@@ -209,7 +213,6 @@ def test_largest_values_of_every_field_pass() -> None:
         queue="ß" * 255,
         priority=255,
         schedule_at_ms=limits.TIME_MS_MAX,
-        delay_ms=365 * 24 * 3600 * 1000,
         timeout_ms=30 * 24 * 3600 * 1000,
         max_retries=1000,
         retry=RetryPolicy(3, 1, 1000, 0, 1000, (0,) * 100),
@@ -220,7 +223,8 @@ def test_largest_values_of_every_field_pass() -> None:
         metadata={"a": "x" * 65535},
     )
 
-    assert check_request(Submit((task,))) == Submit((task,))
+    for each in (task, task._replace(schedule_at_ms=0, delay_ms=365 * 24 * 3600 * 1000)):
+        assert check_request(Submit((each,))) == Submit((each,))
 
 
 def test_long_batch_of_another_door_is_read_like_one_of_the_wire() -> None:

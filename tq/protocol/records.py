@@ -88,8 +88,11 @@ class Ruled:
     given: the rule is about values that have this field, and the others do not pay for it.
     """
 
-    def __init__(self, record: Record, rule: Callable[[tuple[Any, ...]], None], *, given: str) -> None:
+    def __init__(
+        self, record: Record | Ruled, rule: Callable[[tuple[Any, ...]], None], *, given: str
+    ) -> None:
         self._record, self._rule = record, rule
+        self.names: tuple[str, ...] = record.names
         self._place = record.names.index(given)
 
     def read(self, row: object) -> tuple[Any, ...]:
@@ -98,7 +101,7 @@ class Ruled:
             self._rule(value)
         return value
 
-    def read_column(self, column: Sequence[object]) -> Sequence[object]:
+    def read_column(self, column: Sequence[object]) -> Sequence[tuple[Any, ...]]:
         values = self._record.read_column(column)
         row = 0
         try:

@@ -64,6 +64,11 @@ def _has_its_key(task: tuple[Any, ...]) -> None:
         raise Fault("is given without a unique_key").inside(".unique_ttl_ms")
 
 
+def _has_one_start(task: tuple[Any, ...]) -> None:
+    if task[6]:
+        raise Fault("and delay_ms are both given; one of them says when").inside(".schedule_at_ms")
+
+
 TASK = Record(
     TaskSpec,
     task_id=ID,
@@ -90,7 +95,7 @@ def _have_few_dependencies(tasks: tuple[Any, ...]) -> None:
         raise Fault(f"{count} dependencies in all; 0 to {limits.BATCH_DEPENDENCIES_MAX}")
 
 
-NEW_TASK = Ruled(TASK, _has_its_key, given="unique_ttl_ms")
+NEW_TASK = Ruled(Ruled(TASK, _has_one_start, given="schedule_at_ms"), _has_its_key, given="unique_ttl_ms")
 TASKS = Many(NEW_TASK, limits.BATCH_ITEMS_MAX, distinct=True, alike=True, rule=_have_few_dependencies)
 
 ENDED_TASK = Record(

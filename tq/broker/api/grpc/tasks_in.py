@@ -98,14 +98,23 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], found: 
         if not task.unique_key:
             unique_ttl_ms = 0
             found.wrong(place + "unique_ttl_seconds", "is given without a unique_key")
+    schedule_at_ms = (
+        found.moment(task.schedule_at, place + "schedule_at") if task.HasField("schedule_at") else 0
+    )
+    delay_ms = (
+        found.ms(task.delay_seconds, place + "delay_seconds", DELAY_MS_MAX) if task.delay_seconds else 0
+    )
+    if schedule_at_ms and delay_ms:
+        delay_ms = 0
+        found.wrong(place + "schedule_at", "and delay_seconds are both given; one of them says when")
     return TaskSpec(
         (found.id(task.task_id, place + "task_id") if task.task_id else b"") or new_id(),
         task.task_type,
         task.payload,
         task.queue or DEFAULT_QUEUE,
         task.priority if task.HasField("priority") else DEFAULT_PRIORITY,
-        found.moment(task.schedule_at, place + "schedule_at") if task.HasField("schedule_at") else 0,
-        found.ms(task.delay_seconds, place + "delay_seconds", DELAY_MS_MAX) if task.delay_seconds else 0,
+        schedule_at_ms,
+        delay_ms,
         timeout_ms,
         task.max_retries if task.HasField("max_retries") else DEFAULT_MAX_RETRIES,
         _policy_of(task.retry, place + "retry.", found) if task.HasField("retry") else None,
