@@ -272,3 +272,27 @@ def test_pages_of_other_origins_may_change_nothing(origin: str) -> None:
         assert own.status_code == 200
 
     run(scenario())
+
+
+@pytest.mark.parametrize("place", ["", "tasks[1]."])
+def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
+    task = {
+        "task_type": "t",
+        "priority": 256,
+        "payload": "",
+        "payload_json": 1,
+        "unique_ttl": 1,
+        "schedule_at": "2030-01-01T00:00Z",
+        "delay_seconds": 1,
+        "retry": {"strategy": "custom"},
+    }
+    path, body = (f"{TASKS}/batch", {"tasks": [{"task_type": "t"}, task]}) if place else (TASKS, task)
+
+    async def scenario() -> None:
+        async with scripted() as door:
+            text = (await door.http.post(path, json=body)).json()["error"]
+
+        wrong = ["priority", "payload", "schedule_at", "unique_ttl", "retry.delays_seconds"]
+        assert re.findall(r"(?:^|; )(\S+):", text) == [place + name for name in wrong]
+
+    run(scenario())

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
-from tq.broker.api.rest.errors import HttpFault, invalid, unsupported_media
+from tq.broker.api.rest.errors import FAULTS_SHOWN_MAX, HttpFault, invalid, unsupported_media
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge
 from tq.protocol.limits import FRAME_BYTES_MAX
 
@@ -81,13 +81,19 @@ def check_media_type(request: Request) -> None:
         raise unsupported_media("the body must not be compressed; leave out Content-Encoding")
 
 
-def parsed(model: type[M], body: bytes) -> M:
-    """The body as a model. Raises BadRequest that names each wrong field."""
+def parsed(model: type[M], body: bytes, *, further: Callable[[], Iterable[dict[str, Any]]] = tuple) -> M:
+    """The body as a model. Raises BadRequest that names each wrong field.
+
+    further: what else is wrong, in the form of pydantic's errors; asked only of a JSON object that the model refuses.
+    """
     try:
         return model.model_validate_json(body)
     except ValidationError as error:
         faults = error.errors(include_url=False, include_context=False, include_input=False)
-        raise invalid(faults) from None
+        if len(faults) >= FAULTS_SHOWN_MAX or not faults[0]["loc"]:
+            raise invalid(faults) from None
+        named = {fault["loc"] for fault in faults}
+        raise invalid([*faults, *(fault for fault in further() if fault["loc"] not in named)]) from None
 
 
 def _length_of(request: Request) -> int:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
-from tq.broker.api.rest.bodies import parsed
-from tq.broker.api.rest.schemas import NewTask, NewTasks, RetryPolicyBody
+from pydantic_core import from_json
+
+from tq.broker.api.rest.bodies import M, parsed
+from tq.broker.api.rest.schemas import BATCH_TASKS_MAX, NewTask, NewTasks, RetryPolicyBody
 from tq.broker.api.rest.surplus import refuse_surplus
 from tq.errors import BadRequest
 from tq.protocol.validate import FAULTS_SHOWN_MAX, check_tasks
@@ -18,14 +21,16 @@ def read_task(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[
     """The one task of a body. is_long: see `offload.takes_long`. Raises BadRequest naming every wrong field, PayloadTooLarge."""
     if is_long:
         refuse_surplus(NewTask, body)
-    return task_specs([parsed(NewTask, body)], new_id, place="")
+    task = parsed(NewTask, body, further=lambda: _broken_rules(from_json(body)))
+    return task_specs([task], new_id, place="")
 
 
 def read_tasks(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[TaskSpec, ...]:
     """The same for a body that holds a batch."""
     if is_long:
         refuse_surplus(NewTasks, body)
-    return task_specs(parsed(NewTasks, body).tasks, new_id)
+    batch = parsed(NewTasks, body, further=lambda: _broken_rules_of_batch(from_json(body).get("tasks")))
+    return task_specs(batch.tasks, new_id)
 
 
 def task_specs(
@@ -75,6 +80,28 @@ def _problems(task: NewTask, payload: bytes | None) -> list[str]:
     if policy is not None and policy.strategy == "custom" and not policy.delays_seconds:
         problems.append("retry.delays_seconds: the custom strategy takes at least one")
     return problems
+
+
+def _broken_rules_of_batch(tasks: object) -> Iterator[dict[str, Any]]:
+    if isinstance(tasks, list):
+        for position, task in enumerate(tasks[:BATCH_TASKS_MAX]):
+            yield from _broken_rules(task, ("tasks", position))
+
+
+def _broken_rules(sent: object, place: tuple[str | int, ...] = ()) -> Iterator[dict[str, Any]]:
+    """`_problems` of a task as it was sent, in a body that is refused: the rules ask only what is given."""
+    if not isinstance(sent, dict):
+        return
+    task = _unchecked(NewTask, sent)
+    policy = sent.get("retry")
+    task.retry = _unchecked(RetryPolicyBody, policy) if isinstance(policy, dict) else None
+    for problem in _problems(task, _payload(task)):
+        field, _, text = problem.partition(": ")
+        yield {"type": "rule", "loc": (*place, *field.split(".")), "msg": text}
+
+
+def _unchecked(model: type[M], sent: dict[str, Any]) -> M:
+    return model.model_construct(**{name: sent[name] for name in model.model_fields if name in sent})
 
 
 def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpec:
