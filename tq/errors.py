@@ -175,6 +175,8 @@ class OutcomeUnknown(TqError):
 
     code = "OUTCOME_UNKNOWN"
     outcome = Outcome.UNKNOWN
+    task_ids: tuple[str, ...] = ()
+    """Of a submit at a door that makes ids; the wire, whose clients make their own, does not carry them."""
 
 
 class TaskFailed(TqError):

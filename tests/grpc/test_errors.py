@@ -16,9 +16,10 @@ from tests.grpc.serving import STACKDUCK, TASK_QUEUE, methods, refused, run, ser
 from tests.metrics.logged import logged
 from tq.broker.api.status_map import STATUS_OF
 from tq.broker.backend import Answer, Peer
-from tq.errors import BY_CODE, TqError, from_code
+from tq.errors import BY_CODE, OutcomeUnknown, TqError, from_code
+from tq.ids import to_text
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import GetStats, Request, Stats
+from tq.verbs import GetStats, Request, Stats, Submit
 
 
 class Failing(MemoryBackend):
@@ -29,6 +30,7 @@ class Failing(MemoryBackend):
         self._error = error
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+        self.seen.append(request)
         answer(self._error)
 
 
@@ -205,5 +207,20 @@ def test_lists_are_counted_before_they_are_looked_at(request_: Message, text: st
     async def scenario() -> None:
         async with serving() as here:
             assert (await refused(here.client.ask(request_))).details() == text
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("count", [1, 100, 1_000])
+def test_submit_of_unknown_outcome_names_its_ids_if_they_fit_a_header(count: int) -> None:
+    async def scenario() -> None:
+        backend, task = Failing(OutcomeUnknown()), pb.TaskSpec(task_type="t")
+        asked = pb.SubmitTaskRequest(task=task) if count == 1 else pb.SubmitTasksRequest(tasks=[task] * count)
+        async with serving(backend=backend) as here:
+            told = trailing(await refused(here.client.ask(asked)))
+
+        [submit] = [each for each in backend.seen if isinstance(each, Submit)]
+        made = ",".join(to_text(each.task_id) for each in submit.tasks)
+        assert (told["tq-outcome"], told.get("tq-task-ids")) == ("unknown", made if count <= 100 else None)
 
     run(scenario())

@@ -11,7 +11,8 @@ import pytest
 from tests.rest.serving import JSON, TASKS, run, scripted
 from tq.broker.api.status_map import status_of
 from tq.broker.rates import Rates
-from tq.errors import BY_CODE, QueueFull, TqError
+from tq.errors import BY_CODE, OutcomeUnknown, QueueFull, TqError
+from tq.ids import to_text
 from tq.verbs import Cancel, GetStats, Submit
 
 ONE = f"{TASKS}/018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10"
@@ -21,7 +22,7 @@ SECRET = "c2VjcmV0LXBheWxvYWQ"
 def check_shape(answer: httpx.Response) -> dict[str, str]:
     document: dict[str, str] = answer.json()
     assert answer.headers["content-type"] == "application/json"
-    assert document.keys() == {"error", "code", "outcome", "timestamp"}
+    assert document.keys() - {"task_ids"} == {"error", "code", "outcome", "timestamp"}
     assert document["outcome"] in ("rejected", "unavailable", "unknown")
     assert datetime.fromisoformat(document["timestamp"]).tzinfo is not None
     assert document["error"]
@@ -294,5 +295,20 @@ def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
 
         wrong = ["priority", "payload", "schedule_at", "unique_ttl", "retry.delays_seconds"]
         assert re.findall(r"(?:^|; )(\S+):", text) == [place + name for name in wrong]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("path", [TASKS, f"{TASKS}/batch"])
+def test_a_submit_of_unknown_outcome_names_the_ids_that_were_made(path: str) -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            door.backend.replies[Submit] = OutcomeUnknown()
+            task = {"task_type": "t"}
+            answer = await door.http.post(path, json={"tasks": [task, task]} if "batch" in path else task)
+
+        [submit] = door.backend.seen
+        assert isinstance(submit, Submit)
+        assert answer.json()["task_ids"] == [to_text(each.task_id) for each in submit.tasks]
 
     run(scenario())

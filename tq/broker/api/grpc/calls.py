@@ -25,7 +25,14 @@ from tq.broker.api.status_map import status_of
 from tq.broker.backend import Peer
 from tq.broker.observe import Observer
 from tq.broker.service import Caller, Service, Silent
-from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
+from tq.errors import (
+    AuthenticationFailed,
+    BadRequest,
+    BrokerUnavailable,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    TqError,
+)
 from tq.logs import get_logger
 from tq.protocol.limits import FRAME_BYTES_MAX
 from tq.verbs import Push, Request
@@ -36,6 +43,8 @@ MESSAGE_BYTES_MAX = FRAME_BYTES_MAX
 """Longest message the door reads: one task of the largest payload with all its fields, as on the wire of TCP."""
 DETAILS_CHARS_MAX = 1_000
 """The text of a status travels in a header, and headers are small."""
+IDS_TOLD_MAX = 100
+"""Of a submit whose outcome is unknown: with more than 8 KiB of metadata a client may lose the status itself."""
 OVERLOAD_RETRY_MS = 1_000
 """What a caller is told to wait when the door has no room: for its bytes, its call or its stream."""
 
@@ -274,6 +283,8 @@ def trailing_metadata_of(error: TqError) -> tuple[tuple[str, str], ...]:
         ]
     if error.leader:
         found.append(("tq-leader", error.leader))
+    if isinstance(error, OutcomeUnknown) and 0 < len(error.task_ids) <= IDS_TOLD_MAX:
+        found.append(("tq-task-ids", ",".join(error.task_ids)))
     return tuple(found)
 
 

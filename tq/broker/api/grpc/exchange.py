@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from tq.broker.access import Principal, denial
 from tq.broker.api.grpc.call import Call, Prompt
 from tq.broker.api.grpc.calls import Calls, M, parse
+from tq.broker.api.unknown_submit import with_task_ids
 from tq.broker.service import Caller
 from tq.errors import TqError
 from tq.verbs import Reply, Request
@@ -137,7 +138,7 @@ class _Exchange(Generic[M, R]):
             if isinstance(told, Message):
                 self._answer(told)
             else:
-                self._refuse(told or reply)
+                self._refuse(with_task_ids(told or reply, self._verb))
         except Exception as error:  # noqa: BLE001  the top of a call
             self._confess(error)
 

@@ -30,6 +30,9 @@ class ErrorBody(BaseModel):
         ),
     ]
     timestamp: Time
+    task_ids: list[str] = Field(
+        default_factory=list, description="Only of a submit whose outcome is unknown: its tasks, in order."
+    )
 
 
 class SubmittedTask(BaseModel):

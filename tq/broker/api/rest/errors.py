@@ -74,6 +74,7 @@ def status_and_document(error: TqError | HttpFault, now_ms: int) -> tuple[int, d
         "code": code,
         "outcome": str(outcome),
         "timestamp": documents.moment(now_ms),
+        **({"task_ids": error.task_ids} if isinstance(error, OutcomeUnknown) and error.task_ids else {}),
     }
 
 

@@ -10,6 +10,7 @@ from starlette.requests import HTTPConnection
 from tq.broker.access import PERMISSION_OF, Permission, denial
 from tq.broker.api.recognition import bearer_of, recognise
 from tq.broker.api.rest.errors import HttpFault, would_be_unknown
+from tq.broker.api.unknown_submit import with_task_ids
 from tq.broker.backend import Peer
 from tq.broker.service import Caller, Service, Silent
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
@@ -65,7 +66,7 @@ class Gate:
         finally:
             timer.cancel()
         if isinstance(reply, TqError):
-            raise reply
+            raise with_task_ids(reply, verb)
         assert isinstance(reply, kind), f"{type(verb).__name__} was answered with {type(reply).__name__}"
         return reply
 
