@@ -217,6 +217,12 @@ def test_node_that_hears_no_leader_says_that_it_is_degraded_and_still_shows_what
     )
     assert (health["status"], health["leader"]) == ("degraded", None)
     assert brokers.ask(second, "GET", path)[1]["status"] == "pending"
+    assert brokers.ask(second, "GET", f"{path}&wait=0.01")[1].get("status") == "pending"
+    with grpc.insecure_channel(brokers.door(second, "grpc")) as channel:
+        asked = pb.GetTaskStatusRequest(
+            task_id=made["task_id"], wait_seconds=0.01, consistency=pb.CONSISTENCY_LOCAL
+        )
+        assert TaskQueueStub(channel).GetTaskStatus(asked).status == pb.TASK_STATUS_PENDING
     status, refused = brokers.ask(second, "POST", "/tasks", TASK)
     assert (status, refused["code"], refused["outcome"]) == (503, "BROKER_UNAVAILABLE", "unavailable")
     assert brokers.members(second)[leader]["role"] == "unreachable"

@@ -134,11 +134,12 @@ def test_wrong_parameter_is_named(query: str, name: str) -> None:
     run(scenario())
 
 
-def test_a_wait_ends_with_the_task(tmp_path: Path) -> None:
+@pytest.mark.parametrize("level", ["leader", "local"])
+def test_a_wait_ends_with_the_task(tmp_path: Path, level: str) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             task_id = await broker.submit()
-            waiting = asyncio.ensure_future(broker.http.get(f"{TASKS}/{task_id}?wait=60"))
+            waiting = asyncio.ensure_future(broker.http.get(f"{TASKS}/{task_id}?wait=60&consistency={level}"))
             await broker.work()
             shown = (await waiting).json()
 

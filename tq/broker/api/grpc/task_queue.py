@@ -15,11 +15,13 @@ from tq.errors import TqError
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import TaskView
 from tq.verbs import (
+    LOCAL,
     Cancel,
     GetStats,
     GetTask,
     ListTasks,
     Push,
+    Reply,
     Stats,
     Submit,
     Submitted,
@@ -85,7 +87,8 @@ class TaskQueue:
         if wait_ms:
             wait = _Wait()
             caller = caller._replace(peer=wait)
-            await self._wait(wait, caller, task_id, _seconds_to_wait(context, wait_ms))
+            until_ended = self._wait_here if level == LOCAL else self._wait
+            await until_ended(wait, caller, task_id, _seconds_to_wait(context, wait_ms))
             caller = caller._replace(has_paid=True)
         return tasks_out.task(await self.view(caller, GetTask(task_id, 0, asked.with_payload, level)))
 
@@ -100,6 +103,19 @@ class TaskQueue:
                     await wait.over.wait()
         except TimeoutError:
             pass
+        finally:
+            self._calls.release(wait)
+            self._calls.service.disconnected(wait)
+
+    async def _wait_here(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
+        """The same by what this node has applied: a Watch is the leader's."""
+        self._calls.hold(wait, caller)
+        try:
+            verb = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
+            self._calls.service.handle(caller, verb, wait.answer)
+            await wait.over.wait()
+            if isinstance(wait.reply, TqError):
+                raise wait.reply
         finally:
             self._calls.release(wait)
             self._calls.service.disconnected(wait)
@@ -147,6 +163,11 @@ class _Wait:
 
     def __init__(self) -> None:
         self.over = asyncio.Event()
+        self.reply: Reply | TqError | None = None
+
+    def answer(self, reply: Reply | TqError) -> None:
+        self.reply = reply
+        self.over.set()
 
     def push(self, push: Push) -> None:
         self.over.set()

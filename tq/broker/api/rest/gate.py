@@ -14,7 +14,7 @@ from tq.broker.api.unknown_submit import with_task_ids
 from tq.broker.backend import Peer
 from tq.broker.service import Caller, Service, Silent
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
-from tq.verbs import Reply, Request
+from tq.verbs import GetTask, Reply, Request
 
 CALL_S_MAX = 30.0
 """Longest wait for the service's answer. Only a disk that hangs or a cluster without a majority takes so long."""
@@ -60,7 +60,8 @@ class Gate:
                 waiter.set_result(reply)
 
         self._service.handle(caller, verb, answer)
-        timer = self._loop.call_later(self._call_s_max, lambda: answer(self._overdue(verb)))
+        wait_s = verb.wait_ms / 1000 if type(verb) is GetTask else 0
+        timer = self._loop.call_later(self._call_s_max + wait_s, lambda: answer(self._overdue(verb)))
         try:
             reply = await waiter
         finally:

@@ -19,7 +19,7 @@ from tq.broker.api.rest.page_texts import page_text
 from tq.broker.api.rest.parameters import OneTask, Page, TaskIdPath, parameters_of, task_id_of
 from tq.errors import BrokerUnavailable, TaskNotFound, TqError
 from tq.task import STATE_OF_STATUS, TaskView
-from tq.verbs import GetTask, ListTasks, Push, TaskEnded, TaskPage, Watch, Watching
+from tq.verbs import LOCAL, GetTask, ListTasks, Push, TaskEnded, TaskPage, Watch, Watching
 
 
 def add_reads(router: APIRouter, gate: Gate, pages: Pages, stopping: asyncio.Event) -> None:
@@ -32,7 +32,7 @@ def add_reads(router: APIRouter, gate: Gate, pages: Pages, stopping: asyncio.Eve
         """One task, as it is or, with `wait`, as soon as it has ended or the time is up."""
         found = task_id_of(task_id)
         if query.wait:
-            await _ended(gate, request, found, query.wait, stopping)
+            await _ended(gate, request, found, query, stopping)
         verb = GetTask(
             found,
             with_payload=query.with_payload,
@@ -89,7 +89,7 @@ class _Waiter:
 
 
 async def _ended(
-    gate: Gate, request: Request, task_id: bytes, seconds: float, stopping: asyncio.Event
+    gate: Gate, request: Request, task_id: bytes, query: OneTask, stopping: asyncio.Event
 ) -> None:
     """Return when the task has ended or the time is up.
 
@@ -97,27 +97,36 @@ async def _ended(
     """
     waiter = _Waiter()
     try:
-        watching = await gate.ask(request, Watch((task_id,)), Watching, peer=waiter)
-        if watching.unknown or watching.ended:
+        if query.level == LOCAL:
+            # A Watch is the leader's.
+            verb = GetTask(task_id, round(query.wait * 1000), consistency=LOCAL, with_result=False)
+            await _wait(gate.ask(request, verb, TaskView, peer=waiter), request, stopping, seconds=None)
             return
-        gone = asyncio.ensure_future(_disconnected(request))
-        waits = [
-            gone,
-            asyncio.ensure_future(waiter.is_over.wait()),
-            asyncio.ensure_future(stopping.wait()),
-        ]
-        try:
-            done, _ = await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for wait in waits:
-                wait.cancel()
-            await asyncio.gather(*waits, return_exceptions=True)
-        if gone in done:
-            raise ClientDisconnect
-        if stopping.is_set() and not waiter.is_over.is_set():
-            raise BrokerUnavailable("the broker is stopping; ask again, or another node")
+        watching = await gate.ask(request, Watch((task_id,)), Watching, peer=waiter)
+        if not watching.unknown and not watching.ended:
+            await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
     finally:
         gate.forget(waiter)
+
+
+async def _wait(
+    end: Awaitable[object], request: Request, stopping: asyncio.Event, *, seconds: float | None
+) -> None:
+    """Raises what `end` does, and as `_ended`. seconds: None when `end` keeps the time itself."""
+    over, gone = asyncio.ensure_future(end), asyncio.ensure_future(_disconnected(request))
+    waits = [over, gone, asyncio.ensure_future(stopping.wait())]
+    try:
+        done, _ = await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
+    if gone in done:
+        raise ClientDisconnect
+    if over in done:
+        over.result()
+    elif stopping.is_set():
+        raise BrokerUnavailable("the broker is stopping; ask again, or another node")
 
 
 async def _disconnected(request: Request) -> None:
