@@ -41,6 +41,11 @@ def is_behind(peer: Peer) -> bool:
     return bool(getattr(peer, "is_behind", False))
 
 
+def holds_up_reads(peer: object) -> bool:
+    """Whether answers to its questions would pile up unread. Not `is_behind`, which some peers say of deliveries alone."""
+    return bool(getattr(peer, "holds_up_reads", False))
+
+
 def moving_bytes(peer: Peer) -> int:
     """A number that changes while a long request or a long answer gets on; 0 when there is none, or the peer cannot tell."""
     return int(getattr(peer, "moving_bytes", 0))

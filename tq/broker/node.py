@@ -228,7 +228,10 @@ class Node:
         member = foundation.member
         if member is None:
             return []
-        admission, observer = Admission(limits_of(self._config)), Observer()
+        limits = limits_of(self._config)
+        # A link is shared by all clients of a node: what was lowered for one of them would cut them all.
+        limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
+        admission, observer = Admission(limits), Observer()
         service = Service(foundation.backend, OpenAccess(), admission, observer, self._fatal)
         door = TcpDoor(service, admission, observer, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_doors, door)

@@ -188,6 +188,8 @@ class TcpConnection(asyncio.Protocol):
     def is_behind(self) -> bool:
         return self._stuck_since_ms >= 0
 
+    holds_up_reads = is_behind
+
     def dismiss(self, error: TqError) -> None:
         self.close(error, "dismissed")
 
@@ -251,8 +253,7 @@ class TcpConnection(asyncio.Protocol):
         if self._transport.get_write_buffer_size() > self._door.limits.out_max_bytes:
             self._cut("unread", "the peer does not read and its answers take too much memory")
             return
-        data = self._core.data_to_send()
-        if data:
+        if data := self._core.data_to_send():
             self._written_bytes += len(data)
             self._transport.write(data)
 

@@ -54,7 +54,7 @@ class Reader:
         self._reads = reads
         self._machine = machine
         self._state = machine.state
-        self._views = ViewReader(store, machine.state.kinds_by_number)
+        self._views = ViewReader(store, machine.state.kinds_by_number, count=reads.count)
         self._waiters = waiters
         self._roster = roster
         self._waits = Waits(loop, waiters, machine.state.heads, self._get_now)

@@ -3,16 +3,18 @@
 The disk thread runs jobs in order, so a read sees every write batch given before it, and one batch at a time keeps
 questions from standing in front of the next commit. Whoever asks waits for his own questions: each batch takes one of
 every asker in turn, and ends when its time is up, so that a peer that sends ten thousand at once delays himself only.
+Nothing is read for a peer that has not taken its answers: a question is a few bytes, and its answer may be 20 MB.
 """
 
 from __future__ import annotations
 
-from asyncio import Future, get_running_loop
+from asyncio import Future, TimerHandle, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from tq.broker.backend import holds_up_reads
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, TqError
 
@@ -20,6 +22,10 @@ READS_MAX = 200
 """Reads in one batch."""
 BATCH_NS_MAX = 4_000_000
 """A batch begins no further read after so long: what a commit waits behind it, but for one read."""
+BATCH_BYTES_MAX = 2 * 1024 * 1024
+"""The same in results and payloads. Up to three batches are read before it shows that their asker does not take them."""
+LOOK_SECONDS = 0.005
+"""When to look again whether askers have taken their answers."""
 CLOSE_NS_MAX = 500_000_000
 """How long a broker that stops goes on reading: it has 10 s for everything, and ten thousand may wait for each connection."""
 STOPPING = "the broker is stopping; ask again"
@@ -43,6 +49,9 @@ class Reads:
         # Askers in the order of their turns.
         self._waiting: dict[object, deque[_Read]] = {}
         self._is_reading = False
+        self._look: TimerHandle | None = None
+        # The disk thread's alone.
+        self._batch_bytes = 0
         # None: open. Else the time from which no further batch begins.
         self._end_ns: int | None = None
         self._idle: Future[None] | None = None
@@ -56,6 +65,8 @@ class Reads:
         if self._is_reading:
             self._idle = get_running_loop().create_future()
             await self._idle
+        else:
+            self._refuse_all()
 
     def call(
         self, job: Callable[[], Result], done: Callable[[Result | Exception], None], asker: object = None
@@ -80,34 +91,57 @@ class Reads:
         """The asker is gone: what it waits for is not read; done gets BrokerUnavailable."""
         self._refuse(asker, "the connection that asked is gone")
 
+    def count(self, read_bytes: int) -> None:
+        """On the disk thread, by a job: its answer holds so much."""
+        self._batch_bytes += read_bytes
+
+    def _refuse_all(self) -> None:
+        for asker in list(self._waiting):
+            self._refuse(asker, STOPPING)
+
     def _refuse(self, asker: object, text: str) -> None:
         for read in self._waiting.pop(asker, ()):
             read.done(BrokerUnavailable(text))
 
     def _begin(self) -> None:
         batch = self._take()
+        if not batch:
+            if self._look is None:
+                self._look = get_running_loop().call_later(LOOK_SECONDS, self._look_again)
+            return
         self._is_reading = True
         self._before()
         self._disk.call(partial(self._run, batch), partial(self._finished, batch))
 
+    def _look_again(self) -> None:
+        self._look = None
+        if self._waiting and not self._is_reading:
+            self._begin()
+
     def _take(self) -> list[_Read]:
         """Up to READS_MAX, one of each asker in turn."""
         batch: list[_Read] = []
+        held_up: dict[object, deque[_Read]] = {}
         while self._waiting and len(batch) < READS_MAX:
             asker = next(iter(self._waiting))
             waiting = self._waiting.pop(asker)
+            if holds_up_reads(asker):
+                held_up[asker] = waiting
+                continue
             batch.append(waiting.popleft())
             if waiting:
                 self._waiting[asker] = waiting
+        self._waiting.update(held_up)
         return batch
 
     def _run(self, batch: list[_Read]) -> list[Any]:
         """On the disk thread: the results of those that there was time for, at least one."""
         end_ns = self._elapsed_ns() + BATCH_NS_MAX
         results: list[Any] = []
+        self._batch_bytes = 0
         for read in batch:
             results.append(_attempt(read.job))
-            if self._elapsed_ns() >= end_ns:
+            if self._elapsed_ns() >= end_ns or self._batch_bytes >= BATCH_BYTES_MAX:
                 break
         return results
 
@@ -120,8 +154,7 @@ class Reads:
         for read, result in zip(batch, results, strict=False):
             read.done(result)
         if self._idle is not None and not self._is_reading:
-            for asker in list(self._waiting):
-                self._refuse(asker, STOPPING)
+            self._refuse_all()
             self._idle.set_result(None)
 
     def _put_back(self, reads: list[_Read]) -> None:

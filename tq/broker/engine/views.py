@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tq.broker.engine.entries import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.machine.heads import EndedRecord, Head
 from tq.broker.machine.kinds import Kind
@@ -94,7 +96,9 @@ def has_past(view: TaskView) -> bool:
 class ViewReader:
     """Reads rows and makes views of them. On the disk thread, so that it sees every batch written before."""
 
-    def __init__(self, store: Store, kinds: dict[int, Kind]) -> None:
+    def __init__(self, store: Store, kinds: dict[int, Kind], *, count: Callable[[int], None]) -> None:
+        """count: told the length of every result and payload that is read."""
+        self._count = count
         self._store = store
         self._kinds = kinds
 
@@ -118,6 +122,7 @@ class ViewReader:
         view = ended_view(task_id, record, self._kinds[record.kind], past)
         if record.state == COMPLETED and (with_result or whole):
             result = self._store.get(Table.RESULT, keys.seq_key(record.seq)) or b""
+            self._count(len(result))
             view = view._replace(result=result if with_result else None, result_bytes=len(result))
         return self._with_body(view, record.seq, with_payload=with_payload) if whole else view
 
@@ -128,6 +133,7 @@ class ViewReader:
     def _with_body(self, view: TaskView, seq: int, *, with_payload: bool) -> TaskView:
         key = keys.seq_key(seq)
         payload = self._store.get(Table.PAYLOAD, key) or b""
+        self._count(len(payload))
         return view._replace(
             metadata=unpack_metadata(self._store.get(Table.EXTRA, key)),
             payload=payload if with_payload else None,
