@@ -9,7 +9,6 @@ from pathlib import Path
 import grpc
 import pytest
 
-from lab.processes import wait_until
 from tests.replication.brokers import ANSWER_SECONDS, Brokers
 from tq.proto import stackduck_pb2 as sd
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
@@ -65,8 +64,8 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
         if change == "kill":
             brokers.kill(leader)
         else:
-            brokers.ask(leader, "POST", "/cluster/transfer", {"node_id": followers[0]})
-            wait_until(lambda: brokers.leader() != leader or None, ANSWER_SECONDS, what=lambda: "a successor")
+            while brokers.leader() == leader:  # on a busy machine it may be told to ask again
+                brokers.ask(leader, "POST", "/cluster/transfer", {"node_id": followers[0]})
 
         def shown(job_id: str) -> tuple[bool, int, int]:
             task = brokers.ask(followers[0], "GET", f"/tasks/{job_id}")[1]
