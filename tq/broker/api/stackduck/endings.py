@@ -18,7 +18,7 @@ from tq.broker.compat.stackduck.enqueue import retry_delay_s
 from tq.broker.compat.stackduck.jobs import delay_of
 from tq.broker.compat.stackduck.names import QUEUE
 from tq.broker.service import Caller, Service
-from tq.errors import InvalidStatus, LeaseLost, Outcome, TaskNotFound, TqError
+from tq.errors import InvalidStatus, LeaseLost, Outcome, OutcomeUnknown, TaskNotFound, TqError
 from tq.ids import to_text
 from tq.task import DEAD_LETTER, IN_PROGRESS, Cause, TaskView
 from tq.verbs import SETTLED_OK, Cancel, GetTask, Reply, Retry, Settle, Settled, SettleItem
@@ -157,9 +157,24 @@ class Endings:
             # No rate limit holds up the end of a job, wherever it is told.
             view = await self._view(caller._replace(has_paid=True), job_id)
             item = item_of(_Elsewhere(view.retry_count, view.max_retries, delay_of(view)))
-            if view.state == IN_PROGRESS and await self._is_settled(caller, item):
+            if view.state == IN_PROGRESS and await self._end_run(caller, item, view.token):
                 return True
         return await otherwise(caller)
+
+    async def _end_run(self, caller: Caller, item: SettleItem, token: int) -> bool:
+        """An end that was lost with a leader is said again, but only while the same run goes on: it names no lease."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + AGAIN_UNTIL_S
+        while True:
+            try:
+                return await self._is_settled(caller, item)
+            except OutcomeUnknown:
+                if loop.time() >= until:
+                    raise
+            await asyncio.sleep(AGAIN_S)
+            view = await self._view(caller._replace(has_paid=True), item.task_id)
+            if view.state != IN_PROGRESS or view.token != token:
+                return False
 
     async def _complete_unheld(self, caller: Caller, job_id: bytes) -> bool:
         if await self._end_by_id(caller, SettleItem(job_id, 0, Cause.DONE)):
