@@ -243,6 +243,7 @@ class StackDuckBackend:
     def disconnected(self, peer: Peer) -> None:
         self._attendance.disconnected(peer)
         self._parts.waiters.release(peer)
+        self._reading.end_waits_of(peer)
 
     async def stop(self) -> None:
         if self._is_stopped:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 
 from tq.broker.adapters.stackduck.by_name import ByName
 from tq.broker.adapters.stackduck.parts import Parts
@@ -49,7 +49,7 @@ class Reading:
     def __init__(self, parts: Parts, by_name: ByName) -> None:
         self._parts = parts
         self._by_name = by_name
-        self._open_waits: dict[object, Callable[[], None]] = {}
+        self._open_waits: dict[Peer, set[asyncio.Event]] = {}
 
     def answer(self, work: Coroutine[None, None, Reply], answer: Answer, *, changes: bool = False) -> None:
         """Answer with what this gives, or with the TqError it raises. changes: what is cut off may have happened."""
@@ -67,16 +67,16 @@ class Reading:
     # ------------------------------------------------------------ one task
 
     def get(self, peer: Peer, request: GetTask, answer: Answer) -> None:
-        self.answer(self._get(request), answer)
-
-    async def _get(self, request: GetTask) -> TaskView:
         if not request.wait_ms:
-            return await self._view(request.task_id, request)
-        # Waiting begins before the look, so that an end in between is not missed.
+            self.answer(self._view(request.task_id, request), answer)
+            return
         ended = asyncio.Event()
-        wait = object()
+        self._open_waits.setdefault(peer, set()).add(ended)
+        self.answer(self._wait(peer, request, ended), answer)
+
+    async def _wait(self, peer: Peer, request: GetTask, ended: asyncio.Event) -> TaskView:
+        # Waiting begins before the look, so that an end in between is not missed.
         take_back = self._parts.waiters.call(request.task_id, ended.set)
-        self._open_waits[wait] = ended.set
         try:
             view = await self._view(request.task_id, request)
             if view.has_ended:
@@ -86,7 +86,9 @@ class Reading:
         except TimeoutError:
             pass
         finally:
-            del self._open_waits[wait]
+            self._open_waits[peer].remove(ended)
+            if not self._open_waits[peer]:
+                del self._open_waits[peer]
             take_back()
         return await self._view(request.task_id, request)
 
@@ -123,8 +125,12 @@ class Reading:
 
     def end_waits(self) -> None:
         """Answer everybody who waits with the task as it is."""
-        for end in list(self._open_waits.values()):
-            end()
+        for peer in self._open_waits:
+            self.end_waits_of(peer)
+
+    def end_waits_of(self, peer: Peer) -> None:
+        for ended in self._open_waits.get(peer, ()):
+            ended.set()
 
     # ------------------------------------------------------------ watching
 
