@@ -8,7 +8,7 @@ from tests.stackduck.serving import WAIT_S, Servers, deployed, run
 from tq.broker.access import Permission, principal
 from tq.broker.service import Caller, Silent
 from tq.ids import from_text
-from tq.verbs import GetTask
+from tq.verbs import GetTask, Watch
 
 
 def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Servers) -> None:
@@ -23,5 +23,19 @@ def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Servers) ->
             broker.service.disconnected(gone.peer)
             await asyncio.wait_for(over.wait(), WAIT_S / 2)
             assert not other.is_set()
+
+    run(scenario())
+
+
+def test_watch_that_is_first_to_see_an_end_tells_those_who_waited(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            job_id = from_text(await broker.enqueue())
+            waiting = asyncio.ensure_future(broker.ask(GetTask(job_id, 60_000)))
+            await broker.ask(GetTask(job_id, 1))
+            await here.sql("UPDATE jobs SET status = 'completed'")
+            await broker.ask(Watch((job_id,)))
+            await asyncio.wait_for(waiting, WAIT_S / 2)
 
     run(scenario())

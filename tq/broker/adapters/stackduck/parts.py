@@ -13,6 +13,7 @@ from tq.broker.adapters.stackduck.pace import Pace
 from tq.broker.adapters.stackduck.postgres_rows import PostgresRows
 from tq.broker.adapters.stackduck.redis_queue import RedisQueue
 from tq.broker.adapters.stackduck.sessions import Session, Sessions
+from tq.broker.backend import Peer
 from tq.broker.compat.stackduck.names import QUEUE, task_type_of
 from tq.broker.compat.stackduck.stored import StoredJob
 from tq.broker.compat.stackduck.tasks import state_of, view_of
@@ -110,8 +111,8 @@ class Parts:
             "error": job.error_message or None,
         }
 
-    def tell_ended(self, job: StoredJob, result: bytes | None) -> None:
-        """Those who wait for this job, which has ended, wait no more."""
+    def tell_ended(self, job: StoredJob, result: bytes | None, *, but: Peer | None = None) -> None:
+        """Those who wait for this job, which has ended, wait no more. but: who is told in another way."""
         if not self.waiters.is_awaited(job.job_id):
             return
         peers, tells = self.waiters.take(job.job_id)
@@ -119,7 +120,8 @@ class Parts:
             size = -1 if result is None else len(result)
             view = view_of(job, self.now_us)._replace(payload=None, result=result, result_bytes=size)
             for peer in peers:
-                peer.push(TaskEnded((view,)))
+                if peer is not but:
+                    peer.push(TaskEnded((view,)))
         for tell in tells:
             tell()
 

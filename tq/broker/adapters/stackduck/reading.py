@@ -138,14 +138,14 @@ class Reading:
         # Before the look, so that an end in between is told twice rather than not at all.
         for task_id in request.task_ids:
             self._parts.waiters.watch(peer, task_id)
-        self.answer(self._watch(request), answer)
+        self.answer(self._watch(peer, request), answer)
 
-    async def _watch(self, request: Watch) -> Watching:
+    async def _watch(self, peer: Peer, request: Watch) -> Watching:
         known = await self._parts.rows.have_ended(request.task_ids)
         ended = []
         for job in (await self._parts.rows.find(_true(known))).values():
-            self._parts.waiters.take(job.job_id)
             result = await self._parts.rows.result_of(job.job_id)
+            self._parts.tell_ended(job, result, but=peer)
             ended.append(self.view(job)._replace(payload=None, result=result))
         unknown = tuple(each for each in request.task_ids if each not in known)
         for job_id in unknown:
