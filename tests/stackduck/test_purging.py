@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from tests.stackduck.serving import Servers, deployed, run
 from tq.broker.adapters.stackduck.portions import PAGE
 from tq.task import DEAD_LETTER
-from tq.verbs import Purge, Purged
+from tq.verbs import ForgetMany, Purge, Purged
 
 LETTERS = "Stackduck:dlq:mail"
 
@@ -23,5 +25,21 @@ def test_purge_takes_every_letter_of_a_job_and_reads_no_further_than_its_last(se
             assert await broker.ask(Purge(DEAD_LETTER)) == Purged(1, False)
             assert await here.redis.llen(LETTERS) == 41 * PAGE - 1
             assert (await here.redis.info("commandstats"))["cmdstat_lrange"]["calls"] <= 2 * PAGE
+
+    run(scenario())
+
+
+def test_two_who_forget_at_once_leave_no_letter(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            rows = await here.sql(
+                "INSERT INTO jobs (job_type, payload, status)"
+                f" SELECT 'mail', '1', 'failed' FROM generate_series(1, {2 * PAGE}) RETURNING id"
+            )
+            await here.redis.lpush(LETTERS, *[f'{{"job_id":"{row[0]}"}}' for row in rows])
+            ids = tuple(row[0].bytes for row in rows)
+            await asyncio.gather(broker.ask(ForgetMany(ids[::2])), broker.ask(ForgetMany(ids[1::2])))
+            assert await here.redis.llen(LETTERS) == 0
 
     run(scenario())

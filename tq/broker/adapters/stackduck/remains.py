@@ -44,15 +44,23 @@ class Remains:
         line, key = self._line, DLQ_PREFIX + job_type
         if await line.ask(line.client.type(key)) != b"list":
             return
-        sought = set(ended_us)
+        sought, kept = set(ended_us), b""
         start, length = 0, await line.ask(line.client.llen(key))
-        while sought and (page := await self.letters(job_type, start, oldest_first=True)):
+        while sought:
+            page = await self.letters(job_type, start, oldest_first=True)
+            if start and await line.ask(line.client.lindex(key, -start)) != kept:
+                start = 0  # somebody else has taken letters out, and unread ones have moved behind `start`
+                continue
+            if not page:
+                return
             pipe = line.client.pipeline(transaction=False)
             for entry in page:
                 if (found := _JOB_ID.search(entry)) and found[1] in ended_us:
                     pipe.lrem(key, -1 if 2 * start < length else 1, entry)  # from the nearer end
                     if _is_last(entry, ended_us[found[1]]):
                         sought.discard(found[1])
+                else:
+                    kept = entry
             dropped = len(await line.ask(pipe.execute()))
             start, length = start + len(page) - dropped, length - dropped
 
