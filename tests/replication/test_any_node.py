@@ -192,6 +192,19 @@ def test_waits_and_writes_at_a_follower_live_through_the_death_of_the_leader(
     brokers.restart(leader)
 
 
+def test_local_wait_finds_a_task_that_is_still_on_its_way_to_the_follower(brokers: Brokers) -> None:
+    follower = brokers.followers()[0]
+
+    def submitted() -> str:
+        return str(brokers.ask(follower, "POST", "/tasks", {**TASK, "queue": "late"})[1]["task_id"])
+
+    with grpc.insecure_channel(brokers.door(follower, "grpc")) as channel:
+        grpc.channel_ready_future(channel).result(ANSWER_SECONDS)
+        assert brokers.ask(follower, "GET", f"/tasks/{submitted()}?consistency=local&wait=3")[0] == 200
+        asked = pb.GetTaskStatusRequest(task_id=submitted(), wait_seconds=3, consistency=pb.CONSISTENCY_LOCAL)
+        assert TaskQueueStub(channel).GetTaskStatus(asked).status == pb.TASK_STATUS_PENDING
+
+
 def test_node_that_hears_no_leader_says_that_it_is_degraded_and_still_shows_what_it_has(
     brokers: Brokers,
 ) -> None:

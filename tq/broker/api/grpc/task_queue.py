@@ -11,7 +11,7 @@ from tq.broker.api.grpc.calls import Calls, Context, parse
 from tq.broker.api.grpc.exchange import Asked, Late, exchange
 from tq.broker.api.grpc.ids import read_id
 from tq.broker.service import Caller
-from tq.errors import TqError
+from tq.errors import TaskNotFound, TqError
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import TaskView
 from tq.verbs import (
@@ -108,17 +108,20 @@ class TaskQueue:
             self._calls.service.disconnected(wait)
 
     async def _wait_here(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
-        """The same by what this node has applied: a Watch is the leader's."""
+        """The same by what this node has applied: a Watch is the leader's, who is asked of a task that is not here yet."""
         self._calls.hold(wait, caller)
         try:
             verb = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
             self._calls.service.handle(caller, verb, wait.answer)
             await wait.over.wait()
-            if isinstance(wait.reply, TqError):
-                raise wait.reply
         finally:
             self._calls.release(wait)
             self._calls.service.disconnected(wait)
+        if isinstance(wait.reply, TaskNotFound):
+            watch = _Wait()
+            await self._wait(watch, caller._replace(peer=watch, has_paid=True), task_id, seconds)
+        elif isinstance(wait.reply, TqError):
+            raise wait.reply
 
     async def view(self, caller: Caller, request: GetTask) -> TaskView:
         reply = await self._calls.service.call(caller, request)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Annotated
 
 from fastapi import APIRouter, Query
@@ -98,10 +99,11 @@ async def _ended(
     waiter = _Waiter()
     try:
         if query.level == LOCAL:
-            # A Watch is the leader's.
+            # A Watch is the leader's, and only needed for a task that may still be on its way here.
             verb = GetTask(task_id, round(query.wait * 1000), consistency=LOCAL, with_result=False)
-            await _wait(gate.ask(request, verb, TaskView, peer=waiter), request, stopping, seconds=None)
-            return
+            with suppress(TaskNotFound):
+                await _wait(gate.ask(request, verb, TaskView, peer=waiter), request, stopping, seconds=None)
+                return
         watching = await gate.ask(request, Watch((task_id,)), Watching, peer=waiter)
         if not watching.unknown and not watching.ended:
             await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
