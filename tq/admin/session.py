@@ -13,7 +13,8 @@ import typer
 
 from tq import verbs
 from tq.admin.values import usage_errors
-from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TqError
+from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TaskNotFound, TqError
+from tq.task import TaskView
 
 if TYPE_CHECKING:
     import ssl
@@ -116,6 +117,14 @@ def ask(client: Client, request: verbs.Request, reply_type: type[_Reply]) -> _Re
     reply = client.call(request)
     assert isinstance(reply, reply_type), reply  # the codec decodes by this very class
     return reply
+
+
+def has_task(client: Client, task_id: bytes) -> bool:
+    try:
+        ask(client, verbs.GetTask(task_id, with_result=False), TaskView)
+    except TaskNotFound:
+        return False
+    return True
 
 
 def exit_code_of(error: TqError) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,11 +14,11 @@ from tq.admin import words
 from tq.admin.layout import Facts, Lines
 from tq.admin.progress import progress
 from tq.admin.screen import Result, show
-from tq.admin.session import ask, changing, options_of, refuse, say
+from tq.admin.session import ask, changing, has_task, options_of, refuse, say
 from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.values import usage_errors
 from tq.clock import SystemClock
-from tq.errors import TaskNotFound, TqError
+from tq.errors import TqError
 
 if TYPE_CHECKING:
     from tq.client.rustq.adoption import Adoption
@@ -147,13 +146,8 @@ def _known(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
     """How many of them the broker has."""
     from tq.client.task import Task
 
-    known = 0
-    for task in tasks:
-        task_id = task.spec_with(b"").task_id if isinstance(task, Task) else task.task_id
-        with suppress(TaskNotFound):
-            client.call(verbs.GetTask(task_id, with_result=False))
-            known += 1
-    return known
+    specs = (task.spec_with(b"") if isinstance(task, Task) else task for task in tasks)
+    return sum(has_task(client, each.task_id) for each in specs)
 
 
 def _show(context: typer.Context, adoption: Adoption) -> None:

@@ -21,11 +21,11 @@ from tq.admin import words
 from tq.admin.layout import Facts, Lines, Part
 from tq.admin.progress import progress
 from tq.admin.screen import Result, show
-from tq.admin.session import ask, changing, options_of, refuse, refuse_watch
+from tq.admin.session import ask, changing, has_task, options_of, refuse, refuse_watch
 from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
-from tq.errors import BadRequest, TaskNotFound
+from tq.errors import BadRequest
 from tq.retry import EXPONENTIAL, RetryPolicy
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, EndedTask, TaskSpec, TaskView
+from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, EndedTask, TaskSpec
 
 if TYPE_CHECKING:
     from tq.client.sync import Client
@@ -138,7 +138,7 @@ class Adopter:
                 )
         if self._is_dry:
             task_ids = [task.task_id for task in waiting] + [task.task_id for task in ended]
-            self._count(0, sum(map(self._is_there, task_ids)))
+            self._count(0, sum(has_task(self._client, each) for each in task_ids))
             return
         for submit in submits(waiting):
             self._submit(submit)
@@ -176,13 +176,6 @@ class Adopter:
                 self._submit(submit._replace(tasks=part))
         else:
             self._count(len(submit.tasks) - existing, existing)
-
-    def _is_there(self, task_id: bytes) -> bool:
-        try:
-            ask(self._client, verbs.GetTask(task_id, with_result=False), TaskView)
-        except TaskNotFound:
-            return False
-        return True
 
     def _count(self, moved: int, existing: int) -> None:
         self._counts["moved"] += moved
