@@ -122,3 +122,6 @@ def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path, role: str)
         assert (status, refusal["outcome"]) in {(503, "unavailable"), (504, "unknown")}
         assert missing in refusal["error"]
         assert missing in problems(brokers, left)
+        if status == 504:  # by now it knows that nobody leads
+            status, refusal = brokers.ask(left, "POST", "/tasks", {"task_type": "echo"})
+        assert (status, missing in refusal["error"]) == (503, True)

@@ -9,6 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from lab.processes import wait_until
 from tests.replication.brokers import ANSWER_SECONDS, Brokers
 from tq.proto import stackduck_pb2 as sd
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
@@ -64,8 +65,13 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
         if change == "kill":
             brokers.kill(leader)
         else:
-            while brokers.leader() == leader:  # on a busy machine it may be told to ask again
+
+            def has_moved() -> bool:
+                """On a busy machine it may be told to ask again."""
                 brokers.ask(leader, "POST", "/cluster/transfer", {"node_id": followers[0]})
+                return brokers.leader() != leader
+
+            wait_until(has_moved, ANSWER_SECONDS, what=lambda: "a successor")
 
         def shown(job_id: str) -> tuple[bool, int, int]:
             task = brokers.ask(followers[0], "GET", f"/tasks/{job_id}")[1]

@@ -22,7 +22,9 @@ SECRET = "c2VjcmV0LXBheWxvYWQ"
 def check_shape(answer: httpx.Response) -> dict[str, str]:
     document: dict[str, str] = answer.json()
     assert answer.headers["content-type"] == "application/json"
-    assert document.keys() - {"task_ids"} == {"error", "code", "outcome", "timestamp"}
+    is_submit = answer.request.method == "POST" and answer.request.url.path in (TASKS, f"{TASKS}/batch")
+    ids = {"task_ids"} if is_submit and document["code"] == OutcomeUnknown.code else set()
+    assert document.keys() == {"error", "code", "outcome", "timestamp"} | ids
     assert document["outcome"] in ("rejected", "unavailable", "unknown")
     assert datetime.fromisoformat(document["timestamp"]).tzinfo is not None
     assert document["error"]
