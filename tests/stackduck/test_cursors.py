@@ -1,4 +1,4 @@
-"""Walks through rows that were made at the same time, as those of one Submit are."""
+"""Walks through rows that were made at the same time, as those of one transaction in SQL are."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A walk through the rows by (created_at, id), and its cursors.
 
-A cursor has 18 digits, too few for a time and an id, and all rows of one Submit share their time. So it names a tick, and how many
+A cursor has 18 digits, too few for a time and an id, and any number of rows may share a time. So it names a tick, and how many
 of that tick's rows are still ahead, whatever their state. Rows may change, and those behind may go, as they do in ForgetMany.
 When one goes that is ahead in the same tick, another may come twice; none is left out for it.
 """
