@@ -1,0 +1,104 @@
+"""Everything that a program written against 0.1.0 can depend on still exists. Additions are allowed."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+from tests.integration.compatibility import surface
+from tests.integration.compatibility.broker import read_openapi
+from tests.support.release import ROOT
+from tq.broker.machine.commands import CODE_OF
+from tq.broker.replication.messages import _NUMBERS
+from tq.protocol.frame_types import TYPE_OF
+
+
+def describe_python() -> surface.Surface:
+    described = {}
+    for path in surface.load("python"):
+        with suppress(ImportError, AttributeError):  # reported as gone
+            described[path] = surface.of_object(resolve_name(path))
+    return described
+
+
+def describe_tuples() -> surface.Surface:
+    return {
+        **surface.of_numbered_tuples("frame", TYPE_OF),
+        **surface.of_numbered_tuples("command", CODE_OF),
+        **surface.of_numbered_tuples("raft", _NUMBERS),
+    }
+
+
+PARTS: dict[str, Callable[[], surface.Surface]] = {
+    "python": describe_python,
+    "tuples": describe_tuples,
+    "settings": surface.of_settings,
+    "command_lines": surface.of_command_lines,
+    "grpc": surface.of_grpc,
+    "metrics": surface.of_metrics,
+    "log_events": surface.of_log_events,
+}
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_nothing_released_was_removed_or_changed(part: str) -> None:
+    changes = surface.breaking_changes(surface.load(part), PARTS[part]())
+    assert not changes, "\n".join(changes)
+
+
+def test_openapi_keeps_the_released_routes_and_models(tmp_path: Path) -> None:
+    current = surface.of_openapi(asyncio.run(read_openapi(tmp_path)))
+    changes = surface.breaking_changes(surface.load("openapi"), current)
+    assert not changes, "\n".join(changes)
+
+
+def test_released_import_paths_lead_to_the_same_objects() -> None:
+    for path, aliases in surface.load("aliases").items():
+        for alias in aliases:
+            assert resolve_name(alias) is resolve_name(path), alias
+
+
+def test_released_entry_points_resolve() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    declared = {"scripts": project["scripts"], **project["entry-points"]}
+    released = {
+        "scripts": ("tq-broker", "tq-worker", "tq-admin"),
+        "tq.rustq.storages": ("redis", "rediss", "unix"),
+        "tq.rustq.engines": ("amqp", "amqps", "tq"),
+        "pytest11": ("tq.testing",),
+    }
+    for group, names in released.items():
+        for name in names:
+            assert resolve_name(declared[group][name])
+
+
+@pytest.mark.parametrize(
+    ("command", "output"),
+    [("tq.broker --version", "tq-broker"), ("tq.config", "data_dir"), ("tq.broker.offline verify .", '"event"')],
+)
+def test_released_modules_run_with_python_m(command: str, output: str, tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-m", *command.split()], cwd=tmp_path, capture_output=True, text=True)
+    assert output in done.stdout, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("function", "changes"),
+    [
+        (lambda a, b=1, c=2, *, d=3: None, []),
+        (lambda a: None, ["f lost 1:b=1"]),
+        (lambda a, b=2: None, ["f lost 1:b=1"]),
+        (lambda a, c=2, b=1: None, ["f lost 1:b=1"]),
+        (lambda a, b=1, *, c: None, ["f now requires c"]),
+    ],
+)
+def test_the_comparison_accepts_only_compatible_signatures(function: object, changes: list[str]) -> None:
+    old = {"f": surface.of_object(lambda a, b=1: None)}
+    assert surface.breaking_changes(old, {"f": surface.of_object(function)}) == changes

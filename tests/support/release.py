@@ -1,0 +1,45 @@
+"""Release 0.1.0, extracted from the git history so that tests can run it beside the current code.
+
+release = extract_release(tmp_path_factory.mktemp("release"))
+broker = start_broker(directory, command=release.command("tq.broker"))
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+COMMIT = "96fd3da7c12f24f7fb679aab85b38e8d12ff1186"
+
+
+class Release(NamedTuple):
+    """A directory that contains the release's `tq` package."""
+
+    path: Path
+
+    @property
+    def python(self) -> tuple[str, ...]:
+        """Command prefix for an interpreter in which `tq` is the release, in its child processes too."""
+        # PYTHONSAFEPATH keeps the working directory, which may hold the current `tq`, off sys.path.
+        environment = (f"PYTHONPATH={self.path}", "PYTHONSAFEPATH=1")
+        return ("env", "-u", "COVERAGE_PROCESS_START", *environment, sys.executable)
+
+    def command(self, module: str) -> tuple[str, ...]:
+        """Command that runs `tq.broker`, `tq.worker.main` or `tq.admin.main` of the release."""
+        return (*self.python, "-m", module)
+
+
+def extract_release(directory: Path) -> Release:
+    """Extract the release into `directory`. Skips the test in a shallow clone or a source archive."""
+    archive = subprocess.run(["git", "archive", COMMIT, "tq"], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs commit {COMMIT[:7]} in the git history: {archive.stderr.decode().strip()}")
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
+    return Release(directory)
