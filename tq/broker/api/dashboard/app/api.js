@@ -1,59 +1,66 @@
 /**
- * @file One HTTP call: the key, a time limit, and every failure as one kind of error that says whether to try again.
- * A call that is told 401 waits until the visitor has given a key, together with all others, and is then made again.
+ * @file HTTP client: adds the API key and a timeout, and reports every failure as an ApiError. After a 401,
+ * requests wait on one shared key prompt and are then retried.
  */
 
 import { key } from './session.js';
 
+/** Longer than the broker's own 30 s timeout. */
 const CALL_MS_MAX = 35_000;
-/** The broker itself gives up after 30 s. */
 
-/** What went wrong with a call. */
+/** A failed request. `outcome` says whether it can be retried. */
 export class ApiError extends Error {
   /**
    * @param {string} message
-   * @param {{status?: number, code?: string, outcome?: string, retryAfterMs?: number}} [what] status 0: no answer
+   * @param {{status?: number, code?: string, outcome?: string, retryAfterMs?: number}} [details] status 0 means
+   *   no response
    */
-  constructor(message, what = {}) {
+  constructor(message, details = {}) {
     super(message);
-    this.status = what.status ?? 0;
-    this.code = what.code ?? '';
-    this.outcome = what.outcome ?? 'unavailable';
-    this.retryAfterMs = what.retryAfterMs ?? 0;
+    this.status = details.status ?? 0;
+    this.code = details.code ?? '';
+    this.outcome = details.outcome ?? 'unavailable';
+    this.retryAfterMs = details.retryAfterMs ?? 0;
   }
 }
 
 /** @type {(wrongKey: boolean) => Promise<void>} */
 let askForKey = async () => {
-  throw new ApiError('the broker asks for a key', { status: 401 });
+  throw new ApiError('the broker requires an API key', { status: 401 });
 };
 /** @type {Promise<void>|null} */
-let asking = null;
-
-/** Who asks the visitor for a key. It returns once there is one. @param {(wrongKey: boolean) => Promise<void>} ask */
-export function setAskForKey(ask) {
-  askForKey = ask;
-}
-
-/** @typedef {Object<string, string|number|boolean|null|undefined>} Query what is null, undefined or empty is left out */
+let pendingPrompt = null;
 
 /**
- * Make a call and return its JSON. Throws ApiError, and whatever `signal` was aborted with.
- * @param {'GET'|'POST'|'DELETE'} method
+ * Set the key prompt, which resolves once a key is entered.
+ * @param {(wrongKey: boolean) => Promise<void>} prompt
+ */
+export function setAskForKey(prompt) {
+  askForKey = prompt;
+}
+
+/**
+ * @typedef {Object<string, string|number|boolean|null|undefined>} Query null, undefined and empty values are
+ *   omitted
+ */
+
+/**
+ * Send a request and return its JSON body. Throws ApiError, or the abort reason of `signal`.
+ * @param {'GET'|'POST'|'PATCH'|'DELETE'} method
  * @param {string} path
- * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined, accept?: number[]}} [how] accept: statuses
- *   whose body is an answer and no error
+ * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined, accept?: number[]}} [options] accept:
+ *   error statuses to treat as success
  * @returns {Promise<any>}
  */
-export async function call(method, path, how = {}) {
+export async function call(method, path, options = {}) {
   for (;;) {
     const used = key();
-    const response = await send(method, path, how);
-    if (response.status !== 401) return answer(response, how.accept ?? []);
-    // Another call may have asked meanwhile: then there is a newer key than the one this call used.
+    const response = await send(method, path, options);
+    if (response.status !== 401) return parseResponse(response, options.accept ?? []);
+    // Another request may already have prompted for a newer key.
     if (key() === used) {
-      asking ??= askForKey(used !== '').finally(() => (asking = null));
-      await asking;
+      pendingPrompt ??= askForKey(used !== '').finally(() => (pendingPrompt = null));
+      await pendingPrompt;
     }
   }
 }
@@ -61,27 +68,27 @@ export async function call(method, path, how = {}) {
 /**
  * @param {string} method
  * @param {string} path
- * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined}} how
+ * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined}} options
  */
-async function send(method, path, how) {
+async function send(method, path, options) {
   /** @type {Record<string, string>} */
   const headers = { Accept: 'application/json' };
   if (key() !== '') headers['Authorization'] = `Bearer ${key()}`;
-  if (how.body !== undefined) headers['Content-Type'] = 'application/json';
+  if (options.body !== undefined) headers['Content-Type'] = 'application/json';
   const limit = AbortSignal.timeout(CALL_MS_MAX);
   try {
-    return await fetch(path + search(how.query ?? {}), {
+    return await fetch(path + search(options.query ?? {}), {
       method,
       headers,
-      signal: how.signal === undefined ? limit : AbortSignal.any([how.signal, limit]),
-      ...(how.body === undefined ? {} : { body: JSON.stringify(how.body) }),
+      signal: options.signal === undefined ? limit : AbortSignal.any([options.signal, limit]),
+      ...(options.body === undefined ? {} : { body: JSON.stringify(options.body) }),
       cache: 'no-store',
       credentials: 'omit',
     });
   } catch (error) {
-    how.signal?.throwIfAborted();
-    // A call that changes something may have reached the broker before the connection broke.
-    throw new ApiError('The broker does not answer.', {
+    options.signal?.throwIfAborted();
+    // A write may have reached the broker before the connection failed.
+    throw new ApiError('The broker is not responding.', {
       outcome: method === 'GET' ? 'unavailable' : 'unknown',
     });
   }
@@ -101,10 +108,10 @@ function search(query) {
  * @param {Response} response
  * @param {number[]} accept
  */
-async function answer(response, accept) {
+async function parseResponse(response, accept) {
   const document = response.status === 204 ? null : await response.json().catch(() => null);
   if (response.ok || (accept.includes(response.status) && document !== null)) return document;
-  throw new ApiError(document?.error ?? `The broker answered ${response.status}.`, {
+  throw new ApiError(document?.error ?? `The broker returned status ${response.status}.`, {
     status: response.status,
     code: document?.code,
     outcome: document?.outcome,
@@ -112,7 +119,7 @@ async function answer(response, accept) {
   });
 }
 
-/** Whether an error only says that the page was left. @param {unknown} error */
+/** Whether the request was aborted by navigation. @param {unknown} error */
 export function isAbort(error) {
   return error instanceof DOMException && error.name === 'AbortError';
 }

@@ -1,4 +1,4 @@
-/** @file The calls of the broker's REST interface that the pages make, one function each. See `docs/rest.md`. */
+/** @file One function per REST endpoint that the dashboard uses. See `docs/rest.md`. */
 
 import { call } from './api.js';
 
@@ -13,7 +13,11 @@ const part = (text) => encodeURIComponent(text);
 /** @param {Signal} [signal] @returns {Promise<import('./types.js').Me>} */
 export const me = (signal) => call('GET', `${API}/me`, { signal });
 
-/** A degraded broker answers 503, and says what is wrong. @param {Signal} [signal] @returns {Promise<import('./types.js').Health>} */
+/**
+ * A degraded broker responds 503 with a normal body.
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./types.js').Health>}
+ */
 export const health = (signal) => call('GET', `${API}/health`, { signal, accept: [503] });
 
 /** @param {Signal} [signal] @returns {Promise<import('./types.js').Stats>} */
@@ -22,7 +26,12 @@ export const stats = (signal) => call('GET', `${API}/stats`, { signal });
 /** @param {Signal} [signal] @returns {Promise<import('./types.js').Series>} */
 export const series = (signal) => call('GET', `${API}/series`, { signal });
 
-/** The latest failed attempts, newest first. @param {number} limit @param {Signal} [signal] @returns {Promise<import('./types.js').Failure[]>} */
+/**
+ * The latest failed attempts, newest first.
+ * @param {number} limit
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./types.js').Failure[]>}
+ */
 export const failures = async (limit, signal) =>
   (await call('GET', `${API}/failures`, { query: { limit }, signal })).failures;
 
@@ -48,7 +57,7 @@ export const tasks = (query, signal) =>
 export const matching = async (filter, signal) => (await tasks({ ...filter, limit: 1 }, signal)).total;
 
 /**
- * One task. parts: with its payload, with its result; both may be megabytes.
+ * Fetch a task. Payload and result can be megabytes, so `parts` must request them.
  * @param {string} id
  * @param {{with_payload?: boolean, with_result?: boolean}} parts
  * @param {Signal} [signal]
@@ -63,7 +72,7 @@ export const task = (id, parts, signal) =>
 /** @param {object} body @returns {Promise<{task_id: string, status: string}>} */
 export const submit = (body) => call('POST', `${API}/tasks`, { body });
 
-/** force: a running one, too. @param {string} id @param {boolean} force */
+/** `force` also cancels a running task. @param {string} id @param {boolean} force */
 export const cancel = (id, force) =>
   call('DELETE', `${API}/tasks/${part(id)}`, { query: { force: force || null } });
 
@@ -82,10 +91,19 @@ export const retry = (id, maxRetries) =>
  */
 export const bulk = (action, body, signal) => call('POST', `${API}/tasks/bulk/${action}`, { body, signal });
 
-/** Forget tasks of one status. @param {object} body @param {Signal} [signal] @returns {Promise<{purged: number, more: boolean}>} */
+/**
+ * Delete tasks with one status.
+ * @param {object} body
+ * @param {Signal} [signal]
+ * @returns {Promise<{purged: number, more: boolean}>}
+ */
 export const purge = (body, signal) => call('POST', `${API}/tasks/purge`, { body, signal });
 
-/** @param {{queue?: string, task_type?: string}} query @param {Signal} [signal] @returns {Promise<import('./types.js').DeadGroups>} */
+/**
+ * @param {{queue?: string, task_type?: string}} query
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./types.js').DeadGroups>}
+ */
 export const deadGroups = (query, signal) => call('GET', `${API}/dead-letters`, { query, signal });
 
 /** @param {string} queue @param {string} reason */

@@ -1,17 +1,17 @@
 /**
- * @file The broker's time. Ages are counted by its clock and not by the visitor's, which may be minutes off; the live
- * feed carries it.
+ * @file The broker's clock, taken from the event stream. Ages use it because the browser's clock may be
+ * minutes off.
  */
 
 let offsetMs = 0;
 
-/** Learn what time it is at the broker. @param {string} at ISO 8601 */
-export function learn(at) {
+/** Record the broker's current time. @param {string} at ISO 8601 */
+export function syncClock(at) {
   const theirs = Date.parse(at);
   if (Number.isFinite(theirs)) offsetMs = theirs - Date.now();
 }
 
-/** Milliseconds since 1970 at the broker, about. */
+/** Estimated broker time in Unix milliseconds. */
 export function nowMs() {
   return Date.now() + offsetMs;
 }

@@ -1,20 +1,19 @@
 /**
- * @file Builds and updates the document. Nothing here ever takes HTML: what comes from outside becomes text nodes and
- * attributes, so that a payload or an error text is shown and never run. What cannot be seen in a text, or would turn the
- * text around it, is written as an escape.
+ * @file Builds and updates the DOM. No function accepts HTML: data becomes text nodes and attributes, so it
+ * cannot execute. Invisible and bidirectional control characters are escaped.
  *
- * Pages draw themselves anew as a tree of nodes; `patch` changes the document into that tree and keeps every node that
- * may stay, so that focus, selection, scroll, open details and half-typed text survive.
+ * Pages render a fresh tree, and `patch` reconciles the document with it. Reusing nodes preserves focus,
+ * selection, scroll position, open details and partly typed input.
  */
 
-import { legible } from './format.js';
+import { escapeText } from './format.js';
 
 /** @typedef {Node|string|number|null|undefined|false} Child */
 /** @typedef {Child|Child[]} Children */
 /** @typedef {Object<string, unknown>} Properties */
 
 const SVG = 'http://www.w3.org/2000/svg';
-/** Handlers are properties, and no listeners, because `patch` has to replace those of the node that stays. */
+/** Handlers are properties, not listeners, so that `patch` can replace them on a reused node. */
 const HANDLERS = /** @type {const} */ ([
   'onclick',
   'onchange',
@@ -27,21 +26,21 @@ const HANDLERS = /** @type {const} */ ([
   'onfocus',
   'onblur',
 ]);
-/** Attributes that are read. */
-const NAMES_READ = new Set(['title', 'aria-label']);
-/** Attributes that refuse to come from data: they would be code or style. */
-const NAMES_REFUSED = /^(srcdoc|style)$|^on/;
+/** Attributes whose text users see or hear. */
+const TEXT_ATTRIBUTES = new Set(['title', 'aria-label']);
+/** Attributes that would turn data into code or CSS. */
+const FORBIDDEN_ATTRIBUTES = /^(srcdoc|style)$|^on/;
 
 /** @type {WeakMap<Node, string>} */
 const keys = new WeakMap();
-/** What fills an element once it gets into the document. @type {WeakMap<Element, () => Children>} */
-const fillings = new WeakMap();
+/** Content builders of memoized elements, run on insertion. @type {WeakMap<Element, () => Children>} */
+const builders = new WeakMap();
 
 /**
- * An element.
+ * Create an HTML element.
  *
- * properties: attributes by name; `true` is an empty one, `false` and null none. `on...`: a handler. `checked`,
- * `indeterminate`, `disabled`: the property. `key`: which of its siblings it is, from one drawing to the next.
+ * `properties` are attributes: `true` sets an empty one, `false` and null omit it. `on...` sets a handler.
+ * `checked` and `indeterminate` set the DOM property. `key` identifies the element across renders.
  * @template {keyof HTMLElementTagNameMap} T
  * @param {T} tag
  * @param {Properties|null} [properties]
@@ -50,13 +49,13 @@ const fillings = new WeakMap();
  */
 export function h(tag, properties, ...children) {
   const node = document.createElement(tag);
-  dress(node, properties ?? {});
+  setProperties(node, properties ?? {});
   append(node, children);
   return node;
 }
 
 /**
- * An element of a drawing, as `h`.
+ * Create an SVG element; see `h`.
  * @template {keyof SVGElementTagNameMap} T
  * @param {T} tag
  * @param {Properties|null} [properties]
@@ -65,33 +64,32 @@ export function h(tag, properties, ...children) {
  */
 export function s(tag, properties, ...children) {
   const node = document.createElementNS(SVG, tag);
-  dress(node, properties ?? {});
+  setProperties(node, properties ?? {});
   append(node, children);
   return /** @type {SVGElementTagNameMap[T]} */ (node);
 }
 
 /**
- * An element whose content is large and does not change: it is built when it comes into the document, and left alone by
- * later drawings that give the same `version`.
+ * Create an element with expensive content. It is built on insertion and reused until `version` changes.
  * @template {keyof HTMLElementTagNameMap} T
  * @param {T} tag
  * @param {Properties} properties
  * @param {string} version
  * @param {() => Children} build
  */
-export function still(tag, properties, version, build) {
+export function memoized(tag, properties, version, build) {
   const node = h(tag, { ...properties, 'data-still': version });
-  fillings.set(node, build);
+  builders.set(node, build);
   return node;
 }
 
-/** Build what stands still in a part of the document that is new. @param {Node} node */
+/** Build the memoized content of a new subtree. @param {Node} node */
 function fill(node) {
   if (!(node instanceof Element)) return;
   for (const part of [node, ...node.querySelectorAll('[data-still]')]) {
-    const build = fillings.get(part);
+    const build = builders.get(part);
     if (build !== undefined) append(part, [build()].flat());
-    fillings.delete(part);
+    builders.delete(part);
   }
 }
 
@@ -99,13 +97,13 @@ function fill(node) {
  * @param {Element} node
  * @param {Properties} properties
  */
-function dress(node, properties) {
+function setProperties(node, properties) {
   for (const [name, value] of Object.entries(properties)) {
     if (value === null || value === undefined) continue;
     if (name === 'key') keys.set(node, String(value));
     else if (typeof value === 'function') /** @type {any} */ (node)[name] = value;
     else if (name === 'checked' || name === 'indeterminate') /** @type {any} */ (node)[name] = value;
-    else if (NAMES_REFUSED.test(name)) throw new Error(`the attribute ${name} is not for data`);
+    else if (FORBIDDEN_ATTRIBUTES.test(name)) throw new Error(`attribute ${name} is not allowed`);
     else if (value !== false) node.setAttribute(name, textOf(name, value));
   }
 }
@@ -113,7 +111,7 @@ function dress(node, properties) {
 /** @param {string} name @param {unknown} value */
 function textOf(name, value) {
   if (value === true) return '';
-  return NAMES_READ.has(name) ? legible(String(value)) : String(value);
+  return TEXT_ATTRIBUTES.has(name) ? escapeText(String(value)) : String(value);
 }
 
 /**
@@ -121,9 +119,9 @@ function textOf(name, value) {
  * @param {Children[]} children
  */
 function append(node, children) {
-  // What is edited is sent again as it stands.
+  // A textarea's content is submitted again, so it must not be escaped.
   const written =
-    node instanceof HTMLTextAreaElement ? String : (/** @type {unknown} */ one) => legible(String(one));
+    node instanceof HTMLTextAreaElement ? String : (/** @type {unknown} */ one) => escapeText(String(one));
   for (const child of children.flat()) {
     if (child === null || child === undefined || child === false) continue;
     node.appendChild(child instanceof Node ? child : document.createTextNode(written(child)));
@@ -131,7 +129,7 @@ function append(node, children) {
 }
 
 /**
- * Make the children of `parent` what `wanted` says.
+ * Reconcile the children of `parent` with `wanted`.
  * @param {Node} parent
  * @param {Node[]} wanted
  */
@@ -158,8 +156,7 @@ export function patch(parent, wanted) {
 }
 
 /**
- * The children that have a key, without those nobody wants any more: they go first, so that those that stay need not
- * be moved, which would cost them the focus.
+ * Index the children by key. Obsolete ones are removed first, because moving the others would lose the focus.
  * @param {Node} parent
  * @param {Node[]} wanted
  */
@@ -213,7 +210,7 @@ function update(old, next) {
   if (old instanceof HTMLInputElement) {
     to.checked = from.checked;
     to.indeterminate = from.indeterminate;
-    // What somebody is typing stays; what the page itself sets anew, say after "back", is shown.
+    // Keep typed input unless the page changed the value, for example after Back.
     if (valueBefore !== next.getAttribute('value')) to.value = from.value;
   }
   if (versionOf(old) === null) patch(old, [...next.childNodes]);
@@ -221,7 +218,7 @@ function update(old, next) {
 }
 
 /**
- * The element of this id. Throws when the shell has none.
+ * Return the element with this id. Throws if there is none.
  * @param {string} id
  * @returns {HTMLElement}
  */

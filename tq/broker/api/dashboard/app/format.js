@@ -1,4 +1,4 @@
-/** @file Numbers, durations and bytes as people read them. */
+/** @file Formats numbers, durations, sizes and untrusted text for display. */
 
 const whole = new Intl.NumberFormat('en-US', { maximumFractionDigits: 0 });
 const SCALES = /** @type {[number, string][]} */ ([
@@ -18,8 +18,8 @@ export function count(value) {
   return whole.format(value);
 }
 
-/** `1,204`, `12.3k`, `4.1M`: where there is little room. @param {number} value */
-export function brief(value) {
+/** Compact form: `1,204`, `12.3k`, `4.1M`. @param {number} value */
+export function compactCount(value) {
   for (const [scale, letter] of SCALES) {
     if (Math.abs(value) >= scale) return `${short(value / (letter === 'k' ? 1000 : scale))}${letter}`;
   }
@@ -31,8 +31,13 @@ function short(value) {
   return value >= 100 ? whole.format(value) : value.toFixed(1).replace(/\.0$/, '');
 }
 
-/** `count` things, in singular or plural. @param {number} value @param {string} one @param {string} [many] */
-export function things(value, one, many = `${one}s`) {
+/**
+ * A count with its noun: `1 task`, `2 tasks`.
+ * @param {number} value
+ * @param {string} one
+ * @param {string} [many]
+ */
+export function pluralize(value, one, many = `${one}s`) {
   return `${count(value)} ${value === 1 ? one : many}`;
 }
 
@@ -45,8 +50,8 @@ export function duration(ms) {
   return second === '' ? first : `${first} ${second}`;
 }
 
-/** An estimate, with no more digits than it is worth: `≈ 40 ms`, `≈ 1.5 s`, `≈ 3 min`. @param {number} ms */
-export function about(ms) {
+/** A rounded estimate: `≈ 40 ms`, `≈ 1.5 s`, `≈ 3 min`. @param {number} ms */
+export function approximate(ms) {
   if (ms >= 3_600_000) return `≈ ${short(Math.round(ms / 360_000) / 10)} h`;
   if (ms >= 60_000) return `≈ ${Math.round(ms / 60_000)} min`;
   const digits = Number(ms.toPrecision(2));
@@ -73,55 +78,58 @@ export function bytes(value) {
   return `${at === 0 ? value : short(value)} ${units[at]}`;
 }
 
-/** Tasks a minute as a rate: `42/s` from one a second on, `12/min` below. @param {number|null|undefined} perMinute */
+/** `42/s` from ten per second upwards, otherwise `12/min`. @param {number|null|undefined} perMinute */
 export function rate(perMinute) {
   if (perMinute === null || perMinute === undefined) return '–';
-  return perMinute >= 600 ? `${brief(perMinute / 60)}/s` : `${short(perMinute)}/min`;
+  return perMinute >= 600 ? `${compactCount(perMinute / 60)}/s` : `${short(perMinute)}/min`;
 }
 
 /** The first line of a text, cut to `length` characters. @param {string|null} text @param {number} length */
 export function firstLine(text, length) {
   const line = (text ?? '').trim().split('\n', 1)[0] ?? '';
-  return clipped(line, length);
+  return truncate(line, length);
 }
 
-/** What the interfaces call otherwise than people do. @type {Record<string, string>} */
-const SAID = { failed: 'retrying' };
+/** Labels that differ from the API status; the same as in tq-admin. @type {Record<string, string>} */
+const STATUS_LABELS = { failed: 'retrying', dead_letter: 'dead-lettered' };
 
-/** The beginning of what is too long for its place. @param {string} text @param {number} length */
-export function clipped(text, length) {
+/** Truncate with an ellipsis. @param {string} text @param {number} length */
+export function truncate(text, length) {
   return text.length > length ? `${text.slice(0, length - 1)}…` : text;
 }
 
-/** A status or an outcome as words: an attempt of a `failed` task failed, and a retry is due. @param {string} word */
-export function words(word) {
-  return SAID[word] ?? word.replaceAll('_', ' ');
+/** The label of a status or outcome. @param {string} word */
+export function statusLabel(word) {
+  return STATUS_LABELS[word] ?? word.replaceAll('_', ' ');
 }
 
-/** What is not seen, or moves what is: controls, bidi marks, zero width, odd spaces, a space at an end or beside another. */
-const UNSEEN = /[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]|(?! )\p{Zs}|^ | $|(?<= ) |\\(?=u\{)/gu;
+/** Control, bidi and zero-width characters, and unusual, leading, trailing or repeated spaces. */
+const INVISIBLE = /[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]|(?! )\p{Zs}|^ | $|(?<= ) |\\(?=u\{)/gu;
 
-/** The same in a text, whose lines, tabs and spaces are its own. */
-const UNSEEN_IN_TEXT = /(?![\n\t]|\r\n)[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
+/** As above for free text, where newlines, tabs and spaces are allowed. */
+const INVISIBLE_IN_TEXT = /(?![\n\t]|\r\n)[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
 const ESCAPE = /\\u\{([0-9a-f]{1,6})\}/gi;
 const CODE_POINT_MAX = 0x10ffff;
 
-/** A name from outside, so that two that differ never look alike for what cannot be seen: `a\u{200b}`. @param {string} name */
-export function visible(name) {
-  return name.replace(UNSEEN, escaped);
+/**
+ * Escape invisible characters, so that different names never look alike: `a\u{200b}`.
+ * @param {string} name
+ */
+export function escapeName(name) {
+  return name.replace(INVISIBLE, escaped);
 }
 
-/** The name that was typed as `visible` shows it. @param {string} shown */
-export function meant(shown) {
+/** The inverse of `escapeName`. @param {string} shown */
+export function unescapeName(shown) {
   return shown.replace(ESCAPE, (all, digits) => {
     const code = parseInt(digits, 16);
     return code > CODE_POINT_MAX ? all : String.fromCodePoint(code);
   });
 }
 
-/** A text from outside, so that nothing in it hides or moves what stands beside it. @param {string} text */
-export function legible(text) {
-  return text.replace(UNSEEN_IN_TEXT, escaped);
+/** Escape characters that could hide or reorder the surrounding text. @param {string} text */
+export function escapeText(text) {
+  return text.replace(INVISIBLE_IN_TEXT, escaped);
 }
 
 /** @param {string} one */

@@ -1,17 +1,16 @@
 /**
- * @file The live feed: a WebSocket that comes back by itself, and polling while it is away.
+ * @file The event stream: a reconnecting WebSocket with a polling fallback.
  *
- * Rules of the file:
- * - `live`: messages come. The broker tells its numbers each second, so a silence means a dead connection.
- * - `polling`: the socket is cut, and the same numbers are asked for every few seconds.
- * - `stale`: asking fails too, so what is shown is old, and says since when.
- * - Between attempts the wait doubles, with jitter, so that a broker that restarts is not stormed by its dashboards.
- * - A hidden tab listens to nothing after a minute.
+ * - `live`: events arrive. The broker sends stats every second, so silence means a dead connection.
+ * - `polling`: the socket is down and stats are polled.
+ * - `stale`: polling fails too; the page shows the age of its data.
+ *
+ * Reconnects use exponential backoff with jitter. A hidden tab disconnects after a minute.
  */
 
 import { ApiError } from './api.js';
 import * as calls from './calls.js';
-import { learn } from './clock.js';
+import { syncClock } from './clock.js';
 import { key } from './session.js';
 
 const EVENTS = '/api/v1/events';
@@ -26,8 +25,8 @@ const HIDDEN_MS_MAX = 60_000;
 /** @typedef {import('./store.js').Store<Shared>} SharedStore */
 
 /**
- * A socket for events. Browsers send no headers with it, so the key comes as a subprotocol.
- * @param {string} search what to hear, as `docs/rest.md` says
+ * Open an event socket. Browsers cannot set its headers, so the API key is sent as a subprotocol.
+ * @param {string} search query string with the filter; see `docs/rest.md`
  */
 export function eventSocket(search) {
   const url = new URL(EVENTS + search, location.href);
@@ -52,12 +51,12 @@ export class Live {
     window.addEventListener('online', () => this.isOn && this.connect());
   }
 
-  /** It was connected once: before there is a key, and for one that may not read, nothing is to be heard. */
+  /** False until the first `connect`, which needs a key with read permission. */
   get isOn() {
     return this.store.value.live !== 'off';
   }
 
-  /** Connect now, whatever the wait was. */
+  /** Connect now, skipping any backoff. */
   connect() {
     this.close();
     clearTimeout(this.retryTimer);
@@ -65,11 +64,11 @@ export class Live {
     const socket = eventSocket('?types=stats,worker_update');
     this.socket = socket;
     this.expectMessage();
-    socket.onmessage = (message) => this.heard(JSON.parse(message.data));
-    socket.onclose = () => this.lost();
+    socket.onmessage = (message) => this.onEvent(JSON.parse(message.data));
+    socket.onclose = () => this.onDisconnect();
   }
 
-  /** Stop, and stay so until `connect`. */
+  /** Close the socket without reconnecting. */
   close() {
     clearTimeout(this.silenceTimer);
     if (this.socket === null) return;
@@ -80,55 +79,55 @@ export class Live {
   }
 
   /** @param {any} event */
-  heard(event) {
+  onEvent(event) {
     this.expectMessage();
     this.failures = 0;
     this.stopPolling();
-    if (event.type === 'stats') learn(event.at);
-    this.moved('live', event.type === 'stats' ? { stats: event } : {});
+    if (event.type === 'stats') syncClock(event.at);
+    this.publish('live', event.type === 'stats' ? { stats: event } : {});
   }
 
   /**
-   * The picture moved.
+   * Publish fresh data to the store.
    * @param {import('./types.js').LiveState} live
    * @param {Partial<Shared>} changes
    */
-  moved(live, changes) {
+  publish(live, changes) {
     this.store.set({ ...changes, live, staleSinceMs: null, tick: this.store.value.tick + 1 });
   }
 
-  lost() {
+  onDisconnect() {
     this.socket = null;
     clearTimeout(this.silenceTimer);
     this.failures += 1;
-    const most = Math.min(RETRY_MS_MAX, RETRY_MS_MIN * 2 ** Math.min(this.failures, 10));
+    const backoffMs = Math.min(RETRY_MS_MAX, RETRY_MS_MIN * 2 ** Math.min(this.failures, 10));
     clearTimeout(this.retryTimer);
-    this.retryTimer = setTimeout(() => this.connect(), most * (0.5 + Math.random() / 2));
+    this.retryTimer = setTimeout(() => this.connect(), backoffMs * (0.5 + Math.random() / 2));
     if (this.pollTimer === 0) {
-      this.grewStale();
+      this.markStale();
       void this.poll();
     }
   }
 
-  grewStale() {
+  markStale() {
     if (this.store.value.live !== 'stale') this.store.set({ live: 'stale', staleSinceMs: Date.now() });
   }
 
-  /** Ask for the numbers the socket would bring, and again while it is away. */
+  /** Poll for stats until the socket is back. */
   async poll() {
     this.pollTimer = setTimeout(() => void this.poll(), POLL_MS);
     try {
       const stats = await calls.stats(AbortSignal.timeout(POLL_MS));
       if (this.pollTimer === 0) return;
       const isBack = this.store.value.live === 'stale';
-      this.moved('polling', { stats });
-      // It was away altogether: the feed may be back, too, and need not wait for its turn.
+      this.publish('polling', { stats });
+      // The broker is reachable again, so reconnect without waiting for the backoff.
       if (isBack) this.connect();
     } catch (error) {
       if (this.pollTimer === 0) return;
-      // Told no: the broker is there, but this key may not read. Then nothing is stale, there is just nothing.
+      // A 403 means that the broker is reachable, so the page is not stale.
       if (error instanceof ApiError && error.status === 403) this.store.set({ live: 'polling' });
-      else this.grewStale();
+      else this.markStale();
     }
   }
 
@@ -141,7 +140,7 @@ export class Live {
     clearTimeout(this.silenceTimer);
     this.silenceTimer = setTimeout(() => {
       this.close();
-      this.lost();
+      this.onDisconnect();
     }, SILENCE_MS_MAX);
   }
 
@@ -156,7 +155,7 @@ export class Live {
       this.close();
       this.stopPolling();
       clearTimeout(this.retryTimer);
-      this.grewStale();
+      this.markStale();
     }, HIDDEN_MS_MAX);
   }
 }

@@ -1,4 +1,4 @@
-/** @file Puts the dashboard together and starts it: shell, pages, live feed, keys. */
+/** @file Entry point: wires up the shell, router, event stream and API key prompt. */
 
 import { guardBulk } from '../components/bulk.js';
 import { startAges } from '../components/time.js';
@@ -11,20 +11,20 @@ import { Live } from './live.js';
 import { Router } from './router.js';
 import { Screen } from './screen.js';
 import { setUpSearch } from './search.js';
-import { askForKey, drawShell, help, setUpForget, setUpTheme, showWhere } from './shell.js';
+import { askForKey, drawShell, help, setUpSignOut, setUpTheme, revealCurrentLink } from './shell.js';
 import { may } from './session.js';
 import { setUpShortcuts } from './shortcuts.js';
 import { Store } from './store.js';
 import { watchHealth } from './watch.js';
 
 /** @typedef {import('./types.js').Shared} Shared */
-/** @typedef {import('./router.js').Finder} Finder */
-/** @typedef {{isNew: boolean, place: import('./place.js').Place|null}} How */
+/** @typedef {import('./router.js').PageLoader} PageLoader */
+/** @typedef {{isNew: boolean, place: import('./position.js').Position|null}} NavigationOptions */
 
 const STALE_MARK_MS = 1_000;
 
-/** Each page is fetched when it is first shown, so that the first one stands soon; the others follow once it does. */
-const PAGES = /** @type {[RegExp, Finder][]} */ ([
+/** Page modules load lazily, to speed up the first render. */
+const PAGES = /** @type {[RegExp, PageLoader][]} */ ([
   [/^\/$/, async () => (await import('../pages/overview.js')).overview],
   [/^\/tasks$/, async () => (await import('../pages/tasks.js')).tasks],
   [/^\/tasks\/([^/]+)$/, async () => (await import('../pages/task.js')).task],
@@ -35,7 +35,7 @@ const PAGES = /** @type {[RegExp, Finder][]} */ ([
 ]);
 const LOCKED = async () => (await import('../pages/locked.js')).locked;
 const MISSING = async () => missing;
-/** When the pages that are not shown are fetched: the first one must not wait for them. */
+/** Delay before prefetching the other pages. */
 const FETCH_OTHERS_MS = 2_000;
 
 function start() {
@@ -44,26 +44,26 @@ function start() {
     /** @type {Shared} */ ({ me: null, stats: null, health: null, live: 'off', staleSinceMs: null, tick: 0 }),
   );
   const live = new Live(store);
-  const screen = new Screen(byId('main'), store, (address, how) => router.go(address, how));
-  const drawAround = () => drawShell(store.value, location.pathname);
-  const showFound = shower(screen, () => onceLive(store, () => location.reload()));
-  const router = new Router(PAGES, MISSING, (find, route, how) => {
-    drawAround();
-    showWhere();
+  const screen = new Screen(byId('main'), store, (address, options) => router.go(address, options));
+  const redrawShell = () => drawShell(store.value, location.pathname);
+  const showPage = pageLoader(screen, () => onceLive(store, () => location.reload()));
+  const router = new Router(PAGES, MISSING, (find, route, options) => {
+    redrawShell();
+    revealCurrentLink();
     const { me } = store.value;
-    void showFound(me !== null && !may(me, 'read_tasks') ? LOCKED : find, route, how);
+    void showPage(me !== null && !may(me, 'read_tasks') ? LOCKED : find, route, options);
   });
   const go = (/** @type {string} */ address) => router.go(address);
   store.listen((now, before) => {
-    drawAround();
-    // With counts beside them the links are wider.
-    if (before.stats === null && now.stats !== null) showWhere();
+    redrawShell();
+    // The counts widen the links.
+    if (before.stats === null && now.stats !== null) revealCurrentLink();
   });
-  setInterval(() => store.value.live === 'stale' && drawAround(), STALE_MARK_MS);
+  setInterval(() => store.value.live === 'stale' && redrawShell(), STALE_MARK_MS);
   setAskForKey(askForKey);
   setUpSearch(go);
   setUpTheme();
-  setUpForget();
+  setUpSignOut();
   setUpShortcuts({ go, help, reload: () => void screen.shown?.reload() });
   byId('help').onclick = help;
   startAges();
@@ -76,57 +76,57 @@ function start() {
 }
 
 /**
- * What shows a page once its module is there; of several that are waited for the last.
+ * Return a function that loads a page's module and shows it. The latest navigation wins.
  * @param {Screen} screen
- * @param {() => void} tryLater a module that could not be fetched is not asked for again in this document; not called for
- *   the document's first page, which would fail again
- * @returns {(find: Finder, route: import('./types.js').Route, how: How) => Promise<void>}
+ * @param {() => void} tryLater schedules a reload, because browsers cache a failed import. Not called for the
+ *   first page, which would fail again.
+ * @returns {(find: PageLoader, route: import('./types.js').Route, options: NavigationOptions) => Promise<void>}
  */
-function shower(screen, tryLater) {
+function pageLoader(screen, tryLater) {
   let turn = 0;
   let isNew = false;
-  return async (find, route, how) => {
+  return async (find, route, options) => {
     const mine = ++turn;
-    isNew ||= how.isNew;
+    isNew ||= options.isNew;
     const page = await find().catch(() => null);
     if (mine !== turn) return;
     if (page === null) {
-      toastError(new Error('This page could not be fetched; it will be once the broker answers.'));
+      toastError(new Error('This page could not be loaded. It will reload when the broker responds.'));
       if (screen.shown !== null) tryLater();
       return;
     }
-    screen.show(page, route, { isNew, place: how.place });
+    screen.show(page, route, { isNew, place: options.place });
     isNew = false;
   };
 }
 
-/** So that they are there even when the broker is not. One that cannot be fetched now is when it is shown. */
+/** Prefetch all pages, so that navigation works while the broker is down. */
 function fetchOthers() {
   for (const [, find] of PAGES) find().catch(() => undefined);
 }
 
 /**
- * Learn who holds the key, which asks for one where it must, and only then listen: a socket cannot ask.
+ * Identify the caller before opening the event stream, because only HTTP requests can prompt for a key.
  * @param {Store<Shared>} store
  * @param {Live} live
- * @param {() => void} showAnew
+ * @param {() => void} remount
  */
-async function signIn(store, live, showAnew) {
+async function signIn(store, live, remount) {
   const me = await calls.me().catch(() => null);
   if (me === null) {
-    // The broker is away just now: who holds the key is asked for once the feed, which comes back by itself, is there.
+    // The broker is unreachable; try again when the stream connects.
     onceLive(store, () => calls.me().then((found) => store.set({ me: found }), toastError));
   } else {
     store.set({ me });
     if (!may(me, 'read_tasks')) {
-      showAnew();
+      remount();
       return;
     }
   }
   live.connect();
 }
 
-/** Do something when the feed is there the next time. @param {Store<Shared>} store @param {() => void} act */
+/** Run `act` once, when the stream is next live. @param {Store<Shared>} store @param {() => void} act */
 function onceLive(store, act) {
   const end = store.listen((now) => {
     if (now.live !== 'live') return;

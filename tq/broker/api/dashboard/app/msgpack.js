@@ -1,15 +1,15 @@
 /**
- * @file Reads msgpack, which arguments and results of Python tasks travel as, into text that looks like JSON. It never
- * builds values: large integers stay exact, and bytes and extensions are named as what they are.
+ * @file Decodes msgpack, the format of Python task arguments and results, directly to JSON text. Large
+ * integers stay exact, and binary and extension values are labelled.
  */
 
 const DEPTH_MAX = 64;
 
-/** The bytes are no msgpack, or not all of them, or nested deeper than anybody would read. */
+/** The data is invalid, truncated or nested too deeply. */
 class NotMsgpack extends Error {}
 
 /**
- * The text of one value that fills all of `data`; null when that is not what it holds.
+ * Return JSON text, or null unless `data` is exactly one msgpack value.
  * @param {Uint8Array} data
  * @returns {string|null}
  */
@@ -45,7 +45,7 @@ class Reader {
   }
 
   /** @param {number} tag @param {number} depth */
-  // One line a form, as the specification has them.
+  // One line per format family in the specification.
   // prettier-ignore
   tagged(tag, depth) {
     switch (tag) {
@@ -80,7 +80,7 @@ class Reader {
         : this.view.getUint32(at);
   }
 
-  /** Go on by so many bytes. @param {number} size @returns {number} where they begin */
+  /** Advance by `size` bytes. @param {number} size @returns {number} where they begin */
   skip(size) {
     const at = this.at;
     if (at + size > this.data.length) throw new NotMsgpack();

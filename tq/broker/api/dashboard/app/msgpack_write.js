@@ -1,12 +1,11 @@
 /**
- * @file Writes msgpack from JSON, so that a Python task can be submitted by hand. Each value takes the shortest form, as
- * Python's msgpack does.
+ * @file Encodes JSON as msgpack for the submit form. Like Python's msgpack, it uses the shortest encoding.
  */
 
 const INT_BITS_MAX = 64;
 
 /**
- * The bytes of a JSON text. Throws SyntaxError for what is none, RangeError for an integer that fits in no 64 bits.
+ * Encode JSON text. Throws SyntaxError for invalid JSON, RangeError for an integer beyond 64 bits.
  * @param {string} json
  * @returns {Uint8Array}
  */
@@ -18,16 +17,16 @@ export function packJson(json) {
 }
 
 /**
- * A number as it was written: an integer that a double cannot hold becomes a bigint.
+ * JSON reviver that turns unsafe integers into bigints.
  * @param {string} _name
  * @param {any} value
  * @param {{source?: string}} [context]
  */
 function exact(_name, value, context) {
   if (typeof value !== 'number' || Number.isSafeInteger(value) || !Number.isInteger(value)) return value;
-  // A browser too old to say how the number was written cannot know it.
+  // Older browsers do not pass the source text.
   if (context?.source === undefined)
-    throw new RangeError('this browser cannot read so large a number exactly');
+    throw new RangeError('this browser cannot parse such a large integer exactly');
   return /^-?\d+$/.test(context.source) ? BigInt(context.source) : value;
 }
 
@@ -52,11 +51,11 @@ function write(value, out) {
 }
 
 /**
- * The tag of what has a length.
+ * Write the tag and length of a string, array or map.
  * @param {number} length
  * @param {number[]} out
- * @param {number} short of the form that holds the length itself
- * @param {(number|null)[]} tags of the forms with a length of 1, 2 and 4 bytes
+ * @param {number} short tag of the format with an embedded length
+ * @param {(number|null)[]} tags for lengths of 1, 2 and 4 bytes
  */
 function head(length, out, short, tags) {
   const sizes = [1, 2, 4];
@@ -94,12 +93,17 @@ function writeNumber(value, out) {
 /** @param {bigint} value @param {number[]} out */
 function writeLarge(value, out) {
   const fits = value < 0n ? BigInt.asIntN(INT_BITS_MAX, value) : BigInt.asUintN(INT_BITS_MAX, value);
-  if (fits !== value) throw new RangeError(`${value} is more than 64 bits hold`);
+  if (fits !== value) throw new RangeError(`${value} does not fit in 64 bits`);
   out.push(value < 0n ? 0xd3 : 0xcf);
   bigEndian(value, INT_BITS_MAX / 8, out);
 }
 
-/** @param {number} value @param {number[]} out @param {number} tag of the form of one byte @param {(bits: number) => boolean} fits */
+/**
+ * @param {number} value
+ * @param {number[]} out
+ * @param {number} tag of the one-byte format
+ * @param {(bits: number) => boolean} fits
+ */
 function sized(value, out, tag, fits) {
   const power = [0, 1, 2].find((one) => fits(8 << one)) ?? 3;
   out.push(tag + power);

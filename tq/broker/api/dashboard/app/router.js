@@ -1,17 +1,17 @@
-/** @file Addresses: which page belongs to one, and links that change it without loading the document anew. */
+/** @file Client-side routing with the History API. */
 
-import { placeNow } from './place.js';
+import { currentPosition } from './position.js';
 
 /** @typedef {import('./types.js').Route} Route */
-/** @typedef {import('./place.js').Place} Place */
-/** @typedef {() => Promise<import('./types.js').Page<any, any>>} Finder fetches a page's module */
+/** @typedef {import('./position.js').Position} Position */
+/** @typedef {() => Promise<import('./types.js').Page<any, any>>} PageLoader fetches a page's module */
 
 export class Router {
   /**
-   * @param {[RegExp, Finder][]} table the first that fits
-   * @param {Finder} missing where none does
-   * @param {(find: Finder, route: Route, how: {isNew: boolean, place: Place|null}) => void} show isNew: another page, or
-   *   the same with another path, and not just with another query; place: where on it the visitor was before
+   * @param {[RegExp, PageLoader][]} table the first match wins
+   * @param {PageLoader} missing used when nothing matches
+   * @param {(find: PageLoader, route: Route, options: {isNew: boolean, place: Position|null}) => void} show isNew: the
+   *   path changed, not only the query; place: the position to restore
    */
   constructor(table, missing, show) {
     this.table = table;
@@ -22,26 +22,29 @@ export class Router {
     document.addEventListener('click', (event) => this.clicked(event));
   }
 
-  /** Show what the address says. @param {{isNew?: boolean, place?: Place|null}} [how] isNew: even where it is shown already */
-  follow(how = {}) {
+  /**
+   * Show the page for the current URL.
+   * @param {{isNew?: boolean, place?: Position|null}} [options] isNew: force a remount
+   */
+  follow(options = {}) {
     const { find, route } = this.resolve(new URL(location.href));
-    const isNew = how.isNew ?? route.path !== this.shownPath;
+    const isNew = options.isNew ?? route.path !== this.shownPath;
     this.shownPath = route.path;
-    this.show(find, route, { isNew, place: how.place ?? null });
+    this.show(find, route, { isNew, place: options.place ?? null });
   }
 
-  /** @param {string} address @param {{replace?: boolean}} [how] replace: "back" skips what is shown now */
-  go(address, how = {}) {
+  /** @param {string} address @param {{replace?: boolean}} [options] replace: overwrite the history entry */
+  go(address, options = {}) {
     const url = new URL(address, location.href);
-    if (how.replace ?? url.href === location.href) history.replaceState(null, '', url);
+    if (options.replace ?? url.href === location.href) history.replaceState(null, '', url);
     else {
-      history.replaceState({ place: placeNow() }, '');
+      history.replaceState({ place: currentPosition() }, '');
       history.pushState(null, '', url);
     }
     this.follow();
   }
 
-  /** @param {URL} url @returns {{find: Finder, route: Route}} */
+  /** @param {URL} url @returns {{find: PageLoader, route: Route}} */
   resolve(url) {
     const path = url.pathname.length > 1 ? url.pathname.replace(/\/+$/, '') : url.pathname;
     for (const [pattern, find] of this.table) {
@@ -77,7 +80,7 @@ function decoded(part) {
 }
 
 /**
- * An address with a query; what is null or empty is left out.
+ * Build a URL, omitting null and empty parameters.
  * @param {string} path
  * @param {Object<string, string|null|undefined>} query
  */

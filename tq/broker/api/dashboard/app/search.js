@@ -1,14 +1,14 @@
 /**
- * @file The search field: a task by its id, or tasks of a type. A part of an id leads to the task where one of the tasks on
- * the page has it; the broker finds tasks by whole ids only.
+ * @file Search by task id or type. The broker looks up full ids only, so partial ids match tasks on the
+ * current page.
  */
 
 import { toastError } from '../components/toast.js';
 import { byId } from './dom.js';
-import { meant } from './format.js';
+import { unescapeName } from './format.js';
 
 const UUID = /^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$/i;
-/** The short form that lists show, or how an id begins. A type may look like hex, so without a dash it takes an id's `01`. */
+/** An abbreviated id or a prefix. A type may look like hex, so a prefix needs a dash or a leading `01`. */
 const PART = /^([0-9a-f-]*)(?:…|\.\.\.)([0-9a-f]+)$|^([0-9a-f]{8}-[0-9a-f-]*|01[0-9a-f]{6,})$/i;
 
 /** @param {(address: string) => void} go */
@@ -21,11 +21,7 @@ export function setUpSearch(go) {
     if (text === '') return;
     const address = addressOf(text);
     if (address === null) {
-      toastError(
-        new Error(
-          'That is a part of a task’s id: a task is found by all 36 characters of it, as its page shows them.',
-        ),
-      );
+      toastError(new Error('That looks like a partial task id. Enter all 36 characters.'));
       return;
     }
     field.value = '';
@@ -34,11 +30,11 @@ export function setUpSearch(go) {
   };
 }
 
-/** Where a text leads; null for a part of an id that no task on the page has, or several have. @param {string} text */
+/** The URL for a search, or null if a partial id has no unique match on this page. @param {string} text */
 function addressOf(text) {
   if (UUID.test(text)) return `/tasks/${text.toLowerCase()}`;
   const part = PART.exec(text.toLowerCase());
-  if (part === null) return `/tasks?task_type=${encodeURIComponent(meant(text))}`;
+  if (part === null) return `/tasks?task_type=${encodeURIComponent(unescapeName(text))}`;
   const [begin, end] = [part[1] ?? part[3] ?? '', part[2] ?? ''];
   const ids = [...document.querySelectorAll('main a.id')].map((link) => link.getAttribute('title') ?? '');
   const found = [...new Set(ids)].filter((id) => id.startsWith(begin) && id.endsWith(end));

@@ -1,6 +1,6 @@
 /**
- * @file The key, and what it may do. The key lives in this tab's session storage and nowhere else: not in an address,
- * not in a cookie, and it is gone with the tab.
+ * @file The API key and its permissions. The key is kept only in the tab's session storage, never in a URL or
+ * cookie.
  */
 
 const NAME = 'tq.key';
@@ -20,7 +20,7 @@ export function forgetKey() {
 }
 
 /**
- * Whether whoever holds the key may do what takes `permission`.
+ * Whether the caller has `permission`.
  * @param {import('./types.js').Me|null} me
  * @param {import('./types.js').Permission} permission
  */

@@ -1,9 +1,9 @@
-/** @file What stands around every page: the live mark, counts beside the links, search, theme, key, help. */
+/** @file The frame around every page: navigation, connection status, theme, API key prompt and help. */
 
 import { icon } from '../components/icon.js';
-import { ask } from '../components/dialog.js';
+import { showDialog } from '../components/dialog.js';
 import { byId, h, patch } from './dom.js';
-import { brief, duration } from './format.js';
+import { compactCount, duration } from './format.js';
 import { forgetKey, key, may, setKey } from './session.js';
 import { SHORTCUTS } from './shortcuts.js';
 import { lacksLeader } from './watch.js';
@@ -19,19 +19,19 @@ const LINKS = /** @type {const} */ ([
   ['/cluster', 'cluster', 'Cluster'],
 ]);
 
-const MARKS = /** @type {Record<import('./types.js').LiveState, [string, string]>} */ ({
+const INDICATORS = /** @type {Record<import('./types.js').LiveState, [string, string]>} */ ({
   off: ['Off', 'Not connected'],
   connecting: ['Connecting', 'Connecting to the broker'],
-  live: ['Live', 'The broker tells of changes as they happen'],
-  polling: ['Polling', 'Live updates are cut; asking every few seconds'],
-  stale: ['Stale', 'What is shown is old; trying to reach the broker'],
+  live: ['Live', 'Receiving live updates'],
+  polling: ['Polling', 'Live updates are unavailable; polling every few seconds'],
+  stale: ['Stale', 'The data is out of date; reconnecting'],
 });
 
-const LEADERLESS = ['No leader', 'The node answers; the cluster has no leader'];
+const LEADERLESS = ['No leader', 'This node is up, but the cluster has no leader'];
 
-/** Draw the navigation and the marks. @param {Shared} shared @param {string} path */
+/** Render the navigation and status indicators. @param {Shared} shared @param {string} path */
 export function drawShell(shared, path) {
-  // To a key that may not read, each page would say just that.
+  // Every page needs read permission.
   const links = shared.me !== null && !may(shared.me, 'read_tasks') ? [] : LINKS;
   patch(byId('nav'), [
     h(
@@ -41,7 +41,7 @@ export function drawShell(shared, path) {
     ),
   ]);
   const isLeaderless = lacksLeader(shared);
-  const [word, more] = isLeaderless ? LEADERLESS : MARKS[shared.live];
+  const [word, more] = isLeaderless ? LEADERLESS : INDICATORS[shared.live];
   document.body.dataset['live'] = isLeaderless ? 'leaderless' : shared.live;
   patch(byId('live'), [h('i', null), h('span', { title: more }, word)]);
   patch(byId('banner'), isLeaderless ? leaderlessBanner(shared) : staleBanner(shared));
@@ -52,8 +52,8 @@ export function drawShell(shared, path) {
       : `${shared.me.node_id} · ${shared.me.version}${shared.me.keys_on ? ` · ${shared.me.name}` : ''}`;
 }
 
-/** On a phone the links scroll sideways: have the one of this page in sight. */
-export function showWhere() {
+/** Scroll the current link into view; the navigation overflows on phones. */
+export function revealCurrentLink() {
   byId('nav').querySelector('[aria-current=page]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
 }
 
@@ -79,29 +79,29 @@ function navLink([href, name, text], shared, path) {
 /** @param {string} name @param {Shared} shared */
 function countBeside(name, { stats }) {
   if (stats === null) return null;
-  if (name === 'tasks') return brief(stats.pending_count + stats.in_progress_count);
-  if (name === 'workers') return brief(stats.worker_count);
-  if (name === 'queues') return brief(stats.queues.length);
-  return name === 'dlq' && stats.dead_letter_count > 0 ? brief(stats.dead_letter_count) : null;
+  if (name === 'tasks') return compactCount(stats.pending_count + stats.in_progress_count);
+  if (name === 'workers') return compactCount(stats.worker_count);
+  if (name === 'queues') return compactCount(stats.queues.length);
+  return name === 'dlq' && stats.dead_letter_count > 0 ? compactCount(stats.dead_letter_count) : null;
 }
 
 /** @param {Shared} shared */
 function staleBanner({ live, staleSinceMs, health }) {
   if (live !== 'stale' || staleSinceMs === null) return [];
   const ms = Date.now() - staleSinceMs;
-  const age = ms < 2000 ? 'getting old' : `${duration(Math.floor(ms / 1000) * 1000)} old`;
+  const age = ms < 2000 ? 'out of date' : `${duration(Math.floor(ms / 1000) * 1000)} old`;
   const what =
     health === null
-      ? 'The connection to the broker is cut.'
-      : 'The broker answers, and does not tell its numbers.';
-  return banner('stale', `${what} What is shown is ${age}; trying again.`);
+      ? 'Lost the connection to the broker.'
+      : 'The broker is up but is not sending statistics.';
+  return banner('stale', `${what} The data shown is ${age}; reconnecting.`);
 }
 
 /** @param {Shared} shared */
 function leaderlessBanner({ me }) {
   return banner(
     'leaderless',
-    `${me === null ? 'This node' : `Node ${me.node_id}`} answers, and there is no leader: nothing is submitted or handed out until a majority of the nodes is back. Counts and tasks are those from before.`,
+    `${me === null ? 'This node' : `Node ${me.node_id}`} is up, but there is no leader. Tasks cannot be submitted or dispatched without a quorum. The data shown may be out of date.`,
   );
 }
 
@@ -110,7 +110,7 @@ function banner(test, text) {
   return [h('p', { class: 'stale', key: test, 'data-test': test }, icon('alert'), text)];
 }
 
-/** The button that goes from the system's theme to the other one and back. */
+/** Set up the button that overrides the system theme. */
 export function setUpTheme() {
   const root = document.documentElement;
   byId('theme').onclick = () => {
@@ -126,25 +126,25 @@ export function setUpTheme() {
   };
 }
 
-/** Ask for the key; return once one was given. @param {boolean} wasWrong */
+/** Prompt for an API key; resolves once one is entered. @param {boolean} wasWrong */
 export async function askForKey(wasWrong) {
-  await ask({
-    title: 'This broker asks for a key',
+  await showDialog({
+    title: 'API key required',
     test: 'key',
     isRequired: true,
     confirm: 'Continue',
     body: h(
       'p',
       null,
-      wasWrong ? 'The broker does not know that key. ' : '',
-      'It is kept in this tab only, and forgotten with it.',
+      wasWrong ? 'That API key is not valid. ' : '',
+      'The key is stored in this tab only, until you close it.',
     ),
     fields: [{ name: 'key', label: 'API key', type: 'password', required: true }],
     act: async (values) => setKey((values['key'] ?? '').trim()),
   });
 }
 
-export function setUpForget() {
+export function setUpSignOut() {
   byId('forget').onclick = () => {
     forgetKey();
     location.reload();
@@ -153,8 +153,8 @@ export function setUpForget() {
 
 /** Show the keyboard shortcuts. */
 export function help() {
-  void ask({
-    title: 'Keyboard',
+  void showDialog({
+    title: 'Keyboard shortcuts',
     test: 'help-dialog',
     confirm: 'Close',
     isRequired: false,

@@ -1,8 +1,8 @@
-/** @file Keys that do something anywhere, except where somebody types. */
+/** @file Global keyboard shortcuts, disabled in form fields and dialogs. */
 
 const CHORD_MS_MAX = 1_200;
 
-/** keys, what they do; one list for the handler, the help and the documentation */
+/** Keys and descriptions for the help dialog. */
 export const SHORTCUTS = /** @type {[string, string][]} */ ([
   ['/', 'Search'],
   ['g o', 'Overview'],
@@ -12,13 +12,13 @@ export const SHORTCUTS = /** @type {[string, string][]} */ ([
   ['g d', 'Dead letters'],
   ['g c', 'Cluster'],
   ['j', 'Next row'],
-  ['k', 'Row before'],
+  ['k', 'Previous row'],
   ['x', 'Select the row'],
   ['Enter', 'Open the row'],
   ['n', 'Submit a task'],
-  ['r', 'Read again'],
-  ['t', 'Light or dark'],
-  ['?', 'This list'],
+  ['r', 'Refresh'],
+  ['t', 'Toggle dark mode'],
+  ['?', 'Show shortcuts'],
 ]);
 
 const PAGES = /** @type {Record<string, string>} */ ({
@@ -31,7 +31,7 @@ const PAGES = /** @type {Record<string, string>} */ ({
 });
 
 /**
- * Listen for them.
+ * Install the key handler.
  * @param {{go: (address: string) => void, help: () => void, reload: () => void}} actions
  */
 export function setUpShortcuts({ go, help, reload }) {

@@ -1,4 +1,4 @@
-/** @file A value that tells those who listen when it changes: all the shared state there is. */
+/** @file An observable store for the state that pages share. */
 
 /**
  * @template {object} T
@@ -13,7 +13,7 @@ export class Store {
   }
 
   /**
-   * Change some fields. Nobody is told when they are what they were.
+   * Update fields, and notify the listeners if any changed.
    * @param {Partial<T>} changes
    */
   set(changes) {
@@ -25,7 +25,7 @@ export class Store {
   }
 
   /**
-   * Call `listener` after every change. Returns what ends that.
+   * Call `listener` after every change. Returns an unsubscribe function.
    * @param {(value: T, before: T) => void} listener
    * @returns {() => void}
    */

@@ -1,5 +1,5 @@
-// Light, dark or what the system says. A classic script in the head: it runs before the first paint, so that a dark
-// page never flashes light. The button of the shell changes it.
+// Applies the saved theme. A classic script, so that it runs before the first paint and a dark page never
+// flashes light.
 (() => {
   const chosen = localStorage.getItem('tq.theme');
   if (chosen === 'light' || chosen === 'dark') document.documentElement.dataset['theme'] = chosen;

@@ -1,9 +1,12 @@
 /**
- * @file The shapes that go over the wire, as `docs/rest.md` has them, and those the pages share. Types only: nothing
- * here runs.
+ * @file Types of REST responses (see `docs/rest.md`) and of shared page state.
  */
 
-/** @typedef {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'} Status */
+/**
+ * @typedef
+ *   {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ *   Status
+ */
 /** @typedef {'submit_tasks'|'read_tasks'|'cancel_tasks'|'work_tasks'|'admin'} Permission */
 
 /**
@@ -60,7 +63,7 @@
  */
 
 /**
- * @typedef {object} TaskList A page of tasks. next_cursor: null = there is no page after it.
+ * @typedef {object} TaskList A page of tasks. next_cursor is null on the last page.
  * @property {Task[]} tasks
  * @property {number} total
  * @property {number} limit
@@ -71,7 +74,7 @@
 /** @typedef {{high: number, normal: number, low: number}} Tiers */
 
 /**
- * @typedef {object} Queue in_per_minute, out_per_minute: tasks that came and that ended in the last minute.
+ * @typedef {object} Queue in_per_minute, out_per_minute: tasks submitted and finished in the last minute.
  * @property {string} queue
  * @property {number} pending
  * @property {number} in_progress
@@ -89,7 +92,7 @@
  */
 
 /**
- * @typedef {object} Minute What happened within one minute, so far.
+ * @typedef {object} Minute Counts for the current minute.
  * @property {string} at
  * @property {number} submitted
  * @property {number} completed
@@ -123,10 +126,10 @@
  * @property {Latency} [latency] in events of the live feed
  */
 
-/** @typedef {(number|null)[]} Points one number a step; null = not known */
+/** @typedef {(number|null)[]} Points one value per step; null = unknown */
 
 /**
- * @typedef {object} Series The last hour. The last point is the step that runs now.
+ * @typedef {object} Series The last hour. The final point is the current step.
  * @property {string} now
  * @property {number} step_seconds
  * @property {string} start
@@ -179,9 +182,9 @@
  * @property {number} lag
  * @property {boolean} is_self
  * @property {boolean} is_joining it votes as soon as it has caught up
- * @property {string} client_address empty = not known
+ * @property {string} client_address empty = unknown
  * @property {number|null} snapshot_age_ms null = none yet
- * @property {string} version empty = not known
+ * @property {string} version empty = unknown
  */
 
 /** @typedef {{leader: string|null, members: Member[]}} Cluster */
@@ -198,7 +201,7 @@
  */
 
 /**
- * @typedef {object} Me Who holds the key.
+ * @typedef {object} Me The caller.
  * @property {string} name
  * @property {Permission[]} permissions
  * @property {boolean} keys_on
@@ -233,30 +236,31 @@
 /** @typedef {'off'|'connecting'|'live'|'polling'|'stale'} LiveState */
 
 /**
- * @typedef {object} Shared What every page may look at.
+ * @typedef {object} Shared State available to every page.
  * @property {Me|null} me
  * @property {Stats|null} stats
- * @property {Health|null} health what the node said of itself last; null = it does not answer
+ * @property {Health|null} health latest health report; null = the node is not responding
  * @property {LiveState} live
- * @property {number|null} staleSinceMs when the picture stopped moving; null = it moves
- * @property {number} tick grows whenever pages should look whether what they show is old
+ * @property {number|null} staleSinceMs when updates stopped; null while they arrive
+ * @property {number} tick incremented when pages should consider a refresh
  */
 
 /**
- * @typedef {object} Route Where the visitor is.
+ * @typedef {object} Route The current location.
  * @property {string} path
- * @property {string[]} params what the path's pattern caught
+ * @property {string[]} params capture groups of the path pattern
  * @property {URLSearchParams} query
  */
 
 /**
- * @typedef {object} View What a page may use while it is shown.
+ * @typedef {object} View The context passed to a page.
  * @property {Route} route
  * @property {Shared} shared
  * @property {AbortSignal} signal aborted when the page is left
- * @property {() => void} redraw draw again from what is known
- * @property {() => Promise<void>} reload read again, then draw
- * @property {(changes: Object<string, string|null>, how?: {replace?: boolean}) => void} setQuery null takes a parameter away
+ * @property {() => void} redraw render without fetching
+ * @property {() => Promise<void>} reload fetch, then render
+ * @property {(changes: Object<string, string|null>, options?: {replace?: boolean}) => void} setQuery null removes
+ *   a parameter
  * @property {(permission: Permission) => boolean} may
  */
 
@@ -266,17 +270,17 @@
  * @property {string} name
  * @property {string} heading
  * @property {(route: Route) => string} title
- * @property {Record<string, import('../components/asked.js').Check>} [asks] what its address may ask for; without: anything
- * @property {(view: View) => Node} [filters] shown, too, where the address asks for what cannot be
- * @property {() => S} state what the page remembers while it is shown
+ * @property {Record<string, import('../components/query_validation.js').Check>} [parameters] validators of URL parameters; if
+ *   omitted, all are accepted
+ * @property {(view: View) => Node} [filters] also shown when a URL parameter is invalid
+ * @property {() => S} state creates the page's local state
  * @property {(view: View, state: S) => Promise<D>} load
  * @property {(view: View, data: D, state: S) => Node[]} draw
- * @property {number|((data: D|null) => number)} everyMs the least time between two readings while the picture moves
- * @property {(shared: Shared) => string} [movedBy] what it shows is as it was while this is the same; it is read again all
- *   the same, but seldom
- * @property {number} [restMsMax] the longest rest of a broker that is slow to answer, where news must not wait for long
- * @property {boolean} [needsNoLeader] it can be read, in part at least, while the cluster has none
- * @property {(view: View, state: S) => () => void} [open] called once; what it returns is called at the end
+ * @property {number|((data: D|null) => number)} refreshMs minimum refresh interval
+ * @property {(shared: Shared) => string} [changeKey] while this value is unchanged, the page refreshes rarely
+ * @property {number} [backoffMsMax] cap on the refresh backoff for a slow broker
+ * @property {boolean} [needsNoLeader] the page loads, at least partly, without a leader
+ * @property {(view: View, state: S) => () => void} [open] called on mount; returns a cleanup function
  */
 
 export {};

@@ -1,27 +1,27 @@
 /**
- * @file Asks the node itself how it is, whatever the feed says: it answers at once, also while nobody leads, and then the
- * feed and every other call are silent.
+ * @file Polls the node's health, which is available even when there is no leader and the event stream is
+ * silent.
  */
 
 import * as calls from './calls.js';
 
-const EVERY_MS = 2_000;
+const REFRESH_MS = 2_000;
 
-/** The node answers, and it knows of no leader. @param {import('./types.js').Shared} shared */
+/** Whether the node responds and reports no leader. @param {import('./types.js').Shared} shared */
 export function lacksLeader({ health }) {
   return health !== null && health.leader === null;
 }
 
-/** What pages tell of a health, as one text to compare. @param {import('./types.js').Shared} shared */
-export function verdict({ health }) {
+/** A string that changes when the displayed health does. @param {import('./types.js').Shared} shared */
+export function healthKey({ health }) {
   return health === null ? '' : `${health.status} ${health.leader} ${health.problems.join()}`;
 }
 
 /**
- * The numbers that change with every task that does, as one text to compare.
+ * A string that changes when any task changes status.
  * @param {import('./types.js').Shared} shared
  */
-export function tally({ stats }) {
+export function statsKey({ stats }) {
   if (stats === null) return '';
   const counts = Object.entries(stats).filter(([name]) => name.endsWith('_count'));
   const paused = stats.queues.filter((queue) => queue.paused).map((queue) => queue.queue);
@@ -29,14 +29,14 @@ export function tally({ stats }) {
   return JSON.stringify([counts, paused, submitted, completed, failed]);
 }
 
-/** Keep `health` of the store true; null = the node does not answer. @param {import('./live.js').SharedStore} store */
+/** Keep the store's `health` current. @param {import('./live.js').SharedStore} store */
 export async function watchHealth(store) {
-  setTimeout(() => void watchHealth(store), EVERY_MS);
+  setTimeout(() => void watchHealth(store), REFRESH_MS);
   if (document.hidden) return;
-  const health = await calls.health(AbortSignal.timeout(EVERY_MS)).catch(() => null);
+  const health = await calls.health(AbortSignal.timeout(REFRESH_MS)).catch(() => null);
   const before = store.value;
-  // The feed tells of nothing while nobody leads: the pages that can be read go on by this.
-  const isIll = health !== null && health.status !== 'healthy';
-  if (isIll || verdict(before) !== verdict({ ...before, health }))
-    store.set({ health, tick: before.tick + (isIll ? 1 : 0) });
+  // There are no events without a leader, so this drives the refreshes.
+  const isDegraded = health !== null && health.status !== 'healthy';
+  if (isDegraded || healthKey(before) !== healthKey({ ...before, health }))
+    store.set({ health, tick: before.tick + (isDegraded ? 1 : 0) });
 }

@@ -1,9 +1,9 @@
-/** @file How a status and an outcome look: a mark and a word, so that colour is never all there is. */
+/** @file Status and outcome badges. Each has a shape and a label, so colour is never the only signal. */
 
 import { h } from '../app/dom.js';
-import { words } from '../app/format.js';
+import { statusLabel } from '../app/format.js';
 
-/** What happened to an attempt, with how bad that is. */
+/** The badge style of each attempt outcome. */
 const OUTCOME_KINDS = /** @type {Record<string, string>} */ ({
   done: 'completed',
   error: 'failed',
@@ -18,16 +18,20 @@ const OUTCOME_KINDS = /** @type {Record<string, string>} */ ({
 
 /** @param {string} status a task's, a worker's or a node's */
 export function badge(status) {
-  return h('span', { class: 'badge', 'data-kind': status, 'data-status': status }, words(status));
+  return h('span', { class: 'badge', 'data-kind': status, 'data-status': status }, statusLabel(status));
 }
 
 /** @param {string|null} outcome of an attempt; null = it runs */
 export function outcomeBadge(outcome) {
   if (outcome === null) return badge('in_progress');
-  return h('span', { class: 'badge', 'data-kind': OUTCOME_KINDS[outcome] ?? 'cancelled' }, words(outcome));
+  return h(
+    'span',
+    { class: 'badge', 'data-kind': OUTCOME_KINDS[outcome] ?? 'cancelled' },
+    statusLabel(outcome),
+  );
 }
 
-/** A text in the quiet type of ids and names. @param {string} text @param {string} [title] */
+/** Monospaced text for ids and names. @param {string} text @param {string} [title] */
 export function mono(text, title) {
   return h('code', { title: title ?? null }, text);
 }

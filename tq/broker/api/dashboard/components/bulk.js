@@ -1,30 +1,30 @@
 /**
- * @file Actions on many tasks: one bounded step after another, with progress, a rate and a way to stop. They belong to
- * the shell and not to a page, so they go on while the visitor looks at other pages.
+ * @file Runs bulk actions in bounded steps, with progress, a rate limit and a stop button. They continue
+ * across page navigation.
  */
 
 import { ApiError } from '../app/api.js';
 import { byId, h, patch } from '../app/dom.js';
 import { count } from '../app/format.js';
 import { icon } from './icon.js';
-import { explain } from './notice.js';
+import { errorMessage } from './notice.js';
 
 const TRIES_MAX = 6;
 const WAIT_MS_MIN = 1_000;
 const SECOND_MS = 1_000;
-/** How many tasks one step takes when no rate is asked for. */
+/** Tasks per step when there is no rate limit. */
 export const STEP_TASKS = 500;
 
 /**
  * @typedef {object} Job
- * @property {string} title what is being done: `Retrying 1,204 dead letters`
- * @property {string} done in the past: `retried`
- * @property {number} total as counted before; more may come meanwhile
- * @property {number|null} perSecond null = as quick as it goes
- * @property {(limit: number, signal: AbortSignal) => Promise<{done: number, skipped: number, isOver: boolean}>} step
- *   at most `limit` tasks. It is called again after an error that says *unavailable* or *unknown*, so it must not
- *   matter when it runs twice.
- * @property {() => void} [after] called once when it ends, however it does
+ * @property {string} title e.g. `Retrying 1,204 dead letters`
+ * @property {string} done past participle, e.g. `retried`
+ * @property {number} total initial count; more tasks may match later
+ * @property {number|null} perSecond null = unlimited
+ * @property {(limit: number, signal: AbortSignal) => Promise<{done: number, skipped: number, isOver:
+ *   boolean}>} step processes at most `limit` tasks. Must be idempotent: it is retried after *unavailable*
+ *   and *unknown* errors.
+ * @property {() => void} [after] called once on success, failure or stop
  */
 
 /** @typedef {'running'|'done'|'stopped'|'failed'} RunState */
@@ -63,7 +63,7 @@ async function go(run) {
   try {
     for (let isOver = false; !isOver;) {
       const began = performance.now();
-      const step = await insist(() => job.step(limit, stop.signal), run);
+      const step = await withRetries(() => job.step(limit, stop.signal), run);
       run.done += step.done;
       run.skipped += step.skipped;
       isOver = step.isOver;
@@ -74,29 +74,29 @@ async function go(run) {
     run.state = 'done';
   } catch (error) {
     run.state = stop.signal.aborted ? 'stopped' : 'failed';
-    run.problem = run.state === 'failed' ? explain(error) : '';
+    run.problem = run.state === 'failed' ? errorMessage(error) : '';
   }
   show();
   job.after?.();
 }
 
 /**
- * Do one step, again while the broker is busy or away.
+ * Run a step, retrying while the broker is busy or unavailable.
  * @template T
  * @param {() => Promise<T>} step
  * @param {Run} run
  * @returns {Promise<T>}
  */
-async function insist(step, run) {
+async function withRetries(step, run) {
   for (let tries = 1; ; tries += 1) {
     try {
       const result = await step();
       run.problem = '';
       return result;
     } catch (error) {
-      const isPassing = error instanceof ApiError && (error.outcome !== 'rejected' || error.status === 429);
-      if (!isPassing || tries >= TRIES_MAX) throw error;
-      run.problem = `${error.message} Trying again, which does no harm twice.`;
+      const isTransient = error instanceof ApiError && (error.outcome !== 'rejected' || error.status === 429);
+      if (!isTransient || tries >= TRIES_MAX) throw error;
+      run.problem = `${error.message} Retrying.`;
       show();
       await pause(error.retryAfterMs || WAIT_MS_MIN * 2 ** (tries - 1), run.stop.signal);
     }
@@ -181,12 +181,13 @@ function panel(run) {
 function summary(run, all) {
   const done = `${count(run.done)}${run.state === 'running' ? ` of ${count(all)}` : ''} ${run.job.done}`;
   const skipped = run.skipped === 0 ? '' : `, ${count(run.skipped)} skipped`;
-  const rate = run.state === 'running' && run.job.perSecond !== null ? `, ${run.job.perSecond} a second` : '';
+  const rate =
+    run.state === 'running' && run.job.perSecond !== null ? `, ${run.job.perSecond} per second` : '';
   const end = run.state === 'stopped' ? ', then stopped' : run.state === 'failed' ? ', then failed.' : '';
   return `${done}${skipped}${rate}${end}${run.state === 'running' ? '. Keep this tab open.' : ''}`;
 }
 
-/** Ask before a tab is closed that still has work to do. */
+/** Warn before closing a tab with a running bulk action. */
 export function guardBulk() {
   window.addEventListener('beforeunload', (event) => {
     if ([...runs].some((run) => run.state === 'running')) event.preventDefault();

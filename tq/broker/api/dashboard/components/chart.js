@@ -1,10 +1,10 @@
 /**
- * @file Stacked bars and areas over time, as SVG. The shapes fill a box that stretches; words stand beside it as HTML,
- * so that they are never stretched. The pointer and the arrow keys show the numbers of one step.
+ * @file Stacked bar and area charts. The SVG stretches to fit, so labels are HTML. The pointer and arrow keys
+ * select a step.
  */
 
 import { h, s } from '../app/dom.js';
-import { brief, count } from '../app/format.js';
+import { compactCount, count } from '../app/format.js';
 
 const WIDTH = 600;
 const HEIGHT = 140;
@@ -18,13 +18,13 @@ const time = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-di
  * @typedef {object} Chart
  * @property {string} name
  * @property {string} title
- * @property {string} last what the last step is called
+ * @property {string} last label of the final step
  * @property {'bars'|'area'} shape
  * @property {Layer[]} layers the first is at the bottom
  * @property {Layer} [line] drawn above them, not stacked
  * @property {number} startMs
  * @property {number} stepMs
- * @property {{at: number|null}} cursor which step is looked at; the chart changes it
+ * @property {{at: number|null}} cursor the selected step; mutated by the chart
  * @property {() => void} redraw
  */
 
@@ -43,7 +43,7 @@ export function chart(chart) {
     h(
       'div',
       { class: 'plot' },
-      h('span', { class: 'top', 'aria-hidden': 'true' }, brief(top)),
+      h('span', { class: 'top', 'aria-hidden': 'true' }, compactCount(top)),
       picture(chart, totals, top, shown),
     ),
     h(
@@ -66,7 +66,7 @@ function picture(chart, totals, top, shown) {
       preserveAspectRatio: 'none',
       role: 'img',
       tabindex: '0',
-      'aria-label': `${chart.title}: ${spoken(chart, shown)}. Arrow keys move through time.`,
+      'aria-label': `${chart.title}: ${ariaLabel(chart, shown)}. Arrow keys move through time.`,
       'data-test': `chart-${chart.name}`,
       'data-value': totals[steps - 1] ?? 0,
       onpointermove: (/** @type {PointerEvent} */ event) => point(chart, event, steps),
@@ -115,7 +115,7 @@ function bars(chart, width, top) {
   );
 }
 
-/** The stretches of steps of which something is known. @param {import('../app/types.js').Points} points */
+/** Runs of consecutive indexes that have data. @param {import('../app/types.js').Points} points */
 function stretches(points) {
   /** @type {number[][]} */
   const found = [];
@@ -127,7 +127,12 @@ function stretches(points) {
   return found;
 }
 
-/** With gaps where nothing is known. @param {Chart} chart @param {number} width @param {number} top */
+/**
+ * Stacked areas, with gaps for missing data.
+ * @param {Chart} chart
+ * @param {number} width
+ * @param {number} top
+ */
 function areas(chart, width, top) {
   const steps = chart.layers[0]?.points.length ?? 0;
   /** @type {number[]} */
@@ -145,7 +150,7 @@ function areas(chart, width, top) {
   });
 }
 
-/** A line with gaps where nothing is known. @param {Layer} line @param {number} width @param {number} top */
+/** A line, with gaps for missing data. @param {Layer} line @param {number} width @param {number} top */
 function lineOf({ kind, points }, width, top) {
   const path = points
     .map((value, at) => {
@@ -157,7 +162,7 @@ function lineOf({ kind, points }, width, top) {
   return s('path', { class: `line ${kind}`, d: path });
 }
 
-/** Everything the chart shows. @param {Chart} chart */
+/** All series of the chart. @param {Chart} chart */
 function named(chart) {
   return chart.line === undefined ? chart.layers : [...chart.layers, chart.line];
 }
@@ -187,7 +192,7 @@ function legend(chart, at) {
         h('i', { class: layer.kind, 'aria-hidden': 'true' }),
         `${layer.label} `,
         value === null || value === undefined
-          ? h('span', { class: 'faint' }, 'not known')
+          ? h('span', { class: 'faint' }, 'no data')
           : h('b', null, count(value)),
       );
     }),
@@ -195,12 +200,12 @@ function legend(chart, at) {
 }
 
 /** @param {Chart} chart @param {number} at */
-function spoken(chart, at) {
+function ariaLabel(chart, at) {
   const when = chart.cursor.at === null ? chart.last : `at ${time.format(chart.startMs + at * chart.stepMs)}`;
   return `${when}, ${named(chart)
     .map((layer) => {
       const value = layer.points[at] ?? null;
-      return `${layer.label} ${value === null ? 'not known' : count(value)}`;
+      return `${layer.label} ${value === null ? 'no data' : count(value)}`;
     })
     .join(', ')}`;
 }

@@ -1,11 +1,11 @@
-/** @file Questions to the visitor: a confirmation, a few fields, a name to type. One at a time, as a modal dialog. */
+/** @file Modal dialogs for confirmations and small forms. */
 
 import { h } from '../app/dom.js';
-import { legible, visible } from '../app/format.js';
-import { explain } from './notice.js';
+import { escapeText, escapeName } from '../app/format.js';
+import { errorMessage } from './notice.js';
 
 /** @typedef {import('../app/dom.js').Children} Children */
-/** @typedef {Record<string, string>} Values what the fields held, by name */
+/** @typedef {Record<string, string>} Values field values by name */
 
 /**
  * @typedef {object} Field
@@ -14,34 +14,35 @@ import { explain } from './notice.js';
  * @property {'text'|'number'|'password'|'textarea'|'select'} [type]
  * @property {string} [value]
  * @property {string} [hint]
- * @property {[string, string][]} [options] of a select: value, words
+ * @property {[string, string][]} [options] value and label pairs of a select
  * @property {string[]} [suggestions]
  * @property {boolean} [required]
  * @property {number} [min]
  * @property {number} [max]
- * @property {boolean} [half] two of them share a line
+ * @property {boolean} [half] half width
  */
 
 /**
- * @typedef {object} Question
+ * @typedef {object} DialogSpec
  * @property {string} title
  * @property {Children} [body]
  * @property {Field[]} [fields]
- * @property {string} confirm what the button says: the thing that will happen
+ * @property {string} confirm button label naming the action
  * @property {boolean} [isDanger]
- * @property {string} [typed] what has to be typed before the button works
+ * @property {string} [typed] text to type before the button is enabled
  * @property {string} [test]
  * @property {boolean} [isRequired] it cannot be dismissed
- * @property {AbortSignal} [until] aborted when there is nothing to ask any more
- * @property {(values: Values) => Promise<void>} [act] the thing itself; when it throws, the dialog says so and stays
+ * @property {AbortSignal} [until] closes the dialog when aborted
+ * @property {(values: Values) => Promise<void>} [act] the action; if it throws, the dialog stays open with
+ *   the error
  */
 
 /**
- * Ask, and return what was filled in, or null when it was dismissed, or when the visitor goes back to another page.
- * @param {Question} question
+ * Show a dialog. Resolves to the field values, or null on dismissal or navigation.
+ * @param {DialogSpec} spec
  * @returns {Promise<Values|null>}
  */
-export function ask(question) {
+export function showDialog(spec) {
   return new Promise((resolve) => {
     const before = document.activeElement;
     const over = new AbortController();
@@ -54,10 +55,10 @@ export function ask(question) {
       if (before instanceof HTMLElement && before.isConnected) before.focus();
       resolve(values);
     };
-    const dialog = build(question, finish);
+    const dialog = build(spec, finish);
     const leave = () => finish(null);
-    if (!question.isRequired) window.addEventListener('popstate', leave, { signal: over.signal });
-    question.until?.addEventListener('abort', leave, { signal: over.signal });
+    if (!spec.isRequired) window.addEventListener('popstate', leave, { signal: over.signal });
+    spec.until?.addEventListener('abort', leave, { signal: over.signal });
     document.body.append(dialog);
     dialog.showModal();
     first(dialog)?.focus();
@@ -73,24 +74,24 @@ function first(dialog) {
   );
 }
 
-/** @param {Question} question @param {(values: Values|null) => void} finish */
-function build(question, finish) {
+/** @param {DialogSpec} spec @param {(values: Values|null) => void} finish */
+function build(spec, finish) {
   const problem = h('p', { class: 'problem', role: 'alert', 'data-test': 'problem' });
   const confirm = h(
     'button',
-    { type: 'submit', class: question.isDanger ? 'danger' : 'primary', 'data-test': 'confirm' },
-    question.confirm,
+    { type: 'submit', class: spec.isDanger ? 'danger' : 'primary', 'data-test': 'confirm' },
+    spec.confirm,
   );
   const form = h(
     'form',
     { novalidate: true },
-    h('h2', { id: 'dialog-title' }, question.title),
-    h('div', { class: 'dialog-body' }, question.body ?? [], fieldset(question)),
+    h('h2', { id: 'dialog-title' }, spec.title),
+    h('div', { class: 'dialog-body' }, spec.body ?? [], fieldset(spec)),
     problem,
     h(
       'footer',
       null,
-      question.isRequired
+      spec.isRequired
         ? null
         : h('button', { type: 'button', 'data-test': 'dismiss', onclick: () => finish(null) }, 'Back'),
       confirm,
@@ -98,53 +99,58 @@ function build(question, finish) {
   );
   form.onsubmit = (event) => {
     event.preventDefault();
-    if (form.reportValidity() && !confirm.disabled) void run(question, form, confirm, problem, finish);
+    if (form.reportValidity() && !confirm.disabled) void run(spec, form, confirm, problem, finish);
   };
-  if (question.typed !== undefined) guard(form, confirm, question.typed);
-  const dialog = h('dialog', { 'aria-labelledby': 'dialog-title', 'data-test': question.test ?? null }, form);
+  if (spec.typed !== undefined) guard(form, confirm, spec.typed);
+  const dialog = h('dialog', { 'aria-labelledby': 'dialog-title', 'data-test': spec.test ?? null }, form);
   dialog.oncancel = (event) => {
     event.preventDefault();
-    if (!question.isRequired) finish(null);
+    if (!spec.isRequired) finish(null);
   };
   return dialog;
 }
 
 /**
- * @param {Question} question
+ * @param {DialogSpec} spec
  * @param {HTMLFormElement} form
  * @param {HTMLButtonElement} confirm
  * @param {HTMLElement} problem
  * @param {(values: Values) => void} finish
  */
-async function run(question, form, confirm, problem, finish) {
+async function run(spec, form, confirm, problem, finish) {
   /** @type {Values} */
   const values = {};
   for (const [name, value] of new FormData(form)) values[name] = String(value);
   confirm.disabled = true;
   problem.textContent = '';
   try {
-    await question.act?.(values);
+    await spec.act?.(values);
     finish(values);
   } catch (error) {
-    problem.textContent = legible(explain(error));
+    problem.textContent = escapeText(errorMessage(error));
     problem.scrollIntoView({ block: 'nearest' });
     confirm.disabled = false;
   }
 }
 
-/** The button works once the name was typed, as it is shown. @param {HTMLFormElement} form @param {HTMLButtonElement} confirm @param {string} name */
+/**
+ * Enable the button once the name is typed as displayed.
+ * @param {HTMLFormElement} form
+ * @param {HTMLButtonElement} confirm
+ * @param {string} name
+ */
 function guard(form, confirm, name) {
   const typed = /** @type {HTMLInputElement} */ (form.elements.namedItem('typed'));
   confirm.disabled = true;
-  const wanted = visible(name);
+  const wanted = escapeName(name);
   typed.oninput = () => (confirm.disabled = typed.value !== wanted);
 }
 
-/** @param {Question} question */
-function fieldset(question) {
-  const fields = [...(question.fields ?? [])];
-  if (question.typed !== undefined) {
-    fields.push({ name: 'typed', label: `Type ${visible(question.typed)} to confirm`, required: true });
+/** @param {DialogSpec} spec */
+function fieldset(spec) {
+  const fields = [...(spec.fields ?? [])];
+  if (spec.typed !== undefined) {
+    fields.push({ name: 'typed', label: `Type ${escapeName(spec.typed)} to confirm`, required: true });
   }
   return fields.length === 0 ? null : h('div', { class: 'fields' }, fields.map(fieldRow));
 }

@@ -1,4 +1,4 @@
-/** @file The few icons there are, as strokes on a 16 × 16 grid. They decorate: words beside them carry the meaning. */
+/** @file Decorative icons on a 16 × 16 grid. */
 
 import { s } from '../app/dom.js';
 

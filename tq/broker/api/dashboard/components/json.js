@@ -1,6 +1,5 @@
 /**
- * @file JSON laid out and coloured, token by token from its text: a number of twenty digits is shown with all of them,
- * and a key that stands twice stands twice.
+ * @file Formats and highlights JSON by token, which preserves large integers and duplicate keys.
  */
 
 import { h } from '../app/dom.js';
@@ -8,7 +7,7 @@ import { h } from '../app/dom.js';
 const TOKENS = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*|true|false|null|NaN|-?Infinity|[[\]{},:]/g;
 const INDENT = '  ';
 const INDENTS_MAX = 40;
-/** What fits stands on one line. */
+/** Arrays and objects up to this length stay on one line. */
 const LINE_CHARS_MAX = 64;
 
 /**
@@ -37,7 +36,11 @@ export function jsonNodes(text) {
   return nodes;
 }
 
-/** How long what each bracket opens is on one line. @param {string[]} tokens @returns {Map<number, number>} */
+/**
+ * Single-line length of each array or object, by token index.
+ * @param {string[]} tokens
+ * @returns {Map<number, number>}
+ */
 function lengthsOf(tokens) {
   const found = new Map();
   /** @type {[number, number][]} */
@@ -53,7 +56,7 @@ function lengthsOf(tokens) {
   return found;
 }
 
-/** @param {number} depth deeper than `INDENTS_MAX` is not moved further in: it could not be read, and would cost its square */
+/** @param {number} depth capped at `INDENTS_MAX` to avoid quadratic output */
 function line(depth) {
   return document.createTextNode(`\n${INDENT.repeat(Math.min(depth, INDENTS_MAX))}`);
 }

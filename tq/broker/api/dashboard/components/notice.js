@@ -1,4 +1,4 @@
-/** @file What stands in place of, or above, a page's content: an error, a warning, nothing found, not yet there. */
+/** @file Error, warning, empty and loading states. */
 
 import { ApiError } from '../app/api.js';
 import { h } from '../app/dom.js';
@@ -12,23 +12,23 @@ export function errorNotice(error, again) {
     'div',
     { class: 'notice bad', role: 'alert', key: 'error', 'data-test': 'error' },
     icon('alert'),
-    h('p', null, explain(error)),
+    h('p', null, errorMessage(error)),
     h('button', { type: 'button', class: 'small', onclick: again }, 'Try again'),
   );
 }
 
-/** One sentence for the visitor. @param {unknown} error */
-export function explain(error) {
+/** A user-facing message for an error. @param {unknown} error */
+export function errorMessage(error) {
   if (!(error instanceof ApiError))
     return error instanceof Error ? error.message : `Something went wrong in this page: ${error}`;
-  if (error.status === 403) return `Not with this key: ${error.message}.`;
+  if (error.status === 403) return `Permission denied: ${error.message}.`;
   if (error.outcome === 'unknown')
-    return `${error.message} It may have happened all the same; look before you try again.`;
+    return `${error.message} The request may have been applied; check before you retry.`;
   return error.message;
 }
 
 /**
- * A line that wants to be seen. kind: `bad`, `warn` or `info`.
+ * A highlighted message.
  * @param {'bad'|'warn'|'info'} kind
  * @param {string} key
  * @param {...Children} content
@@ -42,8 +42,8 @@ export function notice(kind, key, ...content) {
   );
 }
 
-/** There is nothing to show, and why. @param {string} title @param {...Children} more */
-export function nothing(title, ...more) {
+/** @param {string} title @param {...Children} more */
+export function emptyState(title, ...more) {
   return h(
     'div',
     { class: 'nothing', 'data-test': 'nothing' },
@@ -52,24 +52,24 @@ export function nothing(title, ...more) {
   );
 }
 
-/** In place of a page that cannot be read while the cluster has no leader. */
+/** Placeholder for a page that needs a leader. */
 export function leaderlessNotice() {
   return [
     h(
       'div',
       { class: 'nothing', key: 'leaderless', 'data-test': 'unreadable' },
-      h('strong', null, 'Not known while there is no leader'),
+      h('strong', null, 'Unavailable while there is no leader'),
       h(
         'p',
         null,
-        'This page is read as soon as a majority of the nodes is back. ',
-        h('a', { href: '/cluster', 'data-link': true }, 'The nodes'),
+        'This page will load when the cluster has a quorum again. ',
+        h('a', { href: '/cluster', 'data-link': true }, 'View cluster'),
       ),
     ),
   ];
 }
 
-/** Until the first answer: grey bars where the content will be. */
+/** Skeleton shown until the first response. */
 export function loading() {
   return [
     h(

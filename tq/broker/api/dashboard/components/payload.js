@@ -1,14 +1,14 @@
 /**
- * @file Shows bytes: as JSON, as msgpack, as text, as hex. Only what is small is fetched without being asked for, and
- * only the beginning of what is long is laid out; all of it can be saved.
+ * @file Shows bytes as JSON, msgpack, text or hex. Large values load on request and are truncated for
+ * display; Save downloads all of them.
  */
 
-import { h, still } from '../app/dom.js';
+import { h, memoized } from '../app/dom.js';
 import { bytes as size, count } from '../app/format.js';
 import { msgpackText } from '../app/msgpack.js';
 import { jsonNodes } from './json.js';
 
-/** Fetched and shown at once up to here. */
+/** Values up to this size load automatically. */
 export const SMALL_BYTES = 64 * 1024;
 const TEXT_CHARS_MAX = 64 * 1024;
 const HEX_BYTES_MAX = 4 * 1024;
@@ -17,7 +17,7 @@ const MSGPACK_BYTES_MAX = 1024 * 1024;
 const COLOURED_CHARS_MAX = 32 * 1024;
 
 /** @typedef {'json'|'msgpack'|'text'|'hex'} Form */
-const WORDS = /** @type {Record<Form, string>} */ ({
+const LABELS = /** @type {Record<Form, string>} */ ({
   json: 'JSON',
   msgpack: 'msgpack',
   text: 'Text',
@@ -29,9 +29,9 @@ const WORDS = /** @type {Record<Form, string>} */ ({
  * @property {string} name `payload` or `result`
  * @property {Uint8Array|null} data null = not fetched
  * @property {number} length
- * @property {{form: Form|null}} choice which form the visitor chose; changed here
+ * @property {{form: Form|null}} choice the selected format; mutated here
  * @property {() => void} redraw
- * @property {() => void} fetch ask for the bytes
+ * @property {() => void} fetch loads the bytes
  */
 
 /** @param {Payload} payload @returns {HTMLElement} */
@@ -47,7 +47,7 @@ export function payloadView(payload) {
       h(
         'button',
         { type: 'button', class: 'small', 'data-test': `load-${name}`, onclick: payload.fetch },
-        'Load it',
+        'Load',
       ),
     );
   }
@@ -75,7 +75,7 @@ export function payloadView(payload) {
 const known = new WeakMap();
 
 /**
- * How the bytes can be read, the most telling first.
+ * The formats in which the bytes are valid, most specific first.
  * @param {Uint8Array} data
  * @returns {Partial<Record<Form, string>>}
  */
@@ -88,14 +88,14 @@ function formsOf(data) {
   const text = utf8(data);
   if (text !== null && isJson(text)) found.json = text;
   const packed = found.json === undefined && data.length <= MSGPACK_BYTES_MAX ? msgpackText(data) : null;
-  // A single small number is what any stray byte is, too.
+  // Most single bytes are valid msgpack integers, so require a string or container.
   if (packed !== null && /^["[{]/.test(packed)) found.msgpack = packed;
   if (text !== null) found.text = text;
   found.hex = '';
   return found;
 }
 
-/** The text these bytes are; null when they are none. @param {Uint8Array} data */
+/** Decode UTF-8, or return null if invalid. @param {Uint8Array} data */
 export function utf8(data) {
   try {
     return new TextDecoder('utf-8', { fatal: true }).decode(data);
@@ -132,7 +132,7 @@ function tabs(payload, forms, shown) {
           'data-test': `as-${form}`,
           onclick: () => choose(form),
         },
-        WORDS[form],
+        LABELS[form],
       ),
     ),
   );
@@ -153,10 +153,10 @@ function body(payload, form, text, data) {
       {
         tabindex: '0',
         role: 'region',
-        'aria-label': `${payload.name} as ${WORDS[form]}`,
+        'aria-label': `${payload.name} as ${LABELS[form]}`,
         key: `${payload.name}-${form}`,
       },
-      still('code', {}, `${form}-${length}`, build),
+      memoized('code', {}, `${form}-${length}`, build),
     ),
     isWhole
       ? null
@@ -168,7 +168,7 @@ function body(payload, form, text, data) {
   ];
 }
 
-/** Offset, sixteen bytes, and what they are as characters. @param {Uint8Array} data */
+/** Lines of offset, 16 hex bytes and ASCII. @param {Uint8Array} data */
 function hexDump(data) {
   const lines = [];
   for (let at = 0; at < data.length; at += HEX_LINE) {

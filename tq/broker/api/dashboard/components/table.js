@@ -1,4 +1,4 @@
-/** @file Tables: real `<table>` elements with sortable headers, rows that can be selected, and room to scroll. */
+/** @file Scrollable tables with sortable headers and selectable rows. */
 
 import { h } from '../app/dom.js';
 import { icon } from './icon.js';
@@ -10,13 +10,13 @@ import { icon } from './icon.js';
  * @typedef {object} Column
  * @property {string} title
  * @property {(row: R) => Children} cell
- * @property {string} [sort] the name of its order, where it can be sorted by
+ * @property {string} [sort] sort key, if sortable
  * @property {boolean} [number] right-aligned
- * @property {'wide'|'wider'|'widest'} [room] shown where there is room: from a tablet on, from a laptop on, from a desktop on
- * @property {boolean} [grows] takes what room is left, and is cut
- * @property {boolean} [isHead] names the row
+ * @property {'wide'|'wider'|'widest'} [minScreen] smallest screen that shows it: tablet, laptop or desktop
+ * @property {boolean} [grows] fills the remaining width and truncates
+ * @property {boolean} [isHead] row header
  * @property {boolean} [isHidden] left out
- * @property {boolean} [sticks] stays in sight while the others scroll
+ * @property {boolean} [isSticky] stays visible when scrolling sideways
  */
 
 /**
@@ -35,16 +35,16 @@ import { icon } from './icon.js';
  * @template R
  * @typedef {object} Table
  * @property {string} name for tests, and the key of the table
- * @property {string} caption read out, not shown
+ * @property {string} caption for screen readers only
  * @property {Column<R>[]} columns
  * @property {R[]} rows
  * @property {(row: R) => string} id
  * @property {Order} [order]
  * @property {(by: string) => void} [onOrder]
  * @property {Selection} [selection]
- * @property {(row: R) => string} [label] how a row is called where it is selected
+ * @property {(row: R) => string} [label] accessible name of the row's checkbox
  * @property {Children} [empty] shown instead of a table without rows
- * @property {(row: R) => string|null} [tone] class of a row
+ * @property {(row: R) => string|null} [rowClass] class of a row
  */
 
 /**
@@ -89,9 +89,9 @@ function classes(column) {
   return (
     [
       column.number ? 'number' : '',
-      column.room ?? '',
+      column.minScreen ?? '',
       column.grows ? 'grows' : '',
-      column.sticks ? 'sticks' : '',
+      column.isSticky ? 'sticks' : '',
     ]
       .filter(Boolean)
       .join(' ') || null
@@ -130,7 +130,7 @@ function line(table, columns, row) {
     {
       key: id,
       'data-id': id,
-      class: table.tone?.(row) ?? null,
+      class: table.rowClass?.(row) ?? null,
       'aria-selected': table.selection?.ids.has(id) ? 'true' : null,
     },
     selectOne(table, row, id),
@@ -187,22 +187,22 @@ function selectOne(table, row, id) {
 }
 
 /**
- * The order an address asks for: `-name` is downwards.
- * @param {string|null} text @param {string} usual
+ * Parse a `sort` parameter; `-name` is descending.
+ * @param {string|null} text @param {string} fallback
  * @returns {Order}
  */
-export function orderOf(text, usual) {
-  const wanted = text || usual;
+export function orderOf(text, fallback) {
+  const wanted = text || fallback;
   return { by: wanted.replace(/^-/, ''), isDown: wanted.startsWith('-') };
 }
 
-/** What an address may ask for, of these orders. @param {Record<string, unknown>} orders */
+/** The valid `sort` values for these keys. @param {Record<string, unknown>} orders */
 export function ordersOf(orders) {
   return Object.keys(orders).flatMap((by) => [`-${by}`, by]);
 }
 
 /**
- * The order after a click on a header: downwards first, then the other way.
+ * The order after a header click: descending first, then ascending.
  * @param {Order} order @param {string} by
  */
 export function nextOrder(order, by) {
@@ -210,7 +210,7 @@ export function nextOrder(order, by) {
 }
 
 /**
- * A sorted copy. values: how rows compare under each order.
+ * Return a sorted copy. `values` maps each sort key to its accessor.
  * @template R
  * @param {R[]} rows
  * @param {Order} order

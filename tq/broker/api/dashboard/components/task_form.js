@@ -1,11 +1,11 @@
-/** @file Submitting a task by hand, and a clone of one that exists. */
+/** @file The form that submits or clones a task. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { bytes, meant, visible } from '../app/format.js';
+import { bytes, unescapeName, escapeName } from '../app/format.js';
 import { msgpackText } from '../app/msgpack.js';
 import { packJson } from '../app/msgpack_write.js';
-import { ask } from './dialog.js';
+import { showDialog } from './dialog.js';
 import { fromBase64, toBase64, utf8 } from './payload.js';
 import { toast } from './toast.js';
 
@@ -13,23 +13,23 @@ import { toast } from './toast.js';
 /** @typedef {import('./dialog.js').Values} Values */
 /** @typedef {import('./dialog.js').Field} Field */
 /** @typedef {{types: string[], queues: string[]}} Suggestions */
-/** @typedef {'text'|'msgpack'} Form how the text of the payload becomes bytes */
-/** @typedef {{form: Form, text: string}|null} Editable null: it cannot be edited, and is taken over as it is */
+/** @typedef {'text'|'msgpack'} Form payload encoding */
+/** @typedef {{form: Form, text: string}|null} Editable null: not editable, copied unchanged */
 
 const UUID_BYTES = 16;
 const EMPTY_CALL = '[[], {}]';
 
 /**
- * Ask for a task and submit it. Returns its id, or null when the dialog was dismissed.
- * @param {{suggestions: Suggestions, like?: Task}} from like: what to clone, with its payload
+ * Show the form and submit the task. Returns its id, or null if dismissed.
+ * @param {{suggestions: Suggestions, like?: Task}} from like: the task to clone, with its payload
  * @returns {Promise<string|null>}
  */
 export async function submitTask({ suggestions, like }) {
-  // One id for all tries: should an answer get lost, sending the same again makes no second task.
+  // Reusing one id makes a retry after a lost response idempotent.
   const taskId = newId();
   const editable = editableOf(like);
   let found = '';
-  const values = await ask({
+  const values = await showDialog({
     title: like === undefined ? 'Submit a task' : 'Clone this task',
     confirm: 'Submit',
     test: 'submit-form',
@@ -38,28 +38,28 @@ export async function submitTask({ suggestions, like }) {
         ? h(
             'p',
             { class: 'faint' },
-            `The payload, ${bytes(like?.payload_bytes ?? 0)} that are no text, is taken over as it is.`,
+            `The binary payload (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`,
           )
         : [],
     fields: fields(suggestions, like, editable),
-    act: async (given) => {
-      const payload = editable === null ? (like?.payload ?? '') : packed(given);
-      found = (await calls.submit(bodyOf(given, taskId, payload, like))).task_id;
+    act: async (input) => {
+      const payload = editable === null ? (like?.payload ?? '') : packed(input);
+      found = (await calls.submit(bodyOf(input, taskId, payload, like))).task_id;
     },
   });
   if (values === null) return null;
-  toast('Submitted', { href: `/tasks/${found}`, link: 'Show it' });
+  toast('Submitted', { href: `/tasks/${found}`, link: 'View task' });
   return found;
 }
 
-/** What of a task's payload can be edited without changing the rest of it. @param {Task|undefined} like @returns {Editable} */
+/** The payload as text, if it can be edited without loss. @param {Task|undefined} like @returns {Editable} */
 function editableOf(like) {
   if (like === undefined) return { form: 'text', text: '' };
   const data = fromBase64(like.payload ?? '');
   const text = utf8(data);
   if (text !== null) return { form: 'text', text };
   const packed = msgpackText(data);
-  // Bytes and dates have no JSON: only what comes back as the very same bytes is offered.
+  // JSON cannot represent bytes or dates, so require an exact round trip.
   return packed !== null && repacked(packed) === like.payload ? { form: 'msgpack', text: packed } : null;
 }
 
@@ -72,10 +72,15 @@ function repacked(text) {
   }
 }
 
-/** @param {Suggestions} suggestions @param {Task|undefined} like @param {Editable} editable @returns {Field[]} */
+/**
+ * @param {Suggestions} suggestions
+ * @param {Task|undefined} like
+ * @param {Editable} editable
+ * @returns {Field[]}
+ */
 function fields(suggestions, like, editable) {
-  const types = suggestions.types.map(visible);
-  const queues = suggestions.queues.map(visible);
+  const types = suggestions.types.map(escapeName);
+  const queues = suggestions.queues.map(escapeName);
   /** @type {(name: string, label: string, value: unknown, more?: Partial<Field>) => Field} */
   const half = (name, label, value, more = {}) => ({
     name,
@@ -86,18 +91,18 @@ function fields(suggestions, like, editable) {
   });
   const number = /** @type {const} */ ({ type: 'number', min: 0 });
   return [
-    half('task_type', 'Type', visible(like?.task_type ?? ''), { required: true, suggestions: types }),
-    half('queue', 'Queue', visible(like?.queue ?? 'default'), { required: true, suggestions: queues }),
+    half('task_type', 'Type', escapeName(like?.task_type ?? ''), { required: true, suggestions: types }),
+    half('queue', 'Queue', escapeName(like?.queue ?? 'default'), { required: true, suggestions: queues }),
     ...payloadFields(editable),
     half('priority', 'Priority', like?.priority ?? 150, { hint: '0–255, or high, normal, low' }),
     half('delay_seconds', 'Delay in seconds', 0, number),
-    half('timeout_seconds', 'Time limit in seconds', like?.timeout_seconds ?? 300, number),
-    half('max_retries', 'Retries', like?.max_retries ?? 3, number),
+    half('timeout_seconds', 'Timeout in seconds', like?.timeout_seconds ?? 300, number),
+    half('max_retries', 'Max retries', like?.max_retries ?? 3, number),
     {
       name: 'dependencies',
       label: 'Depends on',
       value: (like?.dependencies ?? []).join(' '),
-      hint: 'Ids of tasks that must complete first, with spaces between',
+      hint: 'Space-separated ids of tasks that must complete first',
     },
   ];
 }
@@ -107,46 +112,46 @@ function payloadFields(editable) {
   if (editable === null) return [];
   /** @type {[Form, string][]} */
   const options = [
-    ['text', 'as it stands: any text; JSON is not checked'],
-    ['msgpack', `for a Python task: ${EMPTY_CALL}, arguments and keywords`],
+    ['text', 'Raw text (not validated)'],
+    ['msgpack', `Python task: [args, kwargs] as JSON`],
   ];
   return [
-    { name: 'form', label: 'Payload', type: 'select', value: editable.form, options },
-    { name: 'payload', label: 'Its text', type: 'textarea', value: editable.text },
+    { name: 'form', label: 'Payload format', type: 'select', value: editable.form, options },
+    { name: 'payload', label: 'Payload', type: 'textarea', value: editable.text },
   ];
 }
 
-/** The payload in base64. Throws an Error for the visitor. @param {Values} given */
-function packed(given) {
-  const text = given['payload'] ?? '';
-  if (given['form'] !== 'msgpack') return toBase64(new TextEncoder().encode(text));
+/** Encode the payload as base64. Throws a user-facing Error. @param {Values} input */
+function packed(input) {
+  const text = input['payload'] ?? '';
+  if (input['form'] !== 'msgpack') return toBase64(new TextEncoder().encode(text));
   try {
     return toBase64(packJson(text.trim() || EMPTY_CALL));
   } catch (error) {
     if (error instanceof RangeError) throw error;
-    throw new Error(`The payload is no JSON; a call is a list such as ${EMPTY_CALL}.`);
+    throw new Error(`The payload is not valid JSON. Enter [args, kwargs], such as ${EMPTY_CALL}.`);
   }
 }
 
-/** @param {Values} given @param {string} taskId @param {string} payload @param {Task|undefined} like */
-function bodyOf(given, taskId, payload, like) {
-  const priority = (given['priority'] ?? '').trim();
-  const delay = Number(given['delay_seconds'] ?? 0);
+/** @param {Values} input @param {string} taskId @param {string} payload @param {Task|undefined} like */
+function bodyOf(input, taskId, payload, like) {
+  const priority = (input['priority'] ?? '').trim();
+  const delay = Number(input['delay_seconds'] ?? 0);
   return {
     task_id: taskId,
-    task_type: meant(given['task_type'] ?? ''),
-    queue: meant(given['queue'] ?? ''),
+    task_type: unescapeName(input['task_type'] ?? ''),
+    queue: unescapeName(input['queue'] ?? ''),
     payload,
     priority: /^\d+$/.test(priority) ? Number(priority) : priority || null,
     ...(delay > 0 ? { delay_seconds: delay } : {}),
-    timeout_seconds: Number(given['timeout_seconds']),
-    max_retries: Number(given['max_retries']),
-    dependencies: (given['dependencies'] ?? '').split(/[\s,]+/).filter(Boolean),
+    timeout_seconds: Number(input['timeout_seconds']),
+    max_retries: Number(input['max_retries']),
+    dependencies: (input['dependencies'] ?? '').split(/[\s,]+/).filter(Boolean),
     ...(like === undefined ? {} : { retry: like.retry, metadata: like.metadata }),
   };
 }
 
-/** A random UUID. `crypto.randomUUID` is there on secure origins only, and brokers are often looked at over HTTP. */
+/** A random UUID. `crypto.randomUUID` is unavailable over plain HTTP. */
 function newId() {
   const random = crypto.getRandomValues(new Uint8Array(UUID_BYTES));
   const [version, variant] = [random[6] ?? 0, random[8] ?? 0];

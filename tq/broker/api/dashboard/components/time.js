@@ -1,4 +1,4 @@
-/** @file Moments as ages that grow by themselves, with the exact time on hover. */
+/** @file Relative timestamps that update every second, with the exact time on hover. */
 
 import { nowMs } from '../app/clock.js';
 import { h } from '../app/dom.js';
@@ -15,7 +15,7 @@ const exact = new Intl.DateTimeFormat(undefined, {
   timeZoneName: 'short',
 });
 
-/** `3 s ago`, `in 2m 5s`; never: a dash. @param {string|null|undefined} iso */
+/** `3 s ago`, `in 2m 5s`, or a dash if unset. @param {string|null|undefined} iso */
 export function ago(iso) {
   if (!iso) return h('span', { class: 'faint' }, '–');
   return h('time', { datetime: iso, title: full(iso), 'data-age': true }, age(iso));
@@ -26,8 +26,8 @@ export function ageOf(iso) {
   return iso ? duration(Math.max(0, nowMs() - Date.parse(iso))) : '–';
 }
 
-/** The exact moment, with the age on hover. @param {string|null|undefined} iso */
-export function moment(iso) {
+/** Local time, with the ISO timestamp on hover. @param {string|null|undefined} iso */
+export function timestamp(iso) {
   if (!iso) return h('span', { class: 'faint' }, '–');
   return h('time', { datetime: iso, title: iso }, full(iso));
 }
@@ -49,7 +49,7 @@ function coarse(ms) {
   return duration(ms < 60_000 ? Math.floor(ms / 1000) * 1000 : ms);
 }
 
-/** Let all ages of the document grow. */
+/** Start updating all relative timestamps. */
 export function startAges() {
   setInterval(() => {
     if (document.hidden) return;

@@ -1,21 +1,21 @@
 /**
- * @file One task's life: a bar to scale of waiting and running, and under it each attempt with who ran it, how it ended
- * and the traceback.
+ * @file A task's history: a bar of waiting and running time, then each attempt with its worker, outcome and
+ * traceback.
  */
 
 import { nowMs } from '../app/clock.js';
-import { h, s, still } from '../app/dom.js';
-import { duration, firstLine, visible, words } from '../app/format.js';
+import { h, s, memoized } from '../app/dom.js';
+import { duration, firstLine, escapeName, statusLabel } from '../app/format.js';
 import { outcomeBadge } from './badge.js';
 import { ago } from './time.js';
 
 const WIDTH = 1000;
 const HEIGHT = 22;
-/** So that an attempt of a millisecond in a life of a day can still be seen. */
+/** Keeps very short attempts visible. */
 const WIDTH_MIN = 4;
 const NEXT = /** @type {Record<string, string|undefined>} */ ({
-  pending: 'Waits for a worker',
-  blocked: 'Waits for other tasks',
+  pending: 'Waiting for a worker',
+  blocked: 'Waiting for dependencies',
   scheduled: 'Due',
   failed: 'Next attempt',
 });
@@ -55,7 +55,7 @@ function scale(task) {
         viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
         preserveAspectRatio: 'none',
         role: 'img',
-        'aria-label': spoken(task, end - start),
+        'aria-label': ariaLabel(task, end - start),
       },
       s('rect', { class: 'wait', x: 0, y: HEIGHT / 2 - 2, width: WIDTH, height: 4 }),
       task.attempts.map((attempt) => {
@@ -76,14 +76,14 @@ function scale(task) {
       'div',
       { class: 'axis', 'aria-hidden': 'true' },
       h('span', null, 'submitted'),
-      h('span', null, `${duration(end - start)} in all`),
-      h('span', null, task.ended_at === null ? 'now' : words(task.status)),
+      h('span', null, `${duration(end - start)} total`),
+      h('span', null, task.ended_at === null ? 'now' : statusLabel(task.status)),
     ),
   );
 }
 
 /** @param {Task} task @param {number} ms */
-function spoken(task, ms) {
+function ariaLabel(task, ms) {
   return `${task.attempts.length} attempts within ${duration(ms)}; listed below`;
 }
 
@@ -141,13 +141,13 @@ function entry(task, attempt, at) {
         h(
           'a',
           { href: `/workers?worker=${encodeURIComponent(attempt.worker_id)}`, 'data-link': true },
-          visible(attempt.worker_id),
+          escapeName(attempt.worker_id),
         ),
         attempt.ended_at === null
           ? `, running for ${duration(nowMs() - Date.parse(attempt.started_at ?? ''))}`
           : `, ran ${between(attempt.started_at, attempt.ended_at)}`,
         before?.ended_at && attempt.started_at
-          ? `, ${between(before.ended_at, attempt.started_at)} after the attempt before`
+          ? `, ${between(before.ended_at, attempt.started_at)} after the previous attempt`
           : '',
         h('span', { class: 'faint' }, ` · fencing token ${attempt.fencing_token}`),
       ),
@@ -156,7 +156,7 @@ function entry(task, attempt, at) {
   ];
 }
 
-/** The message, and the traceback behind it. @param {Attempt} attempt @param {boolean} isOpen */
+/** The error message with an expandable traceback. @param {Attempt} attempt @param {boolean} isOpen */
 function errorText(attempt, isOpen) {
   const { error } = attempt;
   if (error === null || error === '') return null;
@@ -167,16 +167,16 @@ function errorText(attempt, isOpen) {
     'details',
     { class: 'trace', open: isOpen },
     h('summary', null, firstLine(headline(lines), 300)),
-    still('pre', { class: 'error', tabindex: '0', 'data-test': 'error-text' }, version, () => error),
+    memoized('pre', { class: 'error', tabindex: '0', 'data-test': 'error-text' }, version, () => error),
   );
 }
 
-/** The line of a traceback that says what happened: in Python the last. @param {string[]} lines */
+/** The summary line of an error: the last line of a Python traceback. @param {string[]} lines */
 function headline(lines) {
   return lines[0]?.startsWith('Traceback') ? (lines.at(-1) ?? '') : (lines[0] ?? '');
 }
 
-/** How it ended, or what comes next; why is said above the timeline. @param {Task} task */
+/** The final status, or the next step of an unfinished task. @param {Task} task */
 function last(task) {
   const next = NEXT[task.status];
   if (task.ended_at === null) {
@@ -195,7 +195,7 @@ function last(task) {
 
 /** @param {string} word */
 function sentence(word) {
-  const text = words(word);
+  const text = statusLabel(word);
   return text.slice(0, 1).toUpperCase() + text.slice(1);
 }
 

@@ -1,7 +1,7 @@
-/** @file Short messages that something was done, read out by screen readers, gone after a while. */
+/** @file Transient notifications, announced to screen readers. */
 
 import { byId, h } from '../app/dom.js';
-import { explain } from './notice.js';
+import { errorMessage } from './notice.js';
 import { icon } from './icon.js';
 
 const SHOWN_MS = 6_000;
@@ -30,5 +30,5 @@ export function toast(text, more = {}) {
 
 /** @param {unknown} error */
 export function toastError(error) {
-  toast(explain(error), { isBad: true });
+  toast(errorMessage(error), { isBad: true });
 }

@@ -1,22 +1,22 @@
-/** @file Cancel, retry and delete many tasks: how many is said and asked before, and shown while it happens. */
+/** @file Bulk cancel, retry and delete, with confirmation and progress. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { things } from '../app/format.js';
+import { pluralize } from '../app/format.js';
 import { STEP_TASKS, startBulk } from '../components/bulk.js';
-import { ask } from '../components/dialog.js';
+import { showDialog } from '../components/dialog.js';
 
 /** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
 /** @typedef {import('../app/types.js').BulkAction} BulkAction */
 /** @typedef {import('../components/dialog.js').Field} Field */
 
-const WORDS = /** @type {Record<BulkAction, {verb: string, now: string, done: string}>} */ ({
+const LABELS = /** @type {Record<BulkAction, {verb: string, now: string, done: string}>} */ ({
   cancel: { verb: 'Cancel', now: 'Cancelling', done: 'cancelled' },
   retry: { verb: 'Retry', now: 'Retrying', done: 'retried' },
   delete: { verb: 'Delete', now: 'Deleting', done: 'deleted' },
 });
 
-/** What the permission has to be. */
+/** The permission that each action requires. */
 export const PERMISSIONS = /** @type {Record<BulkAction, import('../app/types.js').Permission>} */ ({
   cancel: 'cancel_tasks',
   retry: 'submit_tasks',
@@ -29,19 +29,19 @@ export const PERMISSIONS = /** @type {Record<BulkAction, import('../app/types.js
  * @property {TaskFilter} filter
  * @property {number} total
  * @property {string} noun `task`, `dead letter`
- * @property {string} [where] which they are, in words
+ * @property {string} [where] qualifier for the dialog title
  */
 
 /**
- * Ask, then do it with progress. Returns whether it was begun.
+ * Confirm and start a bulk action. Returns whether it started.
  * @param {BulkAction} action
  * @param {Targets} targets
  * @param {() => void} after once it has ended
  */
 export async function actOnTasks(action, targets, after) {
-  const { verb, now, done } = WORDS[action];
-  const what = things(targets.total, targets.noun);
-  const values = await ask({
+  const { verb, now, done } = LABELS[action];
+  const what = pluralize(targets.total, targets.noun);
+  const values = await showDialog({
     title: `${verb} ${what}${targets.where ?? ''}?`,
     confirm: `${verb} ${what}`,
     isDanger: action !== 'retry',
@@ -69,21 +69,21 @@ function retryFields(total) {
   return [
     {
       name: 'rate',
-      label: 'Tasks a second',
+      label: 'Tasks per second',
       type: 'number',
       min: 0.1,
       max: 1000,
       value: total > STEP_TASKS ? '50' : '',
-      hint: 'Empty: as quick as it goes. A rate spares what failed before.',
+      hint: 'Empty: unlimited. A limit protects the service that failed.',
       half: true,
     },
     {
       name: 'max_retries',
-      label: 'Retries each',
+      label: 'Max retries',
       type: 'number',
       min: 0,
       max: 1000,
-      hint: 'Empty: as many as they had.',
+      hint: 'Empty: keep each task’s limit.',
       half: true,
     },
   ];
@@ -92,16 +92,14 @@ function retryFields(total) {
 /** @param {BulkAction} action @param {Targets} targets */
 function explanation(action, targets) {
   const all =
-    targets.ids === null
-      ? 'This goes for everything that matches while it runs, and so may be more than were counted. '
-      : '';
+    targets.ids === null ? 'This applies to all matching tasks, which may be more than were counted. ' : '';
   if (action === 'cancel')
-    return `${all}Tasks that wait will not run; those that run are stopped. A cancelled task can be retried.`;
+    return `${all}Waiting tasks will not run, and running tasks are stopped. A cancelled task can be retried.`;
   if (action === 'retry' && targets.noun === 'dead letter')
-    return `${all}They go back to their queues, their counters at zero.`;
+    return `${all}The tasks are requeued and their retry counters reset.`;
   if (action === 'retry')
-    return `${all}Dead letters and cancelled tasks go back to their queues, their counters at zero. Others are skipped.`;
-  return `${all}Tasks that have ended are forgotten, with payload, result and history. This cannot be undone.`;
+    return `${all}Dead-lettered and cancelled tasks are requeued and their retry counters reset. Others are skipped.`;
+  return `${all}Finished tasks are deleted with their payload, result and history. This cannot be undone.`;
 }
 
 /**
@@ -115,7 +113,7 @@ function stepper(action, { ids, filter }, retries) {
     ...(action === 'cancel' ? { force: true } : {}),
     ...(retries === null ? {} : { max_retries: retries }),
   };
-  // What is not filtered by is left out: an empty status is none.
+  // Omit unset filters; the API rejects an empty status.
   const wanted = Object.fromEntries(Object.entries(filter).filter(([, value]) => value !== ''));
   let at = 0;
   /** @type {string|null} */

@@ -1,11 +1,11 @@
-/** @file Cluster: who its members are, who leads, how far behind the others are; transfer leadership. */
+/** @file Cluster page: members, roles, replication lag and leadership transfer. */
 
 import * as calls from '../app/calls.js';
 import { nowMs } from '../app/clock.js';
 import { h, s } from '../app/dom.js';
-import { count, duration, things } from '../app/format.js';
+import { count, duration, pluralize } from '../app/format.js';
 import { badge } from '../components/badge.js';
-import { ask } from '../components/dialog.js';
+import { showDialog } from '../components/dialog.js';
 import { notice } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
 import { toast } from '../components/toast.js';
@@ -14,51 +14,56 @@ import { toast } from '../components/toast.js';
 /** @typedef {import('../app/types.js').Member} Member */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{commit: number, apply: number}} Lag */
-/** @typedef {{lags: Map<string, Lag[]>}} State what was seen while the page is open, the latest at the end */
+/** @typedef {{lags: Map<string, Lag[]>}} State samples since the page opened, oldest first */
 
-const EVERY_MS = 1_000;
-const REST_MS_MAX = 4_000;
+const REFRESH_MS = 1_000;
+const BACKOFF_MS_MAX = 4_000;
 const POINTS_MAX = 60;
 const WIDTH = 84;
 const HEIGHT = 24;
-/** A lag below this is drawn flat: a few entries are always on their way. */
+/** Minimum sparkline scale, because a few entries are always in flight. */
 const LAG_SCALE_MIN = 10;
 
 /** @type {import('../app/types.js').Page<Cluster, State>} */
 export const cluster = {
   name: 'cluster',
   heading: 'Cluster',
-  asks: {},
+  parameters: {},
   title: () => 'Cluster',
   state: () => ({ lags: new Map() }),
-  everyMs: EVERY_MS,
+  refreshMs: REFRESH_MS,
   needsNoLeader: true,
-  // A node that is slow to answer, or gone, is what this page is looked at for.
-  restMsMax: REST_MS_MAX,
+  // Keep refreshing when a node is slow: that is when this page matters.
+  backoffMsMax: BACKOFF_MS_MAX,
   load: async ({ signal }, state) => {
-    const found = await calls.cluster(signal);
-    for (const member of found.members) remember(state, found, member);
-    return found;
+    const info = await calls.cluster(signal);
+    for (const member of info.members) remember(state, info, member);
+    return info;
   },
   draw,
 };
 
-/** @param {State} state @param {Cluster} found @param {Member} member */
-function remember(state, found, member) {
+/** @param {State} state @param {Cluster} info @param {Member} member */
+function remember(state, info, member) {
   const seen = state.lags.get(member.node_id) ?? [];
-  state.lags.set(member.node_id, [...seen, lagOf(found, member)].slice(-POINTS_MAX));
+  state.lags.set(member.node_id, [...seen, lagOf(info, member)].slice(-POINTS_MAX));
 }
 
-/** How many entries are not yet committed at, and applied by, a member. @param {Cluster} found @param {Member} member @returns {Lag} */
+/**
+ * How many entries are not yet committed at, and applied by, a member.
+ * @param {Cluster} info
+ * @param {Member} member
+ * @returns {Lag}
+ */
 function lagOf({ members }, member) {
-  const front = Math.max(...members.filter((one) => !isAway(one)).map((one) => one.commit_index));
+  const front = Math.max(...members.filter((one) => !isUnreachable(one)).map((one) => one.commit_index));
   return { commit: Math.max(member.lag, 0), apply: Math.max(0, front - member.applied_index) };
 }
 
-/** @param {View} view @param {Cluster} found @param {State} state */
-function draw(view, found, state) {
-  const { members, leader } = found;
-  const isAlone = members.length <= 1;
+/** @param {View} view @param {Cluster} info @param {State} state */
+function draw(view, info, state) {
+  const { members, leader } = info;
+  const isStandalone = members.length <= 1;
   const term = Math.max(0, ...members.map((member) => member.term));
   return [
     h(
@@ -68,53 +73,58 @@ function draw(view, found, state) {
       h(
         'p',
         { class: 'faint' },
-        isAlone
-          ? 'one broker'
-          : `${things(members.length, 'member')}, term ${count(term)}, ${leader === null ? 'no leader' : `led by ${leader}`}`,
+        isStandalone
+          ? 'single node'
+          : `${pluralize(members.length, 'member')}, term ${count(term)}, ${leader === null ? 'no leader' : `led by ${leader}`}`,
       ),
     ),
-    remark(isAlone, leader),
+    remark(isStandalone, leader),
     dataTable({
       name: 'members',
       caption: 'Members of the cluster',
       id: (/** @type {Member} */ member) => member.node_id,
       rows: members,
-      tone: (member) => (isAway(member) ? 'away' : null),
-      columns: columns(view, found, state),
+      rowClass: (member) => (isUnreachable(member) ? 'away' : null),
+      columns: columns(view, info, state),
     }),
   ];
 }
 
-/** @param {boolean} isAlone @param {string|null} leader */
-function remark(isAlone, leader) {
-  if (isAlone) {
+/** @param {boolean} isStandalone @param {string|null} leader */
+function remark(isStandalone, leader) {
+  if (isStandalone) {
     return notice(
       'info',
       'alone',
-      'This broker runs without a cluster. Its tasks are on this disk alone; three nodes keep them when one is lost. ',
+      'This broker is not replicated. A three-node cluster survives the loss of one node; set ',
       h('code', null, 'raft.enabled'),
-      ' turns that on.',
+      ' to run one.',
     );
   }
   return leader === null
     ? notice(
         'bad',
         'leaderless',
-        'There is no leader: nothing can be submitted or handed out until a majority is back.',
+        'There is no leader. Tasks cannot be submitted or dispatched without a quorum.',
       )
     : h('span', { key: 'led' });
 }
 
-/** @param {View} view @param {Cluster} found @param {State} state @returns {import('../components/table.js').Column<Member>[]} */
-function columns(view, found, state) {
-  const isAlone = found.members.length <= 1;
+/**
+ * @param {View} view
+ * @param {Cluster} info
+ * @param {State} state
+ * @returns {import('../components/table.js').Column<Member>[]}
+ */
+function columns(view, info, state) {
+  const isStandalone = info.members.length <= 1;
   return [
     {
       title: 'Node',
       isHead: true,
       cell: (member) => [
         h('strong', null, member.node_id),
-        member.is_self ? h('span', { class: 'faint' }, ' this one') : null,
+        member.is_self ? h('span', { class: 'faint' }, ' this node') : null,
       ],
     },
     {
@@ -126,45 +136,60 @@ function columns(view, found, state) {
     },
     {
       title: 'Address',
-      room: 'wide',
+      minScreen: 'wide',
       cell: (member) => (member.address === '' ? '–' : h('code', null, member.address)),
     },
     { title: 'Term', number: true, cell: (member) => known(member, member.term) },
-    { title: 'Committed', number: true, room: 'wide', cell: (member) => known(member, member.commit_index) },
-    { title: 'Applied', number: true, room: 'wide', cell: (member) => known(member, member.applied_index) },
-    { title: 'Commit lag', cell: (member) => lagPicture(member, state, 'commit') },
-    { title: 'Apply lag', cell: (member) => lagPicture(member, state, 'apply') },
-    { title: 'Version', room: 'widest', cell: (member) => member.version || '–' },
-    { title: 'Snapshot', number: true, room: 'wide', cell: (member) => snapshot(member) },
+    {
+      title: 'Committed',
+      number: true,
+      minScreen: 'wide',
+      cell: (member) => known(member, member.commit_index),
+    },
+    {
+      title: 'Applied',
+      number: true,
+      minScreen: 'wide',
+      cell: (member) => known(member, member.applied_index),
+    },
+    { title: 'Commit lag', cell: (member) => lagSparkline(member, state, 'commit') },
+    { title: 'Apply lag', cell: (member) => lagSparkline(member, state, 'apply') },
+    { title: 'Version', minScreen: 'widest', cell: (member) => member.version || '–' },
+    { title: 'Snapshot', number: true, minScreen: 'wide', cell: (member) => snapshot(member) },
     {
       title: 'Actions',
-      sticks: true,
-      isHidden: isAlone || !view.may('admin'),
-      cell: (member) => leadButton(view, found, member),
+      isSticky: true,
+      isHidden: isStandalone || !view.may('admin'),
+      cell: (member) => leadButton(view, info, member),
     },
   ];
 }
 
-/** It answers nobody: what is known of it is old. @param {Member} member */
-function isAway(member) {
+/** @param {Member} member */
+function isUnreachable(member) {
   return member.role === 'unreachable';
 }
 
 /** @param {Member} member @param {number} value */
 function known(member, value) {
-  return isAway(member) ? h('span', { class: 'faint' }, 'not known') : count(value);
+  return isUnreachable(member) ? h('span', { class: 'faint' }, 'unknown') : count(value);
 }
 
 /** @param {Member} member */
 function snapshot({ snapshot_age_ms: age, role }) {
-  if (role === 'unreachable') return h('span', { class: 'faint' }, 'not known');
+  if (role === 'unreachable') return h('span', { class: 'faint' }, 'unknown');
   if (age === null) return h('span', { class: 'faint' }, 'none');
   return h('span', { title: new Date(nowMs() - age).toLocaleString() }, `${duration(age)} old`);
 }
 
-/** The lag now, and as a line over the last minute. @param {Member} member @param {State} state @param {'commit'|'apply'} kind */
-function lagPicture(member, state, kind) {
-  if (isAway(member)) return h('span', { class: 'faint' }, 'not known');
+/**
+ * The current lag, with a sparkline of the last minute.
+ * @param {Member} member
+ * @param {State} state
+ * @param {'commit'|'apply'} kind
+ */
+function lagSparkline(member, state, kind) {
+  if (isUnreachable(member)) return h('span', { class: 'faint' }, 'unknown');
   const points = (state.lags.get(member.node_id) ?? []).map((lag) => lag[kind]);
   const now = points.at(-1) ?? 0;
   const top = Math.max(LAG_SCALE_MIN, ...points);
@@ -180,7 +205,7 @@ function lagPicture(member, state, kind) {
       {
         viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
         role: 'img',
-        'aria-label': `${kind} lag over the last minute, most ${count(Math.max(0, ...points))} entries`,
+        'aria-label': `${kind} lag over the last minute, peak ${count(Math.max(0, ...points))} entries`,
       },
       s('polyline', { points: line }),
     ),
@@ -188,12 +213,17 @@ function lagPicture(member, state, kind) {
   );
 }
 
-/** Only where a leader can hand over, and to a member that may take it. @param {View} view @param {Cluster} found @param {Member} member */
-function leadButton(view, found, member) {
+/**
+ * Offered only while there is a leader, for reachable voters.
+ * @param {View} view
+ * @param {Cluster} info
+ * @param {Member} member
+ */
+function leadButton(view, info, member) {
   const isLeader = member.role === 'leader';
-  const cannotLead = isAway(member) || member.is_joining || member.role === 'observer';
-  if (found.leader === null || (!isLeader && cannotLead)) return h('span', { class: 'faint' }, '–');
-  const text = isLeader ? 'Leads' : 'Make leader';
+  const cannotLead = isUnreachable(member) || member.is_joining || member.role === 'observer';
+  if (info.leader === null || (!isLeader && cannotLead)) return h('span', { class: 'faint' }, '–');
+  const text = isLeader ? 'Leader' : 'Make leader';
   return h(
     'button',
     {
@@ -209,18 +239,18 @@ function leadButton(view, found, member) {
 
 /** @param {View} view @param {Member} member */
 async function transfer(view, { node_id: node }) {
-  const values = await ask({
+  const values = await showDialog({
     title: `Make ${node} the leader?`,
     confirm: 'Transfer leadership',
     body: h(
       'p',
       null,
-      'The leader hands over once the other node has everything. Clients and workers follow by themselves; ',
-      'nothing is lost, and writes wait for a moment.',
+      'Leadership moves once that node has caught up. Clients and workers reconnect automatically. ',
+      'Writes pause briefly, and nothing is lost.',
     ),
     act: async () => void (await calls.transfer(node)),
   });
   if (values === null) return;
-  toast(`${node} leads`);
+  toast(`${node} is now the leader`);
   void view.reload();
 }

@@ -1,7 +1,7 @@
 /** @file The tasks of one group of dead letters, each with the errors of all its attempts. */
 
-import { h, still } from '../app/dom.js';
-import { count, firstLine, things, visible } from '../app/format.js';
+import { h, memoized } from '../app/dom.js';
+import { count, firstLine, pluralize, escapeName } from '../app/format.js';
 import { outcomeBadge } from '../components/badge.js';
 import { icon } from '../components/icon.js';
 import { dataTable } from '../components/table.js';
@@ -17,7 +17,7 @@ const LINE_CHARS_MAX = 140;
 /**
  * @param {View} view
  * @param {string} fingerprint
- * @param {import('../app/types.js').DeadGroup|undefined} group undefined: it is gone
+ * @param {import('../app/types.js').DeadGroup|undefined} group undefined if the group no longer exists
  * @param {import('../app/types.js').TaskList} list
  * @param {{trail: string[]}} state
  */
@@ -28,8 +28,8 @@ export function deadList(view, fingerprint, group, list, state) {
     h(
       'header',
       null,
-      h('h2', { id: 'group-title' }, visible(group?.task_type ?? 'Group')),
-      h('span', { class: 'faint' }, things(group?.count ?? list.tasks.length, 'task')),
+      h('h2', { id: 'group-title' }, escapeName(group?.task_type ?? 'Group')),
+      h('span', { class: 'faint' }, pluralize(group?.count ?? list.tasks.length, 'task')),
       h('span', { class: 'space' }),
       h(
         'button',
@@ -43,7 +43,7 @@ export function deadList(view, fingerprint, group, list, state) {
       ),
     ),
     group === undefined
-      ? h('p', { class: 'faint' }, 'No dead letter of this group is left.')
+      ? h('p', { class: 'faint' }, 'This group is now empty.')
       : h('pre', { class: 'error' }, group.error),
     dataTable({
       name: 'dead',
@@ -51,7 +51,7 @@ export function deadList(view, fingerprint, group, list, state) {
       id: (/** @type {Task} */ task) => task.task_id,
       rows: list.tasks,
       columns: columns(view),
-      empty: h('p', { class: 'faint' }, 'Nothing here.'),
+      empty: h('p', { class: 'faint' }, 'No tasks.'),
     }),
     pager(view, list, state),
   );
@@ -61,19 +61,19 @@ export function deadList(view, fingerprint, group, list, state) {
 function columns(view) {
   return [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
-    { title: 'Died', cell: (task) => ago(task.ended_at) },
-    { title: 'Attempts', number: true, room: 'wide', cell: (task) => task.attempts.length },
+    { title: 'Dead-lettered', cell: (task) => ago(task.ended_at) },
+    { title: 'Attempts', number: true, minScreen: 'wide', cell: (task) => task.attempts.length },
     { title: 'Error history', grows: true, cell: history },
     {
       title: 'Actions',
-      sticks: true,
+      isSticky: true,
       isHidden: !view.may('submit_tasks') && !view.may('admin'),
       cell: (task) => actions(view, task),
     },
   ];
 }
 
-/** Every attempt's error behind the last one. @param {Task} task */
+/** The last error, expandable to the errors of all attempts. @param {Task} task */
 function history(task) {
   const attempts = task.attempts.filter((attempt) => attempt.error);
   const head = firstLine(task.error ?? task.state_reason, LINE_CHARS_MAX);
@@ -93,9 +93,9 @@ function history(task) {
           outcomeBadge(attempt.outcome),
           ' ',
           ago(attempt.ended_at),
-          h('span', { class: 'faint' }, ` on ${visible(attempt.worker_id)}`),
+          h('span', { class: 'faint' }, ` on ${escapeName(attempt.worker_id)}`),
         ),
-        still(
+        memoized(
           'pre',
           { class: 'error', tabindex: '0' },
           String(attempt.fencing_token),

@@ -1,17 +1,17 @@
-/** @file Dead letters: grouped by type and error, so that one cause is one line; retry or delete one, a group, or all. */
+/** @file Dead letters page: groups by type and error, with retry and delete. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { count, things, visible } from '../app/format.js';
+import { count, pluralize, escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
-import { aName, matching, oneOf } from '../components/asked.js';
+import { validName, matching, oneOf } from '../components/query_validation.js';
 import { icon } from '../components/icon.js';
-import { nothing, notice } from '../components/notice.js';
+import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { actOnTasks } from './bulk_tasks.js';
 import { deadList } from './dead_list.js';
-import { kindBar } from './filters.js';
+import { deadLetterFilterBar } from './filters.js';
 import { queueLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/types.js').DeadGroup} DeadGroup */
@@ -20,9 +20,9 @@ import { queueLink, typeLink } from './links.js';
 /** @typedef {{found: DeadGroups, tasks: import('../app/types.js').TaskList|null}} Data */
 /** @typedef {{trail: string[]}} State */
 
-const EVERY_MS = 5_000;
-/** While not all dead letters have been looked at. */
-const PARTIAL_EVERY_MS = 2_000;
+const REFRESH_MS = 5_000;
+/** Refresh interval while the broker is still grouping. */
+const PARTIAL_REFRESH_MS = 2_000;
 const LIST_TASKS = 10;
 
 const ORDERS = /** @type {Record<string, (group: DeadGroup) => string|number>} */ ({
@@ -33,23 +33,23 @@ const ORDERS = /** @type {Record<string, (group: DeadGroup) => string|number>} *
   last: (group) => group.last_seen,
 });
 
-const KNOWN = {
-  task_type: aName,
-  queue: aName,
+const PARAMETERS = {
+  task_type: validName,
+  queue: validName,
   group: matching(/^[0-9a-f]{1,64}$/, 'group'),
   sort: oneOf(ordersOf(ORDERS)),
-  cursor: matching(/^[1-9]\d{0,17}$/, 'place in the list'),
+  cursor: matching(/^[1-9]\d{0,17}$/, 'cursor'),
 };
 
 /** @type {import('../app/types.js').Page<Data, State>} */
 export const dlq = {
   name: 'dlq',
   heading: 'Dead letters',
-  asks: KNOWN,
-  filters: kindBar,
+  parameters: PARAMETERS,
+  filters: deadLetterFilterBar,
   title: () => 'Dead letters',
   state: () => ({ trail: [] }),
-  everyMs: (data) => (data?.found.complete === false ? PARTIAL_EVERY_MS : EVERY_MS),
+  refreshMs: (data) => (data?.found.complete === false ? PARTIAL_REFRESH_MS : REFRESH_MS),
   load: async ({ route: { query }, signal }) => {
     const group = query.get('group');
     const [found, tasks] = await Promise.all([
@@ -84,17 +84,17 @@ function draw(view, { found, tasks }, state) {
       h(
         'p',
         { class: 'faint', 'data-test': 'match-count' },
-        `${things(found.total, 'task')} in ${things(found.groups.length, 'group')}`,
+        `${pluralize(found.total, 'task')} in ${pluralize(found.groups.length, 'group')}`,
       ),
       found.total === 0 ? null : allActions(view, found),
     ),
-    kindBar(view),
+    deadLetterFilterBar(view),
     found.complete
       ? h('span', { key: 'whole' })
       : notice(
           'info',
           'partial',
-          `The groups are made of the newest ${count(found.scanned)} so far; all ${count(found.total)} are being looked at.`,
+          `Grouped the newest ${count(found.scanned)} of ${count(found.total)} dead letters; the scan continues.`,
         ),
     chosen === null || tasks === null
       ? h('span', { key: 'no-group' })
@@ -106,11 +106,8 @@ function draw(view, { found, tasks }, state) {
       rows: sorted(found.groups, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      tone: (one) => (one.fingerprint === chosen ? 'shown' : null),
-      empty: nothing(
-        'No dead letters',
-        'A task that fails for good, or too often, stands here until somebody decides.',
-      ),
+      rowClass: (one) => (one.fingerprint === chosen ? 'shown' : null),
+      empty: emptyState('No dead letters', 'Tasks that fail permanently or run out of retries appear here.'),
       columns: columns(view),
     }),
   ];
@@ -122,12 +119,12 @@ function columns(view) {
     { title: 'Tasks', sort: 'count', number: true, cell: (group) => count(group.count) },
     { title: 'Type', sort: 'type', cell: (group) => typeLink(group.task_type) },
     { title: 'Error', grows: true, isHead: true, cell: (group) => groupLink(view, group) },
-    { title: 'Queue', sort: 'queue', room: 'wide', cell: (group) => queueLink(group.queue) },
-    { title: 'First seen', sort: 'first', room: 'wide', cell: (group) => ago(group.first_seen) },
+    { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (group) => queueLink(group.queue) },
+    { title: 'First seen', sort: 'first', minScreen: 'wide', cell: (group) => ago(group.first_seen) },
     { title: 'Last seen', sort: 'last', cell: (group) => ago(group.last_seen) },
     {
       title: 'Actions',
-      sticks: true,
+      isSticky: true,
       isHidden: !view.may('submit_tasks') && !view.may('admin'),
       cell: (group) => groupActions(view, group),
     },
@@ -146,7 +143,7 @@ function groupLink(view, group) {
   return h(
     'a',
     { class: 'error', href, 'data-link': true, title: group.error },
-    group.error || 'no error text',
+    group.error || 'no error message',
   );
 }
 
@@ -162,7 +159,7 @@ function groupActions(view, group) {
     },
     total: group.count,
     noun: 'dead letter',
-    where: ` of ${visible(group.task_type)}`,
+    where: ` of ${escapeName(group.task_type)}`,
   };
   return actionButtons(view, targets, 'small', { retry: 'retry', delete: 'delete' });
 }

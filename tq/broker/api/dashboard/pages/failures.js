@@ -3,7 +3,7 @@
 import { h } from '../app/dom.js';
 import { firstLine } from '../app/format.js';
 import { badge, outcomeBadge } from '../components/badge.js';
-import { nothing } from '../components/notice.js';
+import { emptyState } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { queueLink, taskLink, typeLink, workerLink } from './links.js';
@@ -20,7 +20,7 @@ export function failureTable(failures) {
       caption: 'The latest failed attempts',
       id: (row) => `${row.task_id}-${row.attempt}-${row.at}`,
       rows: failures,
-      empty: nothing('Nothing has failed', 'Failed attempts will stand here as they happen.'),
+      empty: emptyState('No failures', 'Failed attempts appear here.'),
       columns: [
         { title: 'When', cell: (row) => ago(row.at) },
         { title: 'Type', cell: (row) => typeLink(row.task_type) },
@@ -31,10 +31,10 @@ export function failureTable(failures) {
           cell: (row) =>
             h('span', { class: 'error', title: row.error }, firstLine(row.error, ERROR_CHARS_MAX) || '–'),
         },
-        { title: 'Attempt', number: true, room: 'wide', cell: (row) => row.attempt },
-        { title: 'Then', room: 'wide', cell: (row) => badge(row.status) },
-        { title: 'Queue', room: 'wider', cell: (row) => queueLink(row.queue) },
-        { title: 'Worker', room: 'wider', cell: (row) => workerLink(row.worker_id) },
+        { title: 'Attempt', number: true, minScreen: 'wide', cell: (row) => row.attempt },
+        { title: 'Next status', minScreen: 'wide', cell: (row) => badge(row.status) },
+        { title: 'Queue', minScreen: 'wider', cell: (row) => queueLink(row.queue) },
+        { title: 'Worker', minScreen: 'wider', cell: (row) => workerLink(row.worker_id) },
         { title: 'Task', isHead: true, cell: (row) => taskLink(row.task_id) },
       ],
     }),

@@ -1,7 +1,7 @@
-/** @file The filters of the lists. They live in the address, so a filtered list can be shared and reloaded. */
+/** @file List filters. They are stored in the URL, so a filtered list can be shared and reloaded. */
 
 import { h } from '../app/dom.js';
-import { meant, visible, words } from '../app/format.js';
+import { unescapeName, escapeName, statusLabel } from '../app/format.js';
 import { taskOrder } from './task_list.js';
 
 /** @typedef {import('../app/types.js').View} View */
@@ -21,40 +21,40 @@ export const STATUSES = /** @type {const} */ ([
 const ORDERS = /** @type {[string, string][]} */ ([
   ['', 'newest first'],
   ['created', 'oldest first'],
-  ['-updated', 'last changed first'],
+  ['-updated', 'recently updated first'],
   ['-priority', 'highest priority first'],
 ]);
 const NAMES = /** @type {const} */ (['status', 'task_type', 'queue']);
 const OPTIONS_MAX = 200;
-/** What the address says of a place within the list before: with another filter it is none. */
-const ELSEWHERE = { cursor: null, group: null };
+/** Parameters to reset when a filter changes. */
+const RESET_PAGING = { cursor: null, group: null };
 
 /** @param {View} view */
 export function filterBar(view) {
   const { query } = view.route;
-  const statuses = STATUSES.map((status) => /** @type {[string, string]} */ ([status, words(status)]));
+  const statuses = STATUSES.map((status) => /** @type {[string, string]} */ ([status, statusLabel(status)]));
   return h(
     'div',
     { class: 'filters', role: 'search', 'aria-label': 'Filter tasks', key: 'filters' },
     choice(view, 'status', 'Status', [['', 'any'], ...statuses]),
-    ...kindFields(view),
+    ...typeAndQueueFields(view),
     choice(view, 'sort', 'Order', orders(taskOrder(query))),
     clearButton(view),
   );
 }
 
 /** The filter of the dead letters. @param {View} view */
-export function kindBar(view) {
+export function deadLetterFilterBar(view) {
   return h(
     'div',
     { class: 'filters', role: 'search', 'aria-label': 'Filter dead letters', key: 'filters' },
-    ...kindFields(view),
+    ...typeAndQueueFields(view),
     clearButton(view),
   );
 }
 
 /** Type and queue. @param {View} view @returns {HTMLElement[]} */
-function kindFields(view) {
+function typeAndQueueFields(view) {
   const queues = (view.shared.stats?.queues ?? []).slice(0, OPTIONS_MAX).map((queue) => queue.queue);
   return [
     field(view, 'task_type', 'Type', null),
@@ -62,19 +62,19 @@ function kindFields(view) {
     h(
       'datalist',
       { id: 'queues' },
-      queues.map((queue) => h('option', { value: visible(queue) })),
+      queues.map((queue) => h('option', { value: escapeName(queue) })),
     ),
   ];
 }
 
-/** Takes all filters away, where there are any. @param {View} view */
+/** A button that clears the filters, if any are set. @param {View} view */
 function clearButton(view) {
   if (!NAMES.some((name) => view.route.query.get(name))) return null;
-  const clear = () => view.setQuery({ status: null, task_type: null, queue: null, ...ELSEWHERE });
+  const clear = () => view.setQuery({ status: null, task_type: null, queue: null, ...RESET_PAGING });
   return h('button', { type: 'button', class: 'link', 'data-test': 'clear', onclick: clear }, 'Clear');
 }
 
-/** The orders worth choosing, and the one that the head of a column asked for. @param {Order} order */
+/** The common sort orders, plus the current one. @param {Order} order */
 function orders({ by, isDown }) {
   const value = isDown ? `-${by}` : by;
   return by === 'created' || ORDERS.some(([one]) => one === value)
@@ -82,11 +82,11 @@ function orders({ by, isDown }) {
     : [...ORDERS, /** @type {[string, string]} */ ([value, `by ${by}`])];
 }
 
-/** Puts what was chosen into the address, and goes to the first page. @param {View} view @param {string} name */
+/** Store the value in the URL and return to the first page. @param {View} view @param {string} name */
 function setter(view, name) {
   return (/** @type {Event} */ event) => {
     const { value } = /** @type {HTMLInputElement|HTMLSelectElement} */ (event.target);
-    view.setQuery({ [name]: meant(value.trim()), ...ELSEWHERE });
+    view.setQuery({ [name]: unescapeName(value.trim()), ...RESET_PAGING });
   };
 }
 
@@ -104,7 +104,7 @@ function field(view, name, text, list) {
     name,
     list,
     type: 'search',
-    value: visible(view.route.query.get(name) ?? ''),
+    value: escapeName(view.route.query.get(name) ?? ''),
     placeholder: 'any',
     autocomplete: 'off',
     spellcheck: 'false',

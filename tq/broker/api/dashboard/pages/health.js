@@ -1,7 +1,7 @@
-/** @file The state of the broker in words: one sentence that says how it is, and a line for each thing that is wrong. */
+/** @file Health summary: one status line, then problems and warnings. */
 
 import { h } from '../app/dom.js';
-import { duration, things, visible } from '../app/format.js';
+import { duration, pluralize, escapeName } from '../app/format.js';
 import { icon } from '../components/icon.js';
 import { unserved } from './unserved.js';
 
@@ -14,22 +14,25 @@ const OLD_MS = 60_000;
 const LINES_MAX = 8;
 
 /**
- * @param {{health: Health, cluster: Cluster, workers: Worker[]|null}} data workers: null = not known
- * @param {Stats|null} stats null = not known
- * @param {boolean} isSilent the node does not answer any more: what it said last holds no longer
+ * @param {{health: Health, cluster: Cluster, workers: Worker[]|null}} data workers: null = unknown
+ * @param {Stats|null} stats null = unknown
+ * @param {boolean} isSilent the node stopped responding, so `health` is stale
  */
 export function healthLines({ health, cluster, workers }, stats, isSilent) {
-  const away = cluster.members.filter((member) => member.role === 'unreachable');
-  const problems = [...health.problems, ...away.map((member) => `Node ${member.node_id} does not answer.`)];
-  const faults = problems.map((text) => h('li', { class: 'bad' }, icon('alert'), h('span', null, text)));
-  const remarked = stats === null || workers === null ? [] : remarksOn(stats, workers.length);
-  const remarks = remarked.map((content) => h('li', null, icon('info'), h('span', null, content)));
-  const lines = [...faults, ...remarks];
-  const isWell = !isSilent && health.status === 'healthy' && away.length === 0;
+  const unreachable = cluster.members.filter((member) => member.role === 'unreachable');
+  const problems = [
+    ...health.problems,
+    ...unreachable.map((member) => `Node ${member.node_id} is unreachable.`),
+  ];
+  const errors = problems.map((text) => h('li', { class: 'bad' }, icon('alert'), h('span', null, text)));
+  const warningContents = stats === null || workers === null ? [] : warningsFor(stats, workers.length);
+  const warnings = warningContents.map((content) => h('li', null, icon('info'), h('span', null, content)));
+  const lines = [...errors, ...warnings];
+  const isHealthy = !isSilent && health.status === 'healthy' && unreachable.length === 0;
   return h(
     'section',
     {
-      class: `health ${isWell ? 'well' : 'ill'}`,
+      class: `health ${isHealthy ? 'well' : 'ill'}`,
       'aria-label': 'Health',
       'data-test': 'health',
       key: 'health',
@@ -38,9 +41,9 @@ export function healthLines({ health, cluster, workers }, stats, isSilent) {
       'p',
       { class: 'sentence' },
       h('i', { 'aria-hidden': 'true' }),
-      h('strong', null, isSilent ? 'Not known' : isWell ? 'Healthy' : 'Degraded'),
+      h('strong', null, isSilent ? 'Unknown' : isHealthy ? 'Healthy' : 'Degraded'),
       ' ',
-      isSilent ? 'The node does not answer. Before that: ' : null,
+      isSilent ? 'The node is not responding. Last known state: ' : null,
       sentence(health, cluster, workers),
     ),
     lines.length === 0
@@ -61,52 +64,59 @@ function sentence(health, cluster, workers) {
   const nodes = members.length <= 1 ? 'One node' : `${reached} of ${members.length} nodes`;
   if (health.leader === null) return `${nodes}, ${leaderless(cluster)}`;
   const leader = members.length <= 1 ? '' : `, led by ${health.leader}`;
-  const kept =
+  const durability =
     health.durability === 'strict'
       ? 'every acknowledged task is on disk'
-      : `durability ${health.durability}: a power loss may cost acknowledged tasks`;
-  return `${nodes}${leader}; ${kept}; ${served(workers)}.`;
+      : `durability ${health.durability}: a power failure can lose acknowledged tasks`;
+  return `${nodes}${leader}; ${durability}; ${served(workers)}.`;
 }
 
 /** @param {Worker[]|null} workers */
 function served(workers) {
-  if (workers === null) return 'workers not known';
+  if (workers === null) return 'workers unknown';
   const slots = workers.reduce((sum, worker) => sum + worker.capacity, 0);
   return workers.length === 0
     ? 'no workers'
-    : `${things(workers.length, 'worker')} with ${things(slots, 'slot')}`;
+    : `${pluralize(workers.length, 'worker')} with ${pluralize(slots, 'slot')}`;
 }
 
-/** Why nobody leads: too few that vote, or an election that is not over. @param {Cluster} cluster */
+/** Explain the missing leader: no quorum, or an election in progress. @param {Cluster} cluster */
 function leaderless({ members }) {
   const voters = members.filter((member) => member.role !== 'observer' && !member.is_joining);
   const reached = voters.filter((member) => member.role !== 'unreachable').length;
   const needed = Math.floor(voters.length / 2) + 1;
-  const why = reached < needed ? `no quorum: ${needed} are needed` : 'they elect one';
-  return `no leader (${why}). Nothing is submitted or handed out until there is one.`;
+  const why = reached < needed ? `no quorum: ${needed} are needed` : 'election in progress';
+  return `no leader (${why}). Tasks cannot be submitted or dispatched.`;
 }
 
-/** What is not broken and still worth a look. @param {Stats} stats @param {number} workers @returns {import('../app/dom.js').Children[]} */
-function remarksOn(stats, workers) {
+/**
+ * Warnings that do not affect the health status.
+ * @param {Stats} stats
+ * @param {number} workers
+ * @returns {import('../app/dom.js').Children[]}
+ */
+function warningsFor(stats, workers) {
   const waiting = stats.pending_count > 0;
   const left = workers === 0 ? null : unserved(stats.queues);
   return [
     ...(waiting && workers === 0
-      ? [`${things(stats.pending_count, 'task waits', 'tasks wait')} and no worker is connected.`]
+      ? [
+          `${pluralize(stats.pending_count, 'task is pending', 'tasks are pending')} and no worker is connected.`,
+        ]
       : []),
     ...(left === null ? [] : [left]),
     ...stats.queues
       .filter((queue) => queue.paused && queue.pending > 0)
       .map((queue) => [
         'Queue ',
-        link('/queues', visible(queue.queue)),
-        ` is paused${queue.paused_reason ? ` (${queue.paused_reason})` : ''}; ${things(queue.pending, 'task waits', 'tasks wait')}.`,
+        link('/queues', escapeName(queue.queue)),
+        ` is paused${queue.paused_reason ? ` (${queue.paused_reason})` : ''}; ${pluralize(queue.pending, 'pending task')}.`,
       ]),
     ...(waiting && stats.oldest_pending_age_ms > OLD_MS
-      ? [`The oldest waiting task has waited for ${duration(stats.oldest_pending_age_ms)}.`]
+      ? [`The oldest pending task has waited for ${duration(stats.oldest_pending_age_ms)}.`]
       : []),
     ...(stats.dead_letter_count > 0
-      ? [[link('/dlq', things(stats.dead_letter_count, 'dead letter')), ' to look at.']]
+      ? [[link('/dlq', pluralize(stats.dead_letter_count, 'dead letter')), ' to review.']]
       : []),
   ];
 }

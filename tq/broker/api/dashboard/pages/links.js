@@ -1,10 +1,13 @@
-/** @file Links from one thing to the page that tells of it. */
+/** @file Links to tasks, types, queues and workers. */
 
 import { h } from '../app/dom.js';
-import { visible } from '../app/format.js';
+import { escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
 
-/** Enough of the id to tell it from its neighbours: ids begin with the time, so the end differs. @param {string} id */
+/**
+ * A link with an abbreviated id. Ids start with a timestamp, so the suffix is shown too.
+ * @param {string} id
+ */
 export function taskLink(id) {
   return h(
     'a',
@@ -16,7 +19,7 @@ export function taskLink(id) {
 
 const IDS = /([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})/;
 
-/** A text with the ids of tasks in it as links. @param {string} text @returns {(string|Node)[]} */
+/** Turn the task ids in a string into links. @param {string} text @returns {(string|Node)[]} */
 export function withLinks(text) {
   return text.split(IDS).map((part, at) => (at % 2 === 1 ? taskLink(part) : part));
 }
@@ -25,8 +28,13 @@ export function withLinks(text) {
 export function typeLink(type) {
   return h(
     'a',
-    { class: 'name', href: address('/tasks', { task_type: type }), 'data-link': true, title: visible(type) },
-    visible(type),
+    {
+      class: 'name',
+      href: address('/tasks', { task_type: type }),
+      'data-link': true,
+      title: escapeName(type),
+    },
+    escapeName(type),
   );
 }
 
@@ -34,8 +42,8 @@ export function typeLink(type) {
 export function queueLink(queue) {
   return h(
     'a',
-    { class: 'name', href: address('/tasks', { queue }), 'data-link': true, title: visible(queue) },
-    visible(queue),
+    { class: 'name', href: address('/tasks', { queue }), 'data-link': true, title: escapeName(queue) },
+    escapeName(queue),
   );
 }
 
@@ -44,8 +52,8 @@ export function workerLink(worker) {
   if (worker === null || worker === '') return h('span', { class: 'faint' }, '–');
   return h(
     'a',
-    { class: 'name', href: address('/workers', { worker }), 'data-link': true, title: visible(worker) },
-    visible(worker),
+    { class: 'name', href: address('/workers', { worker }), 'data-link': true, title: escapeName(worker) },
+    escapeName(worker),
   );
 }
 
@@ -53,7 +61,7 @@ const NAMES_MAX = 4;
 
 /** The first few names, the others on hover. @param {string[]} all */
 export function names(all) {
-  const shown = all.map(visible);
+  const shown = all.map(escapeName);
   const rest = all.length - NAMES_MAX;
   return h(
     'span',

@@ -1,21 +1,21 @@
-/** @file What is left for a key that may not read: to submit, where it may. */
+/** @file The page for an API key without read permission. */
 
 import { h } from '../app/dom.js';
-import { nothing } from '../components/notice.js';
+import { emptyState } from '../components/notice.js';
 import { submitTask } from '../components/task_form.js';
 
 /** @type {import('../app/types.js').Page<null, null>} */
 export const locked = {
   name: 'locked',
-  heading: 'Nothing to read',
-  title: () => 'Nothing to read',
+  heading: 'No read access',
+  title: () => 'No read access',
   state: () => null,
-  everyMs: Infinity,
+  refreshMs: Infinity,
   load: async () => null,
   draw: (view) => [
-    h('h1', null, 'This key may not read'),
-    nothing(
-      `${view.shared.me?.name ?? 'It'} lacks the permission read_tasks`,
+    h('h1', null, 'No read access'),
+    emptyState(
+      `${view.shared.me?.name ?? 'This key'} lacks the read_tasks permission`,
       allowed(view.shared.me?.permissions ?? []),
     ),
     view.may('submit_tasks')
@@ -28,19 +28,19 @@ export const locked = {
   ],
 };
 
-const WORDS = {
+const LABELS = {
   read_tasks: 'read',
   submit_tasks: 'submit and retry tasks',
   cancel_tasks: 'cancel tasks',
-  work_tasks: 'work as a worker',
+  work_tasks: 'run a worker',
   admin: 'do everything',
 };
 
-/** What it may do instead. @param {import('../app/types.js').Permission[]} permissions */
+/** Describe the key's permissions. @param {import('../app/types.js').Permission[]} permissions */
 function allowed(permissions) {
   return permissions.length === 0
-    ? 'It may do nothing. Forget it, and give another one.'
-    : `It may ${permissions.map((one) => WORDS[one]).join(', ')}, and no page can be read with it.`;
+    ? 'This key has no permissions. Sign out and enter another.'
+    : `This key can only ${permissions.map((one) => LABELS[one]).join(', ')}.`;
 }
 
 async function submit() {

@@ -1,7 +1,7 @@
-/** @file An address that no page has. */
+/** @file The page for an unknown URL. */
 
 import { h } from '../app/dom.js';
-import { nothing } from '../components/notice.js';
+import { emptyState } from '../components/notice.js';
 
 /** @type {import('../app/types.js').Page<null, null>} */
 export const missing = {
@@ -9,11 +9,11 @@ export const missing = {
   heading: 'No such page',
   title: () => 'No such page',
   state: () => null,
-  everyMs: Infinity,
+  refreshMs: Infinity,
   load: async () => null,
   draw: ({ route }) => [
     h('h1', null, 'No such page'),
-    nothing(
+    emptyState(
       `There is nothing at ${route.path}`,
       h('a', { href: '/', 'data-link': true }, 'Go to the overview'),
     ),

@@ -1,10 +1,10 @@
-/** @file Overview: is it healthy, how much waits, how quick it goes, what failed. */
+/** @file Overview page: health, backlog, throughput, latency and recent failures. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { about, brief, count, duration, rate, things, words } from '../app/format.js';
+import { approximate, compactCount, count, duration, rate, pluralize, statusLabel } from '../app/format.js';
 import { address } from '../app/router.js';
-import { lacksLeader, verdict } from '../app/watch.js';
+import { lacksLeader, healthKey } from '../app/watch.js';
 import { chart } from '../components/chart.js';
 import { leaderlessNotice } from '../components/notice.js';
 import { failureTable } from './failures.js';
@@ -16,8 +16,8 @@ import { healthLines } from './health.js';
 /** @typedef {{at: number|null}} Cursor */
 
 const FAILURES_MAX = 50;
-const EVERY_MS = 2_000;
-/** How long what changes slowly is not read again. */
+const REFRESH_MS = 2_000;
+/** Cache lifetime of slowly changing data. */
 const SLOW_MS = 4_000;
 const SERIES_MS = 20_000;
 
@@ -37,19 +37,19 @@ const STATES = /** @type {const} */ ([
  * @typedef {object} State
  * @property {Cursor} throughput
  * @property {Cursor} depth
- * @property {Map<string, {version: string|number, value: unknown}>} kept
- * @property {Numbers|null} numbers read last
+ * @property {Map<string, {version: string|number, value: unknown}>} cached
+ * @property {Numbers|null} numbers the last loaded values
  */
 
 /**
  * @typedef {object} Data
  * @property {import('../app/types.js').Health} health
  * @property {import('../app/types.js').Cluster} cluster
- * @property {Numbers|null} numbers null = not known: nobody has led since the page was opened
+ * @property {Numbers|null} numbers null if there has been no leader since the page opened
  */
 
 /**
- * @typedef {object} Numbers What the leader knows.
+ * @typedef {object} Numbers Data that requires a leader.
  * @property {import('../app/types.js').Worker[]} workers
  * @property {import('../app/types.js').Failure[]} failures
  * @property {Series} series
@@ -60,17 +60,17 @@ const STATES = /** @type {const} */ ([
 export const overview = {
   name: 'overview',
   heading: 'Overview',
-  asks: {},
+  parameters: {},
   title: () => 'Overview',
-  state: () => ({ throughput: { at: null }, depth: { at: null }, kept: new Map(), numbers: null }),
-  everyMs: EVERY_MS,
+  state: () => ({ throughput: { at: null }, depth: { at: null }, cached: new Map(), numbers: null }),
+  refreshMs: REFRESH_MS,
   needsNoLeader: true,
   load,
   draw,
 };
 
 /**
- * The node tells its health and its cluster whether there is a leader or not; for the rest it asks the leader.
+ * Load health and membership from this node, and the rest through the leader.
  * @param {View} view
  * @param {State} state
  * @returns {Promise<Data>}
@@ -78,43 +78,43 @@ export const overview = {
 async function load(view, state) {
   const { signal, shared } = view;
   const reading = lacksLeader(shared) ? null : readNumbers(view, state);
-  // Without a leader it fails late; nobody waits for that.
+  // Without a leader this rejects late and is never awaited.
   reading?.catch(() => undefined);
   const [health, cluster] = await Promise.all([
     shared.health ?? calls.health(signal),
-    kept(state, 'cluster', `${slot(SLOW_MS)} ${verdict(shared)}`, () => calls.cluster(signal)),
+    cached(state, 'cluster', `${slot(SLOW_MS)} ${healthKey(shared)}`, () => calls.cluster(signal)),
   ]);
   if (health.leader !== null) state.numbers = await (reading ?? readNumbers(view, state));
   return { health, cluster, numbers: state.numbers };
 }
 
 /**
- * Each part is read as often as it changes, and no more: many of these pages may be open on one broker.
+ * Cache each part according to how often it changes; many dashboards may share a broker.
  * @param {View} view
  * @param {State} state
  * @returns {Promise<Numbers>}
  */
 async function readNumbers({ signal, shared }, state) {
   const { stats: live } = shared;
-  // The attempts that failed are read again when there are others; the feed counts them.
+  // Refetch failures only when the stream's failure count changes.
   const failed = live?.minute === undefined ? performance.now() : `${live.minute.at} ${live.minute.failed}`;
   const [workers, failures, series, stats] = await Promise.all([
-    kept(state, 'workers', slot(SLOW_MS), () => calls.workers(signal)),
-    kept(state, 'failures', failed, () => calls.failures(FAILURES_MAX, signal)),
-    // The charts move with the feed; the whole hour is read again only now and then.
-    kept(state, 'series', slot(SERIES_MS), () => calls.series(signal)),
+    cached(state, 'workers', slot(SLOW_MS), () => calls.workers(signal)),
+    cached(state, 'failures', failed, () => calls.failures(FAILURES_MAX, signal)),
+    // The stream updates the charts, so the full hour is rarely refetched.
+    cached(state, 'series', slot(SERIES_MS), () => calls.series(signal)),
     live ?? calls.stats(signal),
   ]);
   return { workers, failures, series, stats };
 }
 
-/** Which stretch of so many milliseconds it is. @param {number} ms */
+/** Index of the current interval of `ms` milliseconds. @param {number} ms */
 function slot(ms) {
   return Math.floor(performance.now() / ms);
 }
 
 /**
- * What was read for the same version; else it is read now.
+ * Return the cached value, or fetch it if `version` changed.
  * @template T
  * @param {State} state
  * @param {string} name
@@ -122,11 +122,11 @@ function slot(ms) {
  * @param {() => Promise<T>} read
  * @returns {Promise<T>}
  */
-async function kept(state, name, version, read) {
-  const before = state.kept.get(name);
+async function cached(state, name, version, read) {
+  const before = state.cached.get(name);
   if (before?.version === version) return /** @type {T} */ (before.value);
   const value = await read();
-  state.kept.set(name, { version, value });
+  state.cached.set(name, { version, value });
   return value;
 }
 
@@ -134,16 +134,16 @@ async function kept(state, name, version, read) {
 function draw(view, data, state) {
   const { numbers } = data;
   const { health, live } = view.shared;
-  const told = { health: health ?? data.health, cluster: data.cluster, workers: numbers?.workers ?? null };
+  const report = { health: health ?? data.health, cluster: data.cluster, workers: numbers?.workers ?? null };
   const stats = view.shared.stats ?? numbers?.stats ?? null;
   const title = h('h1', { class: 'unseen' }, 'Overview');
-  const lines = healthLines(told, stats, health === null && live === 'stale');
+  const lines = healthLines(report, stats, health === null && live === 'stale');
   if (numbers === null || stats === null) return [title, lines, ...leaderlessNotice()];
   return [
     title,
     lines,
     states(stats),
-    charts(view, state, moved(numbers.series, stats)),
+    charts(view, state, withLiveMinute(numbers.series, stats)),
     vitals(numbers, stats, stats.latency ?? numbers.series.latency),
     h(
       'section',
@@ -166,8 +166,8 @@ function states(stats) {
         h(
           'a',
           { href: address('/tasks', { status }), 'data-link': true, 'data-test': `count-${status}` },
-          h('b', { title: count(stats[field]) }, brief(stats[field])),
-          h('span', null, words(status)),
+          h('b', { title: count(stats[field]) }, compactCount(stats[field])),
+          h('span', null, statusLabel(status)),
         ),
       ),
     ),
@@ -175,12 +175,12 @@ function states(stats) {
 }
 
 /**
- * The hour with what the live feed has told since it was read.
+ * Merge the stream's current minute into the series.
  * @param {Series} series
  * @param {Stats} stats
  * @returns {Series}
  */
-function moved(series, stats) {
+function withLiveMinute(series, stats) {
   const { minute } = stats;
   if (minute === undefined) return series;
   const steps = series.submitted.length;
@@ -205,7 +205,7 @@ function moved(series, stats) {
   };
 }
 
-/** The broker remembers what was completed before it started, if anything: where it was not there, a 0 is none. @param {Series} series */
+/** Completions survive a restart, but a zero from before the start means no data. @param {Series} series */
 function sinceStart({ completed, submitted }) {
   return completed.map((value, at) => (value === 0 && submitted[at] === null ? null : value));
 }
@@ -236,7 +236,7 @@ function charts(view, state, series) {
     chart({
       ...common,
       name: 'depth',
-      title: 'Waiting, by priority',
+      title: 'Pending tasks by priority',
       last: 'now',
       shape: 'area',
       cursor: state.depth,
@@ -251,7 +251,7 @@ function charts(view, state, series) {
 
 /** @param {Numbers} numbers @param {Stats} stats @param {import('../app/types.js').Latency} latency */
 function vitals(numbers, stats, latency) {
-  const over = ` over the last ${things(latency.window_seconds / 60, 'minute')}`;
+  const over = ` over the last ${pluralize(latency.window_seconds / 60, 'minute')}`;
   const active = numbers.workers.filter((worker) => worker.status === 'active');
   const slots = active.reduce((sum, worker) => sum + worker.capacity, 0);
   const busy = active.reduce((sum, worker) => sum + worker.tasks.length, 0);
@@ -259,7 +259,7 @@ function vitals(numbers, stats, latency) {
     'dl',
     { class: 'vitals', key: 'vitals' },
     vital(
-      'Oldest waiting',
+      'Oldest pending',
       stats.pending_count === 0 ? 'none' : duration(stats.oldest_pending_age_ms),
       'oldest',
     ),
@@ -267,19 +267,19 @@ function vitals(numbers, stats, latency) {
     vital('Run time', percentiles(latency.run_ms, over), 'run-time'),
     vital(
       'Active workers',
-      [count(active.length), h('small', null, ` ${busy} of ${slots} slots busy`)],
+      [count(active.length), h('small', null, ` (busy slots: ${busy} of ${slots})`)],
       'active-workers',
     ),
     vital(
       'Last hour',
       [
-        brief(stats.completed_last_hour),
-        h('small', null, ` completed, ${brief(stats.failed_last_hour)} failed for good`),
+        compactCount(stats.completed_last_hour),
+        h('small', null, ` completed, ${compactCount(stats.failed_last_hour)} dead-lettered`),
       ],
       'last-hour',
     ),
     vital(
-      'Now',
+      'Throughput',
       [
         rate(sum(stats, 'in_per_minute')),
         h('small', null, ' in, '),
@@ -301,8 +301,12 @@ function vital(title, value, test) {
   return h('div', null, h('dt', null, title), h('dd', { 'data-test': test }, value));
 }
 
-/** Out of a histogram with steps, so an estimate. @param {import('../app/types.js').Percentiles} found @param {string} over */
+/**
+ * Percentiles estimated from histogram buckets.
+ * @param {import('../app/types.js').Percentiles} found
+ * @param {string} over
+ */
 function percentiles({ p50, p99 }, over) {
-  if (p50 === null || p99 === null) return ['–', h('small', null, ` nothing ran${over}`)];
-  return [about(p50), h('small', null, ' p50'), ' ', about(p99), h('small', null, ` p99${over}`)];
+  if (p50 === null || p99 === null) return ['–', h('small', null, ` no tasks ran${over}`)];
+  return [approximate(p50), h('small', null, ' p50'), ' ', approximate(p99), h('small', null, ` p99${over}`)];
 }

@@ -1,15 +1,15 @@
-/** @file Queues: how deep, how old, how quick; pause, resume, purge. */
+/** @file Queues page: depth, age and throughput, with pause, resume and purge. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { brief, count, duration, rate, things, visible } from '../app/format.js';
+import { compactCount, count, duration, rate, pluralize, escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
-import { oneOf } from '../components/asked.js';
+import { oneOf } from '../components/query_validation.js';
 import { badge } from '../components/badge.js';
 import { startBulk } from '../components/bulk.js';
-import { ask } from '../components/dialog.js';
+import { showDialog } from '../components/dialog.js';
 import { icon } from '../components/icon.js';
-import { nothing, notice } from '../components/notice.js';
+import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { toast } from '../components/toast.js';
 import { queueLink } from './links.js';
@@ -18,9 +18,9 @@ import { unserved } from './unserved.js';
 /** @typedef {import('../app/types.js').Queue} Queue */
 /** @typedef {import('../app/types.js').View} View */
 
-const EVERY_MS = 2_000;
+const REFRESH_MS = 2_000;
 const MINUTE_MS = 60_000;
-/** What a purge takes: everything that waits. What runs goes on, what has ended stays to be looked at. */
+/** The statuses that a purge deletes. Running and finished tasks are kept. */
 const WAITING = /** @type {const} */ (['pending', 'scheduled', 'blocked', 'failed']);
 
 const ORDERS = /** @type {Record<string, (queue: Queue) => string|number>} */ ({
@@ -40,10 +40,10 @@ const ORDERS = /** @type {Record<string, (queue: Queue) => string|number>} */ ({
 export const queues = {
   name: 'queues',
   heading: 'Queues',
-  asks: { sort: oneOf(ordersOf(ORDERS)) },
+  parameters: { sort: oneOf(ordersOf(ORDERS)) },
   title: () => 'Queues',
   state: () => null,
-  everyMs: EVERY_MS,
+  refreshMs: REFRESH_MS,
   load: ({ signal }) => calls.queues(signal),
   draw,
 };
@@ -56,7 +56,7 @@ function draw(view, data) {
       'header',
       { class: 'page-head', key: 'head' },
       h('h1', null, 'Queues'),
-      h('p', { class: 'faint' }, things(data.length, 'queue')),
+      h('p', { class: 'faint' }, pluralize(data.length, 'queue')),
     ),
     banner(data),
     dataTable({
@@ -66,14 +66,14 @@ function draw(view, data) {
       rows: sorted(data, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      tone: (queue) => (queue.paused ? 'paused' : null),
-      empty: nothing('There is no queue yet', 'A queue is there as soon as a task is submitted to it.'),
+      rowClass: (queue) => (queue.paused ? 'paused' : null),
+      empty: emptyState('No queues', 'A queue is created when its first task is submitted.'),
       columns: columns(view),
     }),
   ];
 }
 
-/** Types that wait and that no worker serves, all in one. @param {Queue[]} data */
+/** A warning about pending task types that have no worker. @param {Queue[]} data */
 function banner(data) {
   const content = unserved(data);
   return content === null ? h('span', { key: 'served' }) : notice('warn', 'unserved', content);
@@ -94,26 +94,44 @@ function columns(view) {
       title: 'Scheduled',
       sort: 'scheduled',
       number: true,
-      room: 'widest',
+      minScreen: 'widest',
       cell: depth('scheduled', 'scheduled'),
     },
-    { title: 'Blocked', sort: 'blocked', number: true, room: 'widest', cell: depth('blocked', 'blocked') },
-    { title: 'Retrying', sort: 'failed', number: true, room: 'wide', cell: depth('retrying', 'failed') },
-    { title: 'Dead', sort: 'dead', number: true, room: 'wide', cell: depth('dead_letter', 'dead_letter') },
+    {
+      title: 'Blocked',
+      sort: 'blocked',
+      number: true,
+      minScreen: 'widest',
+      cell: depth('blocked', 'blocked'),
+    },
+    { title: 'Retrying', sort: 'failed', number: true, minScreen: 'wide', cell: depth('retrying', 'failed') },
+    {
+      title: 'Dead-lettered',
+      sort: 'dead',
+      number: true,
+      minScreen: 'wide',
+      cell: depth('dead_letter', 'dead_letter'),
+    },
     {
       title: 'Oldest',
       sort: 'oldest',
       number: true,
       cell: (queue) => (queue.pending === 0 ? '–' : duration(queue.oldest_pending_age_ms)),
     },
-    { title: 'In', sort: 'in', number: true, room: 'wide', cell: (queue) => rate(queue.in_per_minute) },
-    { title: 'Out', sort: 'out', number: true, room: 'wide', cell: (queue) => rate(queue.out_per_minute) },
-    { title: 'Drained in', number: true, room: 'wide', cell: drainTime },
-    { title: 'Actions', sticks: true, isHidden: !view.may('admin'), cell: (queue) => actions(view, queue) },
+    { title: 'In', sort: 'in', number: true, minScreen: 'wide', cell: (queue) => rate(queue.in_per_minute) },
+    {
+      title: 'Out',
+      sort: 'out',
+      number: true,
+      minScreen: 'wide',
+      cell: (queue) => rate(queue.out_per_minute),
+    },
+    { title: 'Time to drain', number: true, minScreen: 'wide', cell: drainTime },
+    { title: 'Actions', isSticky: true, isHidden: !view.may('admin'), cell: (queue) => actions(view, queue) },
   ];
 }
 
-/** That it is paused, and why in the line below. @param {Queue} queue */
+/** The paused badge and reason. @param {Queue} queue */
 function pausedMark({ paused_reason: reason }) {
   return [
     h('span', { class: 'paused-mark' }, badge('paused')),
@@ -121,7 +139,10 @@ function pausedMark({ paused_reason: reason }) {
   ];
 }
 
-/** @param {'pending'|'in_progress'|'scheduled'|'blocked'|'retrying'|'dead_letter'} field @param {string} status */
+/**
+ * @param {'pending'|'in_progress'|'scheduled'|'blocked'|'retrying'|'dead_letter'} field
+ * @param {string} status
+ */
 function depth(field, status) {
   return (/** @type {Queue} */ queue) =>
     queue[field] === 0
@@ -134,19 +155,19 @@ function depth(field, status) {
             'data-link': true,
             title: count(queue[field]),
           },
-          brief(queue[field]),
+          compactCount(queue[field]),
         );
 }
 
-/** How long until nothing waits, at the rates of the last minute. @param {Queue} queue */
+/** Estimated time to clear the backlog at the last minute's rates. @param {Queue} queue */
 function drainTime(queue) {
   const into = queue.in_per_minute;
   const out = queue.out_per_minute;
   if (queue.pending === 0) return h('span', { class: 'faint' }, 'empty');
   if (queue.paused) return h('span', { class: 'faint' }, 'paused');
   if (into === null || into === undefined || out === null || out === undefined) return '–';
-  if (out === 0) return h('span', { class: 'bad-text' }, 'nothing leaves');
-  if (out <= into) return h('span', { class: 'bad-text' }, 'grows');
+  if (out === 0) return h('span', { class: 'bad-text' }, 'stalled');
+  if (out <= into) return h('span', { class: 'bad-text' }, 'growing');
   return `~ ${duration((queue.pending / (out - into)) * MINUTE_MS)}`;
 }
 
@@ -177,7 +198,7 @@ function actions(view, queue) {
         type: 'button',
         class: 'small danger-quiet',
         disabled: waiting === 0,
-        title: waiting === 0 ? 'Nothing waits in it' : null,
+        title: waiting === 0 ? 'No waiting tasks' : null,
         'data-test': 'purge',
         onclick: () => void purgeQueue(view, queue),
       },
@@ -186,54 +207,54 @@ function actions(view, queue) {
   );
 }
 
-/** How many tasks a purge takes. @param {Queue} queue */
+/** The number of tasks that a purge would delete. @param {Queue} queue */
 function waitingOf(queue) {
   return queue.pending + queue.scheduled + queue.blocked + queue.retrying;
 }
 
 /** @param {View} view @param {Queue} queue */
 async function pauseQueue(view, { queue }) {
-  const values = await ask({
-    title: `Pause ${visible(queue)}?`,
+  const values = await showDialog({
+    title: `Pause ${escapeName(queue)}?`,
     confirm: 'Pause the queue',
     body: h(
       'p',
       null,
-      'Tasks are still taken in, and none is handed out until the queue is resumed. What runs goes on.',
+      'The queue still accepts tasks but dispatches none until it is resumed. Running tasks continue.',
     ),
-    fields: [{ name: 'reason', label: 'Why', hint: 'Shown to everybody who wonders' }],
-    act: async (given) => void (await calls.pause(queue, given['reason'] ?? '')),
+    fields: [{ name: 'reason', label: 'Reason', hint: 'Shown beside the queue and its tasks' }],
+    act: async (input) => void (await calls.pause(queue, input['reason'] ?? '')),
   });
   if (values === null) return;
-  toast(`${visible(queue)} is paused`);
+  toast(`${escapeName(queue)} is paused`);
   void view.reload();
 }
 
 /** @param {View} view @param {Queue} queue */
 async function resumeQueue(view, { queue }) {
   await calls.resume(queue);
-  toast(`${visible(queue)} goes on`);
+  toast(`Resumed ${escapeName(queue)}`);
   void view.reload();
 }
 
 /** @param {View} view @param {Queue} queue */
 async function purgeQueue(view, queue) {
   const total = waitingOf(queue);
-  const values = await ask({
-    title: `Purge ${visible(queue.queue)}?`,
-    confirm: `Purge ${things(total, 'task')}`,
+  const values = await showDialog({
+    title: `Purge ${escapeName(queue.queue)}?`,
+    confirm: `Purge ${pluralize(total, 'task')}`,
     isDanger: true,
     typed: queue.queue,
     body: h(
       'p',
       null,
-      `${things(total, 'waiting task')} of this queue are cancelled and forgotten, with their payloads. What runs goes on. This cannot be undone.`,
+      `This cancels and deletes ${pluralize(total, 'waiting task')}, including payloads. Running tasks continue. This cannot be undone.`,
     ),
   });
   if (values === null) return;
   let at = 0;
   startBulk({
-    title: `Purging ${visible(queue.queue)}`,
+    title: `Purging ${escapeName(queue.queue)}`,
     done: 'purged',
     total,
     perSecond: null,

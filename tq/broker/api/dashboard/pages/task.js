@@ -1,35 +1,38 @@
-/** @file One task: what it is, why it does not run, what was tried, what it carries; cancel, retry, clone. */
+/** @file Task page: status, payload, result, attempts and actions. */
 
 import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { visible } from '../app/format.js';
+import { escapeName } from '../app/format.js';
 import { eventSocket } from '../app/live.js';
 import { badge } from '../components/badge.js';
 import { icon } from '../components/icon.js';
-import { nothing } from '../components/notice.js';
+import { emptyState } from '../components/notice.js';
 import { fromBase64, payloadView, SMALL_BYTES } from '../components/payload.js';
 import { timeline } from '../components/timeline.js';
 import { toastError } from '../components/toast.js';
 import { withLinks } from './links.js';
-import { ENDED, canCancel, cancel, canRetry, clone, retry, takeBack } from './task_actions.js';
+import { ENDED, canCancel, cancel, canRetry, clone, retry, closeObsoleteDialog } from './task_actions.js';
 import { facts } from './task_facts.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{data: Uint8Array|null, choice: {form: import('../components/payload.js').Form|null}}} Part */
-/** @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null} & import('./task_actions.js').Asked} State */
+/**
+ * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null} &
+ *   import('./task_actions.js').Asked} State
+ */
 
-const EVERY_MS = 2_000;
+const REFRESH_MS = 2_000;
 
 /** @type {import('../app/types.js').Page<Task|null, State>} */
 export const task = {
   name: 'task',
   heading: 'Task',
-  asks: {},
+  parameters: {},
   title: ({ params }) => `Task ${params[0]?.slice(0, 8)}`,
-  state: () => ({ payload: part(), result: part(), isEnded: false, socket: null, asking: null }),
-  everyMs: EVERY_MS,
+  state: () => ({ payload: part(), result: part(), isEnded: false, socket: null, dialog: null }),
+  refreshMs: REFRESH_MS,
   load,
   draw,
   open: (_view, state) => () => state.socket?.close(),
@@ -42,8 +45,8 @@ const part = () => ({ data: null, choice: { form: null } });
 const idOf = (view) => view.route.params[0] ?? '';
 
 /**
- * Hear of a live task at once, where the shared feed only tells that something happened. A socket that was cut is made
- * anew with the next reading.
+ * Subscribe to an unfinished task's updates, which the shared stream omits. A closed socket is reopened on
+ * the next load.
  * @param {View} view
  * @param {State} state
  */
@@ -61,7 +64,7 @@ async function load(view, state) {
     throw error;
   });
   if (found === null) return null;
-  takeBack(state, found);
+  closeObsoleteDialog(state, found);
   const isEnded = ENDED.has(found.status);
   if (state.isEnded && !isEnded) state.result.data = null;
   state.isEnded = isEnded;
@@ -87,9 +90,9 @@ function draw(view, found, state) {
   if (found === null) {
     return [
       h('h1', null, 'No such task'),
-      nothing(
+      emptyState(
         `There is no task ${idOf(view)}`,
-        'It was never submitted, or its retention is over. ',
+        'It was never submitted, or it has been deleted. ',
         h('a', { href: '/tasks', 'data-link': true }, 'All tasks'),
       ),
     ];
@@ -116,7 +119,7 @@ function head(view, found, state) {
     h(
       'div',
       { class: 'titles' },
-      h('h1', { title: visible(found.task_type) }, visible(found.task_type)),
+      h('h1', { title: escapeName(found.task_type) }, escapeName(found.task_type)),
       badge(found.status),
       h('p', { class: 'faint' }, h('code', { 'data-test': 'task-id' }, found.task_id)),
     ),
@@ -155,9 +158,9 @@ function head(view, found, state) {
 function reason(found) {
   if (found.status === 'completed') return h('span', { key: 'no-why' });
   const title = ENDED.has(found.status)
-    ? 'How it ended'
+    ? 'Outcome'
     : found.status === 'in_progress'
-      ? 'What it is doing'
+      ? 'Progress'
       : 'Why it is not running';
   return h(
     'section',

@@ -1,39 +1,48 @@
-/** @file What can be done with one task: cancel, retry, clone. Each is asked for before it happens. */
+/** @file Actions on a single task, each with a confirmation dialog. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { words } from '../app/format.js';
-import { ask } from '../components/dialog.js';
+import { statusLabel } from '../app/format.js';
+import { showDialog } from '../components/dialog.js';
 import { submitTask } from '../components/task_form.js';
 import { toast, toastError } from '../components/toast.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {import('../components/dialog.js').Question} Question */
+/** @typedef {import('../components/dialog.js').DialogSpec} DialogSpec */
 
-/** The statuses after which nothing happens by itself. */
+/** Terminal statuses. */
 export const ENDED = new Set(['completed', 'dead_letter', 'cancelled', 'expired']);
 
 /**
- * A question about a task that is open, and holds while the task's status is one of these.
- * @typedef {{isOpen: (status: string) => boolean, over: AbortController}} Asking
- * @typedef {{asking: Asking|null}} Asked
+ * An open dialog, and the task statuses in which it still applies.
+ * @typedef {{appliesTo: (status: string) => boolean, controller: AbortController}} OpenDialog
+ * @typedef {{dialog: OpenDialog|null}} DialogState
  */
 
-/** Ask, for as long as the answer can change anything. @param {Asked} asked @param {(status: string) => boolean} isOpen @param {Question} question */
-async function askWhile(asked, isOpen, question) {
-  const over = new AbortController();
-  asked.asking = { isOpen, over };
-  const values = await ask({ ...question, until: over.signal });
-  asked.asking = null;
+/**
+ * Show a dialog for as long as the task's status allows its action.
+ * @param {DialogState} state
+ * @param {(status: string) => boolean} appliesTo
+ * @param {DialogSpec} spec
+ */
+async function showDialogWhile(state, appliesTo, spec) {
+  const controller = new AbortController();
+  state.dialog = { appliesTo, controller };
+  const values = await showDialog({ ...spec, until: controller.signal });
+  state.dialog = null;
   return values;
 }
 
-/** The task was read: a question that is moot is taken back. @param {Asked} asked @param {Task} found */
-export function takeBack({ asking }, { status }) {
-  if (asking === null || asking.isOpen(status)) return;
-  asking.over.abort();
-  toast(`The task is ${words(status)} now: nothing was done`);
+/**
+ * Close the dialog if the task's new status rules out its action.
+ * @param {DialogState} state
+ * @param {Task} task
+ */
+export function closeObsoleteDialog({ dialog }, { status }) {
+  if (dialog === null || dialog.appliesTo(status)) return;
+  dialog.controller.abort();
+  toast(`The task is now ${statusLabel(status)}; no action was taken`);
 }
 
 /** @param {string} status */
@@ -41,52 +50,52 @@ export const canCancel = (status) => !ENDED.has(status);
 /** @param {string} status */
 export const canRetry = (status) => status === 'dead_letter' || status === 'cancelled';
 
-/** @param {View} view @param {Task} found @param {Asked} asked */
-export async function cancel(view, found, asked) {
-  const runs = found.status === 'in_progress';
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export async function cancel(view, task, state) {
+  const runs = task.status === 'in_progress';
   const body = h(
     'p',
     null,
     runs
-      ? 'It runs now. Its handler is told to stop; what it has done so far stays done.'
-      : 'It will not run; if it has begun by then, its handler is told to stop. A cancelled task can be retried.',
+      ? 'The task is running. Its handler will be told to stop; side effects are not rolled back.'
+      : 'The task will not run, or will be stopped if it has started. A cancelled task can be retried.',
   );
-  const act = () => calls.cancel(found.task_id, true);
-  const question = { title: 'Cancel this task?', confirm: 'Cancel the task', isDanger: true, body, act };
-  if ((await askWhile(asked, canCancel, question)) === null) return;
+  const act = () => calls.cancel(task.task_id, true);
+  const spec = { title: 'Cancel this task?', confirm: 'Cancel the task', isDanger: true, body, act };
+  if ((await showDialogWhile(state, canCancel, spec)) === null) return;
   toast('Cancelled');
   void view.reload();
 }
 
-/** @param {View} view @param {Task} found @param {Asked} asked */
-export async function retry(view, found, asked) {
-  const values = await askWhile(asked, canRetry, {
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export async function retry(view, task, state) {
+  const values = await showDialogWhile(state, canRetry, {
     title: 'Retry this task?',
     confirm: 'Retry the task',
-    body: h('p', null, 'It goes back to its queue, its counters at zero.'),
+    body: h('p', null, 'The task is requeued and its retry counters reset.'),
     fields: [
       {
         name: 'max_retries',
-        label: 'Retries',
+        label: 'Max retries',
         type: 'number',
         min: 0,
         max: 1000,
-        value: String(found.max_retries),
+        value: String(task.max_retries),
       },
     ],
-    act: async (given) =>
-      void (await calls.retry(found.task_id, given['max_retries'] ? Number(given['max_retries']) : null)),
+    act: async (input) =>
+      void (await calls.retry(task.task_id, input['max_retries'] ? Number(input['max_retries']) : null)),
   });
   if (values === null) return;
-  toast('Back in its queue');
+  toast('Requeued');
   void view.reload();
 }
 
-/** @param {Task} found */
-export async function clone(found) {
+/** @param {Task} task */
+export async function clone(task) {
   try {
-    const like = await calls.task(found.task_id, { with_payload: true });
-    await submitTask({ suggestions: { types: [found.task_type], queues: [found.queue] }, like });
+    const like = await calls.task(task.task_id, { with_payload: true });
+    await submitTask({ suggestions: { types: [task.task_type], queues: [task.queue] }, like });
   } catch (error) {
     toastError(error);
   }

@@ -1,14 +1,14 @@
-/** @file What is known of a task besides what it carries and what was tried: as names and values. */
+/** @file The list of a task's properties. */
 
 import { h } from '../app/dom.js';
-import { bytes, count, duration, things, visible, words } from '../app/format.js';
-import { moment } from '../components/time.js';
+import { bytes, count, duration, pluralize, escapeName, statusLabel } from '../app/format.js';
+import { timestamp } from '../components/time.js';
 import { queueLink, taskLink, typeLink, workerLink } from './links.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 
 const DEPENDENCIES_SHOWN_MAX = 50;
-/** A counter's name where it stands at one. */
+/** Singular label of each counter. */
 const CAUSES = /** @type {Record<string, string>} */ ({
   errors: 'error',
   timeouts: 'timeout',
@@ -18,31 +18,34 @@ const CAUSES = /** @type {Record<string, string>} */ ({
   snoozes: 'snooze',
 });
 
-/** @param {Task} found */
-export function facts(found) {
-  const { dependencies, metadata } = found;
+/** @param {Task} task */
+export function facts(task) {
+  const { dependencies, metadata } = task;
   const rows = /** @type {[string, import('../app/dom.js').Children][]} */ ([
-    ['Type', typeLink(found.task_type)],
-    ['Queue', queueLink(found.queue)],
+    ['Type', typeLink(task.task_type)],
+    ['Queue', queueLink(task.queue)],
     [
       'Priority',
-      `${found.priority} (${found.priority >= 200 ? 'high' : found.priority >= 100 ? 'normal' : 'low'})`,
+      `${task.priority} (${task.priority >= 200 ? 'high' : task.priority >= 100 ? 'normal' : 'low'})`,
     ],
-    ['Worker', workerLink(found.worker_id)],
-    ['Created', moment(found.created_at)],
-    ['Updated', moment(found.updated_at)],
-    ['Due', found.schedule_at === null ? null : moment(found.schedule_at)],
-    ['Started', found.started_at === null ? null : moment(found.started_at)],
-    ['Ended', found.ended_at === null ? null : moment(found.ended_at)],
-    ['Expires', found.expires_at === null ? null : moment(found.expires_at)],
-    ['Time limit', duration(found.timeout_seconds * 1000)],
-    ['Retries', `${count(found.retry_count)} of ${count(found.max_retries)} used`],
-    ['Back-off', backOff(found)],
-    ['Charged to', causes(found)],
-    ['Payload', bytes(found.payload_bytes ?? 0)],
-    ['Unique key', found.unique_key === null ? null : h('code', null, visible(found.unique_key))],
+    ['Worker', workerLink(task.worker_id)],
+    ['Created', timestamp(task.created_at)],
+    ['Updated', timestamp(task.updated_at)],
+    ['Due', task.schedule_at === null ? null : timestamp(task.schedule_at)],
+    ['Started', task.started_at === null ? null : timestamp(task.started_at)],
+    ['Ended', task.ended_at === null ? null : timestamp(task.ended_at)],
+    ['Expires', task.expires_at === null ? null : timestamp(task.expires_at)],
+    ['Timeout', duration(task.timeout_seconds * 1000)],
+    ['Retries', `${count(task.retry_count)} of ${count(task.max_retries)} used`],
+    ['Backoff', backOff(task)],
+    ['Failures', causes(task)],
+    ['Payload', bytes(task.payload_bytes ?? 0)],
+    ['Unique key', task.unique_key === null ? null : h('code', null, escapeName(task.unique_key))],
     ['Depends on', dependencies.length === 0 ? null : dependencyList(dependencies)],
-    ...Object.entries(metadata).map(([name, value]) => [visible(name), h('code', null, visible(value))]),
+    ...Object.entries(metadata).map(([name, value]) => [
+      escapeName(name),
+      h('code', null, escapeName(value)),
+    ]),
   ]);
   return h(
     'dl',
@@ -54,7 +57,7 @@ export function facts(found) {
   );
 }
 
-/** @param {Task} found */
+/** @param {Task} task */
 function backOff({ retry: policy }) {
   if (policy.strategy === 'custom')
     return policy.delays_seconds.map((seconds) => duration(seconds * 1000)).join(', ');
@@ -63,12 +66,14 @@ function backOff({ retry: policy }) {
   return `${policy.strategy} from ${first} to ${duration(policy.cap_seconds * 1000)}`;
 }
 
-/** @param {Task} found */
+/** @param {Task} task */
 function causes({ counters }) {
-  const struck = Object.entries(counters).filter(([, times]) => times > 0);
-  return struck.length === 0
+  const nonZero = Object.entries(counters).filter(([, times]) => times > 0);
+  return nonZero.length === 0
     ? null
-    : struck.map(([name, times]) => things(times, CAUSES[name] ?? words(name), words(name))).join(', ');
+    : nonZero
+        .map(([name, times]) => pluralize(times, CAUSES[name] ?? statusLabel(name), statusLabel(name)))
+        .join(', ');
 }
 
 /** @param {string[]} ids */

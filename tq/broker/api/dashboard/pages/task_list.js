@@ -1,7 +1,7 @@
 /**
- * @file Which tasks the list shows. The broker keeps tasks in the order of their creation only, so that a page costs the
- * same among a million as among ten; any other order is made here, over all that match where they are few enough to be
- * read, and over the rows of the page where they are not.
+ * @file Loads and sorts the task list. The broker orders by creation only, which keeps the cost of a page
+ * constant. Other orders are sorted here: across all matches if there are few enough, otherwise within the
+ * page.
  */
 
 import * as calls from '../app/calls.js';
@@ -13,15 +13,15 @@ import { orderOf, ordersOf, sorted } from '../components/table.js';
 /** @typedef {import('../components/table.js').Order} Order */
 
 const PAGE_TASKS = 50;
-/** So many tasks are sorted whole: what one call brings. */
+/** The most tasks that one request returns, and so the most that can be sorted here. */
 const SORTED_MAX = 1_000;
-/** Begins the cursor of a page within what was sorted here; the broker's own are numbers. */
+/** Prefix of client-side cursors; the broker's are numeric. */
 const FROM = 'from-';
-const EVERY_MS = 2_000;
-/** Of a thousand tasks, which cost the broker as much as twenty pages. */
-const SORTED_EVERY_MS = 15_000;
+const REFRESH_MS = 2_000;
+/** Refresh interval of a fully sorted list, which costs as much as 20 pages. */
+const SORTED_REFRESH_MS = 15_000;
 
-/** How tasks compare. */
+/** Accessor for each sort key. */
 const ORDERS = /** @type {Record<string, (task: Task) => string|number>} */ ({
   type: (task) => task.task_type,
   queue: (task) => task.queue,
@@ -32,17 +32,17 @@ const ORDERS = /** @type {Record<string, (task: Task) => string|number>} */ ({
 });
 
 /**
- * @typedef {object} Rows One page of the list. reach: what its order goes over.
+ * @typedef {object} Rows One page of the list. sortScope: the rows that the order covers.
  * @property {Task[]} tasks
  * @property {number} total how many match
  * @property {string|null} next the cursor of the page after it
- * @property {'broker'|'all'|'page'} reach
+ * @property {'broker'|'all'|'page'} sortScope
  */
 
-/** What an address may ask for as `sort`. */
+/** Valid values of the `sort` parameter. */
 export const SORTS = ordersOf({ created: null, ...ORDERS });
 
-/** The order an address asks for. @param {URLSearchParams} query @returns {Order} */
+/** @param {URLSearchParams} query @returns {Order} */
 export function taskOrder(query) {
   const order = orderOf(query.get('sort'), '-created');
   return Object.hasOwn(ORDERS, order.by)
@@ -70,13 +70,13 @@ export async function readRows(query, filter, signal) {
     },
     signal,
   );
-  if (isByCreation) return { ...found, next: found.next_cursor, reach: 'broker' };
+  if (isByCreation) return { ...found, next: found.next_cursor, sortScope: 'broker' };
   if (found.total > SORTED_MAX) {
     return {
       ...found,
       tasks: sorted(found.tasks, order, ORDERS),
       next: found.next_cursor,
-      reach: 'page',
+      sortScope: 'page',
     };
   }
   const isWhole = found.tasks.length === found.total;
@@ -84,7 +84,12 @@ export async function readRows(query, filter, signal) {
   return pageOf(all, order, isOwn ? Number(cursor.slice(FROM.length)) || 0 : 0);
 }
 
-/** @param {import('../app/types.js').TaskList} all @param {Order} order @param {number} from @returns {Rows} */
+/**
+ * @param {import('../app/types.js').TaskList} all
+ * @param {Order} order
+ * @param {number} from
+ * @returns {Rows}
+ */
 function pageOf(all, order, from) {
   const tasks = sorted(all.tasks, order, ORDERS);
   const end = from + PAGE_TASKS;
@@ -92,19 +97,24 @@ function pageOf(all, order, from) {
     tasks: tasks.slice(from, end),
     total: all.total,
     next: end < tasks.length ? `${FROM}${end}` : null,
-    reach: 'all',
+    sortScope: 'all',
   };
 }
 
-/** What the order goes over, where that is not plain. @param {Rows} rows @param {Order} order @returns {string|null} */
-export function reachOf(rows, order) {
-  if (everyMs(rows) === SORTED_EVERY_MS)
-    return `All ${count(rows.total)} sorted by ${order.by}; sorted anew every ${duration(SORTED_EVERY_MS)} while they change.`;
-  if (rows.reach !== 'page') return null;
-  return `Sorted by ${order.by} within this page: more than ${count(SORTED_MAX)} tasks match, and their pages go by creation. Filter further to sort all of them.`;
+/**
+ * A note on the scope of the sort order, if one is needed.
+ * @param {Rows} rows
+ * @param {Order} order
+ * @returns {string|null}
+ */
+export function sortNote(rows, order) {
+  if (refreshMs(rows) === SORTED_REFRESH_MS)
+    return `All ${count(rows.total)} sorted by ${order.by}; refreshed every ${duration(SORTED_REFRESH_MS)} while they change.`;
+  if (rows.sortScope !== 'page') return null;
+  return `Sorted by ${order.by} within this page: more than ${count(SORTED_MAX)} tasks match. Narrow the filter to sort all of them.`;
 }
 
-/** How often the list is read again. @param {Rows|null} rows */
-export function everyMs(rows) {
-  return rows?.reach === 'all' && rows.total > PAGE_TASKS ? SORTED_EVERY_MS : EVERY_MS;
+/** The refresh interval. @param {Rows|null} rows */
+export function refreshMs(rows) {
+  return rows?.sortScope === 'all' && rows.total > PAGE_TASKS ? SORTED_REFRESH_MS : REFRESH_MS;
 }

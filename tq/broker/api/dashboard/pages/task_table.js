@@ -1,7 +1,7 @@
-/** @file Tasks as a table, the same wherever tasks are listed. */
+/** @file The task table shared by several pages. */
 
 import { h } from '../app/dom.js';
-import { firstLine, visible } from '../app/format.js';
+import { firstLine, escapeName } from '../app/format.js';
 import { badge } from '../components/badge.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
@@ -23,23 +23,23 @@ export function taskTable({ without = [], more = [], ...table }) {
   const columns = [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
     { title: 'Type', sort: 'type', cell: (task) => typeLink(task.task_type) },
-    { title: 'Queue', sort: 'queue', room: 'wide', cell: (task) => queueLink(task.queue) },
+    { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (task) => queueLink(task.queue) },
     { title: 'Status', sort: 'status', cell: (task) => badge(task.status) },
-    { title: 'Reason', grows: true, room: 'wider', cell: reason },
-    { title: 'Priority', sort: 'priority', number: true, room: 'wide', cell: (task) => task.priority },
+    { title: 'Reason', grows: true, minScreen: 'wider', cell: reason },
+    { title: 'Priority', sort: 'priority', number: true, minScreen: 'wide', cell: (task) => task.priority },
     { title: 'Created', sort: 'created', cell: (task) => ago(task.created_at) },
-    { title: 'Updated', sort: 'updated', room: 'wide', cell: (task) => ago(task.updated_at) },
-    { title: 'Worker', sort: 'worker', room: 'wide', cell: (task) => workerLink(task.worker_id) },
+    { title: 'Updated', sort: 'updated', minScreen: 'wide', cell: (task) => ago(task.updated_at) },
+    { title: 'Worker', sort: 'worker', minScreen: 'wide', cell: (task) => workerLink(task.worker_id) },
   ];
   return dataTable({
     ...table,
     id: (task) => task.task_id,
-    label: (task) => `${visible(task.task_type)} ${task.task_id}`,
+    label: (task) => `${escapeName(task.task_type)} ${task.task_id}`,
     columns: [...columns.filter((column) => !without.includes(column.title)), ...more],
   });
 }
 
-/** Why it waits, or what went wrong. @param {Task} task */
+/** The wait reason or the error. @param {Task} task */
 function reason(task) {
   const text = LIVE.has(task.status) ? task.state_reason : (task.error ?? '');
   return h(

@@ -1,17 +1,17 @@
-/** @file Tasks: every task there is, filtered, in pages; select some or all that match, and act on them. */
+/** @file Tasks page: a filtered, paginated list with bulk actions. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { count, things, visible, words } from '../app/format.js';
-import { tally } from '../app/watch.js';
-import { aName, matching, oneOf } from '../components/asked.js';
-import { nothing } from '../components/notice.js';
+import { count, pluralize, escapeName, statusLabel } from '../app/format.js';
+import { statsKey } from '../app/watch.js';
+import { validName, matching, oneOf } from '../components/query_validation.js';
+import { emptyState } from '../components/notice.js';
 import { nextOrder } from '../components/table.js';
 import { submitTask } from '../components/task_form.js';
 import { icon } from '../components/icon.js';
 import { actOnTasks, PERMISSIONS } from './bulk_tasks.js';
 import { filterBar, STATUSES } from './filters.js';
-import { everyMs, reachOf, readRows, SORTS, taskOrder } from './task_list.js';
+import { refreshMs, sortNote, readRows, SORTS, taskOrder } from './task_list.js';
 import { taskTable } from './task_table.js';
 
 /** @typedef {import('../app/types.js').View} View */
@@ -20,12 +20,12 @@ import { taskTable } from './task_table.js';
 /** @typedef {import('../app/types.js').BulkAction} BulkAction */
 
 const FORM = 'submit';
-const KNOWN = {
+const PARAMETERS = {
   status: oneOf(STATUSES),
-  task_type: aName,
-  queue: aName,
+  task_type: validName,
+  queue: validName,
   sort: oneOf(SORTS),
-  cursor: matching(/^([1-9]\d{0,17}|from-\d{1,4})$/, 'place in the list'),
+  cursor: matching(/^([1-9]\d{0,17}|from-\d{1,4})$/, 'cursor'),
   [FORM]: () => null,
 };
 
@@ -33,23 +33,23 @@ const KNOWN = {
  * @typedef {object} State
  * @property {Set<string>} ids that are selected
  * @property {boolean} isAll everything that matches is selected
- * @property {string[]} trail the cursors of the pages before this one, as far as they were seen
- * @property {string} filterShown to drop the selection when another one is shown
+ * @property {string[]} trail cursors of the earlier pages visited
+ * @property {string} filterShown the current filter; changing it clears the selection
  */
 
 /** @type {import('../app/types.js').Page<Rows, State>} */
 export const tasks = {
   name: 'tasks',
   heading: 'Tasks',
-  asks: KNOWN,
+  parameters: PARAMETERS,
   filters: filterBar,
   title: ({ query }) =>
-    ['Tasks', words(query.get('status') ?? ''), visible(query.get('task_type') ?? '')]
+    ['Tasks', statusLabel(query.get('status') ?? ''), escapeName(query.get('task_type') ?? '')]
       .filter(Boolean)
       .join(' · '),
   state: () => ({ ids: new Set(), isAll: false, trail: [], filterShown: '' }),
-  everyMs,
-  movedBy: tally,
+  refreshMs,
+  changeKey: statsKey,
   load,
   draw,
 };
@@ -85,7 +85,7 @@ function deselect(state) {
   state.isAll = false;
 }
 
-/** The address may ask for the form at once. @param {View} view */
+/** Open the form for `?submit`. @param {View} view */
 function openForm(view) {
   view.setQuery({ [FORM]: null }, { replace: true });
   if (view.shared.me === null || view.may('submit_tasks')) void submit(view);
@@ -102,14 +102,14 @@ async function submit(view) {
 /** @param {View} view @param {Rows} page @param {State} state */
 function draw(view, page, state) {
   const order = taskOrder(view.route.query);
-  const reach = reachOf(page, order);
+  const sortScope = sortNote(page, order);
   const canAct = view.may('cancel_tasks') || view.may('submit_tasks');
   return [
     h(
       'header',
       { class: 'page-head', key: 'head' },
       h('h1', null, 'Tasks'),
-      h('p', { class: 'faint', 'data-test': 'match-count' }, things(page.total, 'task')),
+      h('p', { class: 'faint', 'data-test': 'match-count' }, pluralize(page.total, 'task')),
       view.may('submit_tasks')
         ? h(
             'button',
@@ -121,9 +121,9 @@ function draw(view, page, state) {
     ),
     filterBar(view),
     selectionBar(view, page, state),
-    reach === null
+    sortScope === null
       ? h('span', { key: 'no-note' })
-      : h('p', { class: 'faint', key: 'order-note', 'data-test': 'order-note' }, reach),
+      : h('p', { class: 'faint', key: 'order-note', 'data-test': 'order-note' }, sortScope),
     taskTable({
       name: 'tasks',
       caption: 'Tasks',
@@ -131,13 +131,18 @@ function draw(view, page, state) {
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by), cursor: null }),
       ...(canAct ? { selection: selectionOf(view, page, state) } : {}),
-      empty: nothing('No task matches', 'Take a filter away, or submit a task.'),
+      empty: emptyState('No task matches', 'Remove a filter or submit a task.'),
     }),
     pager(view, page, state),
   ];
 }
 
-/** @param {View} view @param {Rows} page @param {State} state @returns {import('../components/table.js').Selection} */
+/**
+ * @param {View} view
+ * @param {Rows} page
+ * @param {State} state
+ * @returns {import('../components/table.js').Selection}
+ */
 function selectionOf(view, page, state) {
   const ids = state.isAll ? new Set(page.tasks.map((task) => task.task_id)) : state.ids;
   const changed = () => {
@@ -189,7 +194,7 @@ function selectionBar(view, page, state) {
       {
         type: 'button',
         class: 'plain',
-        'aria-label': 'Select nothing',
+        'aria-label': 'Clear selection',
         onclick: () => (deselect(state), view.redraw()),
       },
       icon('close'),
@@ -197,7 +202,13 @@ function selectionBar(view, page, state) {
   );
 }
 
-/** @param {View} view @param {Rows} page @param {State} state @param {BulkAction} name @param {string} text */
+/**
+ * @param {View} view
+ * @param {Rows} page
+ * @param {State} state
+ * @param {BulkAction} name
+ * @param {string} text
+ */
 function action(view, page, state, name, text) {
   if (!view.may(PERMISSIONS[name])) return null;
   const act = async () => {

@@ -1,7 +1,7 @@
-/** @file Types that wait and that no connected worker serves: how many, and the first of them. The same on every page. */
+/** @file The warning about pending task types that no connected worker handles. */
 
 import { h } from '../app/dom.js';
-import { clipped, count, things, visible } from '../app/format.js';
+import { truncate, count, pluralize, escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
 
 const SHOWN_MAX = 8;
@@ -10,8 +10,8 @@ const NAME_CHARS_MAX = 60;
 /** @typedef {import('../app/types.js').Queue} Queue */
 
 /**
- * One sentence; null when all that waits is served. How many tasks wait of a type is said where it is known: the list of
- * queues tells it of each queue's largest types, the numbers of the feed do not.
+ * Return the warning, or null if every type has a worker. Counts are shown when available: `/queues` reports
+ * them for each queue's largest types, but the event stream does not.
  * @param {Queue[]} queues
  * @returns {import('../app/dom.js').Child[]|null}
  */
@@ -21,7 +21,7 @@ export function unserved(queues) {
   const rest = all.length - SHOWN_MAX;
   return [
     'No connected worker serves ',
-    all.length === 1 ? null : `${things(all.length, 'type')} of which tasks wait: `,
+    all.length === 1 ? null : `${pluralize(all.length, 'type')} with pending tasks: `,
     ...all
       .slice(0, SHOWN_MAX)
       .flatMap(({ queue, type }, at) => [at === 0 ? null : '; ', ...one(queue, type)]),
@@ -33,11 +33,11 @@ export function unserved(queues) {
 function one(queue, type) {
   const href = address('/tasks', { status: 'pending', task_type: type, queue: queue.queue });
   const known = queue.task_types?.find((found) => found.task_type === type);
-  const waiting = known === undefined ? '' : ` (${things(known.pending, 'task waits', 'tasks wait')})`;
+  const waiting = known === undefined ? '' : ` (${pluralize(known.pending, 'pending task')})`;
   return [
-    h('a', { href, 'data-link': true, title: visible(type) }, clipped(visible(type), NAME_CHARS_MAX)),
+    h('a', { href, 'data-link': true, title: escapeName(type) }, truncate(escapeName(type), NAME_CHARS_MAX)),
     ' on queue ',
-    h('bdi', { title: visible(queue.queue) }, clipped(visible(queue.queue), NAME_CHARS_MAX)),
+    h('bdi', { title: escapeName(queue.queue) }, truncate(escapeName(queue.queue), NAME_CHARS_MAX)),
     waiting,
   ];
 }

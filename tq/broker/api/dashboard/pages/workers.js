@@ -1,13 +1,13 @@
-/** @file Workers: who is connected, what they serve and run, how they fare; drain one. */
+/** @file Workers page: connected workers, their load and running tasks, with drain. */
 
 import * as calls from '../app/calls.js';
 import { h, s } from '../app/dom.js';
-import { bytes, things, visible } from '../app/format.js';
-import { aName, oneOf } from '../components/asked.js';
+import { bytes, pluralize, escapeName } from '../app/format.js';
+import { validName, oneOf } from '../components/query_validation.js';
 import { badge } from '../components/badge.js';
-import { ask } from '../components/dialog.js';
+import { showDialog } from '../components/dialog.js';
 import { icon } from '../components/icon.js';
-import { nothing } from '../components/notice.js';
+import { emptyState } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { toast } from '../components/toast.js';
@@ -18,7 +18,7 @@ import { taskTable } from './task_table.js';
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{workers: Worker[], tasks: import('../app/types.js').TaskList|null}} Data */
 
-const EVERY_MS = 2_000;
+const REFRESH_MS = 2_000;
 const TASKS_MAX = 100;
 const TASKS_BESIDE = 1;
 const BAR = { width: 48, height: 6 };
@@ -37,10 +37,10 @@ const ORDERS = /** @type {Record<string, (worker: Worker) => string|number>} */ 
 export const workers = {
   name: 'workers',
   heading: 'Workers',
-  asks: { worker: aName, sort: oneOf(ordersOf(ORDERS)) },
-  title: ({ query }) => visible(query.get('worker') ?? 'Workers'),
+  parameters: { worker: validName, sort: oneOf(ordersOf(ORDERS)) },
+  title: ({ query }) => escapeName(query.get('worker') ?? 'Workers'),
   state: () => null,
-  everyMs: EVERY_MS,
+  refreshMs: REFRESH_MS,
   load: async ({ route, signal }) => {
     const worker = route.query.get('worker');
     const [found, tasks] = await Promise.all([
@@ -61,7 +61,7 @@ function draw(view, data) {
       'header',
       { class: 'page-head', key: 'head' },
       h('h1', null, 'Workers'),
-      h('p', { class: 'faint' }, `${things(data.workers.length, 'worker')}, ${things(slots, 'slot')}`),
+      h('p', { class: 'faint' }, `${pluralize(data.workers.length, 'worker')}, ${pluralize(slots, 'slot')}`),
     ),
     workerDetail(view, data),
     dataTable({
@@ -71,13 +71,8 @@ function draw(view, data) {
       rows: sorted(data.workers, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      tone: (worker) => (worker.worker_id === view.route.query.get('worker') ? 'shown' : null),
-      empty: nothing(
-        'No worker is connected',
-        'Start one with ',
-        h('code', null, 'tq-worker'),
-        ', and it will stand here.',
-      ),
+      rowClass: (worker) => (worker.worker_id === view.route.query.get('worker') ? 'shown' : null),
+      empty: emptyState('No worker is connected', 'Start one with ', h('code', null, 'tq-worker'), '.'),
       columns: columns(view),
     }),
   ];
@@ -98,38 +93,44 @@ function columns(view) {
             href: `/workers?worker=${encodeURIComponent(worker.worker_id)}`,
             'data-link': true,
           },
-          visible(worker.worker_id),
+          escapeName(worker.worker_id),
         ),
     },
     { title: 'Status', sort: 'status', cell: (worker) => badge(worker.status) },
     { title: 'Slots', sort: 'busy', cell: slotsOf },
-    { title: 'Runs now', room: 'wider', cell: (worker) => tasksBeside(worker.tasks) },
-    { title: 'Types', room: 'wider', grows: true, cell: (worker) => names(worker.task_types) },
+    { title: 'Running', minScreen: 'wider', cell: (worker) => tasksBeside(worker.tasks) },
+    { title: 'Types', minScreen: 'wider', grows: true, cell: (worker) => names(worker.task_types) },
     {
       title: 'Queues',
-      room: 'wider',
+      minScreen: 'wider',
       cell: (worker) =>
         worker.queues.length === 0 ? h('span', { class: 'faint' }, 'all') : names(worker.queues),
     },
-    { title: 'CPU', sort: 'cpu', number: true, room: 'wide', cell: (worker) => `${worker.cpu_percent} %` },
+    {
+      title: 'CPU',
+      sort: 'cpu',
+      number: true,
+      minScreen: 'wide',
+      cell: (worker) => `${worker.cpu_percent} %`,
+    },
     {
       title: 'Memory',
       sort: 'memory',
       number: true,
-      room: 'wide',
+      minScreen: 'wide',
       cell: (worker) => bytes(worker.memory_bytes),
     },
     { title: 'Heartbeat', sort: 'heartbeat', cell: (worker) => ago(worker.last_heartbeat) },
     {
       title: 'Host',
       sort: 'host',
-      room: 'wide',
-      cell: (worker) => [visible(worker.host), h('span', { class: 'faint' }, ` ${worker.pid}`)],
+      minScreen: 'wide',
+      cell: (worker) => [escapeName(worker.host), h('span', { class: 'faint' }, ` ${worker.pid}`)],
     },
-    { title: 'Version', room: 'wider', cell: (worker) => worker.version },
+    { title: 'Version', minScreen: 'wider', cell: (worker) => worker.version },
     {
       title: 'Actions',
-      sticks: true,
+      isSticky: true,
       isHidden: !view.may('admin'),
       cell: (worker) => drainButton(view, worker),
     },
@@ -186,21 +187,21 @@ function drainButton(view, worker) {
 
 /** @param {View} view @param {Worker} worker */
 async function drain(view, worker) {
-  const values = await ask({
-    title: `Drain ${visible(worker.worker_id)}?`,
+  const values = await showDialog({
+    title: `Drain ${escapeName(worker.worker_id)}?`,
     confirm: 'Drain the worker',
     isDanger: true,
     body: h(
       'p',
       null,
       worker.tasks.length === 0
-        ? 'It takes no more tasks, and stops; it runs none now.'
-        : `It takes no more tasks, finishes the ${things(worker.tasks.length, 'task')} it runs, and stops. What is not finished in its grace time is handed back and costs no retry.`,
+        ? 'The worker is idle. It will stop accepting tasks and exit.'
+        : `The worker will stop accepting tasks, finish ${pluralize(worker.tasks.length, 'running task')} and exit. Tasks that outlast its grace period are requeued without using a retry.`,
     ),
     act: () => calls.drain(worker.session_id),
   });
   if (values === null) return;
-  toast(`${visible(worker.worker_id)} drains`);
+  toast(`Draining ${escapeName(worker.worker_id)}`);
   void view.reload();
 }
 
@@ -215,18 +216,18 @@ function workerDetail(view, { workers: all, tasks }) {
     h(
       'header',
       null,
-      h('h2', { id: 'detail-title' }, visible(id)),
+      h('h2', { id: 'detail-title' }, escapeName(id)),
       found === undefined ? badge('gone') : badge(found.status),
       h('span', { class: 'space' }),
       h('a', { href: '/workers', 'data-link': true, 'aria-label': 'Close' }, icon('close')),
     ),
-    found === undefined ? h('p', { class: 'faint' }, 'It is not connected any more.') : served(found),
+    found === undefined ? h('p', { class: 'faint' }, 'This worker is no longer connected.') : served(found),
     taskTable({
       name: 'worker-tasks',
-      caption: `Tasks that ${visible(id)} runs`,
+      caption: `Tasks running on ${escapeName(id)}`,
       rows: tasks.tasks,
       without: ['Worker', 'Reason', 'Status'],
-      empty: h('p', { class: 'faint' }, 'It runs nothing now.'),
+      empty: h('p', { class: 'faint' }, 'No running tasks.'),
     }),
   );
 }
@@ -238,10 +239,10 @@ function served(worker) {
     null,
     `Connected `,
     ago(worker.connected_at),
-    ` from ${visible(worker.host)}, pid ${worker.pid}, version ${visible(worker.version)}. Serves `,
-    worker.task_types.map(visible).join(', '),
+    ` from ${escapeName(worker.host)}, pid ${worker.pid}, version ${escapeName(worker.version)}. Serves `,
+    worker.task_types.map(escapeName).join(', '),
     ' on ',
-    worker.queues.length === 0 ? 'all queues' : worker.queues.map(visible).join(', '),
+    worker.queues.length === 0 ? 'all queues' : worker.queues.map(escapeName).join(', '),
     '.',
   );
 }

@@ -1,17 +1,16 @@
 /**
- * @file Where on a page the visitor was: how far down, and on which link. An entry of the history keeps it, so that "back"
- * leads there, and not to the top of the page.
+ * @file Saves the scroll position and focused link in the history entry, so that Back restores them.
  */
 
 /**
- * @typedef {object} Place
+ * @typedef {object} Position
  * @property {number} top how far the page was scrolled
- * @property {string|null} href of the link that had the focus; null = none had
- * @property {string|null} row of the table it was in
+ * @property {string|null} href of the focused link, if any
+ * @property {string|null} row id of that link's table row
  */
 
-/** @returns {Place} */
-export function placeNow() {
+/** @returns {Position} */
+export function currentPosition() {
   const link = document.activeElement?.closest('main a');
   return {
     top: scrollY,
@@ -20,8 +19,8 @@ export function placeNow() {
   };
 }
 
-/** Go there, as far as it is still to be found. @param {Place} place */
-export function goTo({ top, href, row }) {
+/** Restore the scroll position, and the focus if the link still exists. @param {Position} place */
+export function restorePosition({ top, href, row }) {
   scrollTo(0, top);
   const links = [...document.querySelectorAll('main a')].filter((link) => link.getAttribute('href') === href);
   const found =
