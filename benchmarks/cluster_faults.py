@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from benchmarks.cluster_lab import NODES, PAYLOAD, WARM_UP, cluster_lab, spread, submit_one_by_one
 from benchmarks.harness import Row, Target, percentile
-from lab.gates import Gates
+from lab.gates import ProxyNetwork
 from tq import AsyncClient
 from tq.errors import TaskNotFound
 from tq.verbs import Cluster, GetCluster, TransferLeadership
@@ -76,7 +76,7 @@ async def measure_kill(*, quick: bool) -> list[Row]:
 async def measure_blips(*, quick: bool) -> list[Row]:
     """A follower hears nothing and is not heard for 2 s, again and again; clients reach everybody."""
     blips = 2 if quick else 9
-    gates = Gates(NODES)
+    gates = ProxyNetwork(NODES)
     try:
         with cluster_lab(gates) as running:
             leader = running.brokers.wait_for_leader()

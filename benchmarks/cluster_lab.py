@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.harness import ROOT, SCRATCH, percentile
 from lab.cluster import Brokers
-from lab.network import Direct, Seats
+from lab.network import AddressPlan, Direct
 from lab.processes import Process, start_worker
 from tq import AsyncClient
 
@@ -22,7 +22,7 @@ WARM_UP = 300
 class ClusterLab:
     """A fresh directory with a running cluster in it, and workers as they are wanted."""
 
-    def __init__(self, directory: Path, seats: Seats) -> None:
+    def __init__(self, directory: Path, seats: AddressPlan) -> None:
         self.directory = directory
         self.brokers = Brokers(directory, seats, NODES)
         self._workers: list[Process] = []
@@ -60,7 +60,7 @@ class ClusterLab:
 
 
 @contextmanager
-def cluster_lab(seats: Seats | None = None) -> Iterator[ClusterLab]:
+def cluster_lab(seats: AddressPlan | None = None) -> Iterator[ClusterLab]:
     """A ClusterLab that is stopped and removed when the block ends. seats: None = with nothing between the nodes."""
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:

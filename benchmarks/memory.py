@@ -8,7 +8,7 @@ import time
 from benchmarks.harness import Lab, Memory, Row, Target, lab, memory_of
 from lab.processes import Process
 from tq import AsyncClient, Task, ids
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.errors import BrokerUnavailable
 from tq.task import DEFAULT_QUEUE
 from tq.verbs import Deliver, Push, Register
@@ -88,7 +88,7 @@ async def _first_delivery(address: str) -> None:
 
     while True:
         try:
-            link = await Link.open(address, role="worker", on_push=on_push)
+            link = await ClientConnection.open(address, role="worker", on_push=on_push)
         except BrokerUnavailable:
             await asyncio.sleep(DIAL_SECONDS)
         else:

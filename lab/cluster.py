@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from lab.network import Seats
+from lab.network import AddressPlan
 from lab.processes import Process, program, wait_until
 
 SECRET = "not a secret but long enough to be one"
@@ -31,7 +31,7 @@ class Brokers:
     def __init__(
         self,
         directory: Path,
-        network: Seats,
+        network: AddressPlan,
         names: Sequence[str],
         *,
         data_dir: Callable[[str], Path] | None = None,
@@ -56,14 +56,14 @@ class Brokers:
 
     @property
     def addresses(self) -> str:
-        return ",".join(self._network.seat(name).client_address for name in self.names)
+        return ",".join(self._network.address_of(name).client_address for name in self.names)
 
     def address(self, name: str) -> str:
-        return self._network.seat(name).client_address
+        return self._network.address_of(name).client_address
 
     def raft_address(self, name: str) -> str:
         """Where its peers reach a node."""
-        seat = self._network.seat(name)
+        seat = self._network.address_of(name)
         return f"{seat.advertised_host}:{seat.raft_port}"
 
     def home(self, name: str) -> Path:
@@ -76,7 +76,7 @@ class Brokers:
     def start(self, name: str) -> None:
         """Returns at once; see `ready`."""
         config = str(self.home(name) / "tq.yaml")
-        command = [*self._network.seat(name).command, *self._command(name), "--config", config]
+        command = [*self._network.address_of(name).command, *self._command(name), "--config", config]
         self._running[name] = Process(command, log_path=self.home(name) / "log", env=self._env(name))
 
     def ready(self, name: str) -> None:
@@ -139,7 +139,7 @@ class Brokers:
 
     def _config(self, name: str) -> str:
         """Everybody is known by the address of the seat, so that all bytes pass the network."""
-        seats = {node: self._network.seat(node) for node in self.names}
+        seats = {node: self._network.address_of(node) for node in self.names}
         own = seats[name]
         config = {
             "broker": {"host": own.host, "port": own.tcp_port, "queue_depth_threshold": DEPTH_MAX},

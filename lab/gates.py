@@ -17,7 +17,7 @@ from typing import TypeAlias, TypeVar
 
 import uvloop
 
-from lab.network import CLIENTS, Seat, Way
+from lab.network import CLIENTS, Direction, NodeAddress
 from tq.broker.replication.handshake import HELLO_BYTES_MAX, unpack_hello
 from tq.errors import ProtocolError
 
@@ -31,30 +31,30 @@ _T = TypeVar("_T")
 _Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[None, None, None]]
 
 
-class Gates:
+class ProxyNetwork:
     """Serves `network.Network`. Made, it is open."""
 
-    def __init__(self, nodes: Sequence[str], *, all_doors: bool = False) -> None:
+    def __init__(self, nodes: Sequence[str], *, all_apis: bool = False) -> None:
         """all_doors: the nodes serve REST and gRPC, too."""
-        self._all_doors = all_doors
+        self._all_doors = all_apis
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="gates", daemon=True)
         self._thread.start()
-        self._weather = _Weather()
+        self._weather = _LinkFaults()
         self._servers: list[asyncio.Server] = []
         self._serving: set[asyncio.Task[None]] = set()
-        self._seats: dict[str, Seat] = {}
+        self._seats: dict[str, NodeAddress] = {}
         for number, node in enumerate(nodes, start=1):
             self._seats[node] = self._call(self._open(node, f"127.0.1.{number}", f"127.0.2.{number}"))
 
-    def seat(self, node: str) -> Seat:
+    def address_of(self, node: str) -> NodeAddress:
         return self._seats[node]
 
-    def cut(self, ways: Collection[Way], *, resets: bool) -> None:
+    def cut(self, ways: Collection[Direction], *, resets: bool) -> None:
         held, broken = ((), ways) if resets else (ways, ())
         self._call(self._weather.change(held=held, broken=broken))
 
-    def slow(self, ways: Collection[Way], seconds: float) -> None:
+    def slow(self, ways: Collection[Direction], seconds: float) -> None:
         self._call(self._weather.change(late=dict.fromkeys(ways, seconds)))
 
     def heal(self) -> None:
@@ -70,7 +70,7 @@ class Gates:
     def _call(self, work: Coroutine[None, None, _T]) -> _T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_SECONDS)
 
-    async def _open(self, node: str, host: str, known_as: str) -> Seat:
+    async def _open(self, node: str, host: str, known_as: str) -> NodeAddress:
         """A gate for each door of clients and one for peers, at ports that the system chose."""
 
         async def open_door() -> int:
@@ -86,7 +86,7 @@ class Gates:
 
         tcp_port = await open_door()
         raft_port = await self._listen(known_as, from_peer)
-        seat = Seat(host, known_as, tcp_port, raft_port)
+        seat = NodeAddress(host, known_as, tcp_port, raft_port)
         if self._all_doors:
             return seat._replace(rest_port=await open_door(), grpc_port=await open_door())
         return seat
@@ -113,7 +113,7 @@ class Gates:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        way: Way,
+        way: Direction,
         target: tuple[str, int],
         first: bytes,
     ) -> None:
@@ -133,7 +133,7 @@ class Gates:
             outward.transport.abort()
 
     async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way, data: bytes
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction, data: bytes
     ) -> None:
         data = data or await _read(reader)
         while data:
@@ -155,18 +155,21 @@ class Gates:
         await asyncio.gather(*serving, return_exceptions=True)
 
 
-class _Weather:
+class _LinkFaults:
     """What happens to which way. Belongs to the gates' loop."""
 
     def __init__(self) -> None:
-        self._held: set[Way] = set()
-        self._broken: set[Way] = set()
-        self._late: dict[Way, float] = {}
+        self._held: set[Direction] = set()
+        self._broken: set[Direction] = set()
+        self._late: dict[Direction, float] = {}
         self._changed = asyncio.Event()
-        self._open: dict[object, tuple[Way, tuple[asyncio.WriteTransport, ...]]] = {}
+        self._open: dict[object, tuple[Direction, tuple[asyncio.WriteTransport, ...]]] = {}
 
     async def change(
-        self, held: Collection[Way] = (), broken: Collection[Way] = (), late: dict[Way, float] | None = None
+        self,
+        held: Collection[Direction] = (),
+        broken: Collection[Direction] = (),
+        late: dict[Direction, float] | None = None,
     ) -> None:
         self._held, self._broken, self._late = set(held), set(broken), late or {}
         self._changed.set()
@@ -176,7 +179,7 @@ class _Weather:
                 for transport in transports:
                     transport.abort()
 
-    def on_break(self, way: Way, transports: tuple[asyncio.WriteTransport, ...]) -> Callable[[], None]:
+    def on_break(self, way: Direction, transports: tuple[asyncio.WriteTransport, ...]) -> Callable[[], None]:
         """Abort these when the way is broken in either direction, until the returned function is called."""
         key = object()
         self._open[key] = (way, transports)
@@ -186,7 +189,7 @@ class _Weather:
 
         return forget
 
-    async def lets_pass(self, way: Way) -> None:
+    async def lets_pass(self, way: Direction) -> None:
         """Return when bytes may go this way. Raises ConnectionResetError when the connection is broken."""
         if way in self._late:
             await asyncio.sleep(self._late[way])
@@ -195,7 +198,7 @@ class _Weather:
         if self._broken and self._is_broken(way):
             raise ConnectionResetError(f"{way} is broken")
 
-    def _is_broken(self, way: Way) -> bool:
+    def _is_broken(self, way: Direction) -> bool:
         return way in self._broken or way[::-1] in self._broken
 
 

@@ -46,7 +46,7 @@ async def views_of(ask: Ask, task_ids: Sequence[bytes]) -> dict[bytes, TaskView]
     return found
 
 
-def torn(batches: Iterable[Sequence[bytes]], existing: Collection[bytes]) -> list[str]:
+def partial_batches(batches: Iterable[Sequence[bytes]], existing: Collection[bytes]) -> list[str]:
     """What is wrong with batches of which some tasks exist and some do not."""
     kept = ((len(batch), sum(task_id in existing for task_id in batch)) for batch in batches)
     return [

@@ -7,14 +7,14 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from lab.ports import ReservedPort
 
-Way: TypeAlias = tuple[str, str]
+Direction: TypeAlias = tuple[str, str]
 """(from, to): one direction between two nodes, or between a node and CLIENTS."""
 
 CLIENTS = "clients"
 """Everything that is no node: submitters, readers, workers, the judge."""
 
 
-class Seat(NamedTuple):
+class NodeAddress(NamedTuple):
     """Where a node listens and where everybody else finds it; command stands before that of the broker.
 
     rest_port, grpc_port: None = that door stays shut.
@@ -33,19 +33,19 @@ class Seat(NamedTuple):
         return f"{self.advertised_host}:{self.tcp_port}"
 
 
-class Seats(Protocol):
-    def seat(self, node: str) -> Seat: ...
+class AddressPlan(Protocol):
+    def address_of(self, node: str) -> NodeAddress: ...
 
 
-class Network(Seats, Protocol):
+class Network(AddressPlan, Protocol):
     """Carries everything between nodes, and between clients and nodes, until it is told not to."""
 
-    def cut(self, ways: Collection[Way], *, resets: bool) -> None:
+    def cut(self, ways: Collection[Direction], *, resets: bool) -> None:
         """Let nothing more pass these ways and everything pass all others. resets: connections are broken and
         refused; without, they stay open and silent, and what was held back arrives after `heal`."""
         ...
 
-    def slow(self, ways: Collection[Way], seconds: float) -> None:
+    def slow(self, ways: Collection[Direction], seconds: float) -> None:
         """Let what passes these ways arrive so much later, and nothing else late."""
         ...
 
@@ -62,11 +62,11 @@ class Direct:
     def __init__(self, nodes: Sequence[str]) -> None:
         self._ports: list[ReservedPort] = []
         self._seats = {
-            node: Seat(host, host, self._reserve(host), self._reserve(host))
+            node: NodeAddress(host, host, self._reserve(host), self._reserve(host))
             for node, host in ((node, f"127.0.3.{number}") for number, node in enumerate(nodes, start=1))
         }
 
-    def seat(self, node: str) -> Seat:
+    def address_of(self, node: str) -> NodeAddress:
         return self._seats[node]
 
     def close(self) -> None:

@@ -25,11 +25,11 @@ STOP_SECONDS_MAX = 40.0
 """The broker promises 10 s, and then Python ends; a worker whose tasks are short drains sooner. Whoever looks at the
 promise itself measures it."""
 ABORT_SECONDS_MAX = 2.0
-SAYS_WHERE_IT_STANDS = {"PYTHONFAULTHANDLER": "1"}
+FAULTHANDLER_ENV = {"PYTHONFAULTHANDLER": "1"}
 """For Python: the stack of every thread goes to the log on SIGABRT, and when it crashes."""
 POLL_SECONDS = 0.005
 LOG_TAIL_LINES = 30
-TCP_ALONE = ("--rest-port", "null", "--grpc-port", "null")
+TCP_ONLY = ("--rest-port", "null", "--grpc-port", "null")
 """A broker that serves nothing else is ready in half the time."""
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, **SAYS_WHERE_IT_STANDS, **(env or {})},
+                env={**os.environ, **FAULTHANDLER_ENV, **(env or {})},
                 cwd=directory,
                 start_new_session=True,
             )

@@ -128,7 +128,7 @@ class RedisServer(Server):
         )
 
     def _answers(self) -> bool:
-        return said(self.port, b"PING\r\n").startswith(b"+PONG")
+        return command_output(self.port, b"PING\r\n").startswith(b"+PONG")
 
 
 class RabbitServer(Server):
@@ -192,7 +192,7 @@ class RabbitServer(Server):
 
     def _answers(self) -> bool:
         # What is no AMQP header is answered with the header that would be right.
-        return said(self.port, b"AMQP\x00\x00\x00\x00").startswith(b"AMQP")
+        return command_output(self.port, b"AMQP\x00\x00\x00\x00").startswith(b"AMQP")
 
 
 class PostgresServer(Server):
@@ -268,7 +268,7 @@ class PostgresServer(Server):
         # An SSLRequest is answered with one letter by a server that takes connections; while it recovers too,
         # so what comes next is a start-up packet, which is refused until then.
         packet = b"\x00\x03\x00\x00user\x00tq\x00database\x00tq\x00\x00"
-        return said(self.port, (len(packet) + 4).to_bytes(4, "big") + packet).startswith(b"R")
+        return command_output(self.port, (len(packet) + 4).to_bytes(4, "big") + packet).startswith(b"R")
 
 
 POSTGRES_USER = "postgres"
@@ -294,7 +294,7 @@ def binary(name: str) -> str:
     return path
 
 
-def said(port: int, question: bytes) -> bytes:
+def command_output(port: int, question: bytes) -> bytes:
     """The first bytes a server answers with; empty when it does not."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=1) as connection:

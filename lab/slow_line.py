@@ -12,7 +12,7 @@ from typing import Self
 CHUNK_BYTES = 64 * 1024
 
 
-class SlowLines:
+class SlowProxies:
     """Any number of them, each way of each connection at this pace. They run in a thread until the `with` block ends."""
 
     def __init__(self, bytes_per_s: float) -> None:

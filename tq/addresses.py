@@ -11,7 +11,7 @@ from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit, urlunsplit
 
 from tq.errors import BadRequest
 
-ESCAPES = "write / # ? @ : in a user name or password as %2F %23 %3F %40 %3A"
+ESCAPING_HINT = "write / # ? @ : in a user name or password as %2F %23 %3F %40 %3A"
 PORT_MAX = 65_535
 _NAMES = ("user", "username", "password")
 """Parameters in which an @ may stand as it is."""
@@ -23,14 +23,14 @@ _REDIS_TLS_NAMES = frozenset({
 """Of the parameters that redis-py has, those that are not ours to choose."""
 
 
-class RedisAddress(NamedTuple):
+class RedisUrl(NamedTuple):
     """url: for redis-py. left_out: names of parameters that are not for it."""
 
     url: str
-    left_out: tuple[str, ...]
+    ignored_parameters: tuple[str, ...]
 
 
-def read_redis(url: str) -> RedisAddress:
+def parse_redis_url(url: str) -> RedisUrl:
     """A URL that works for the Redis library of Rust works here: that one passes over what it does not know, while redis-py
     fails at its first connection."""
     parts = urlsplit(url)
@@ -38,17 +38,17 @@ def read_redis(url: str) -> RedisAddress:
     given = parse_qsl(parts.query)
     own = urlencode([(name, value) for name, value in given if name in known])
     left_out = tuple(sorted({name for name, _ in given if name not in known}))
-    return RedisAddress(urlunsplit(parts._replace(query=own)), left_out)
+    return RedisUrl(urlunsplit(parts._replace(query=own)), left_out)
 
 
-def check_address(address: str, setting: str) -> None:
+def check_url(address: str, setting: str) -> None:
     """Raises BadRequest that names the setting."""
-    fault = fault_of(address)
+    fault = url_problem(address)
     if fault:
-        raise BadRequest(f"{setting}: {fault}; {ESCAPES}")
+        raise BadRequest(f"{setting}: {fault}; {ESCAPING_HINT}")
 
 
-def fault_of(address: str) -> str:
+def url_problem(address: str) -> str:
     """What is wrong with a URL; empty = nothing. Its scheme is for others to judge."""
     try:
         parts = urlsplit(address)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-AGAIN_SECONDS = 0.5
+RECANCEL_SECONDS = 0.5
 """What a task has to clean up in before it is cancelled once more."""
 
 
@@ -18,4 +18,4 @@ async def cancel_all(tasks: Iterable[asyncio.Task[object]]) -> None:
     while pending:
         for task in pending:
             task.cancel()
-        _, pending = await asyncio.wait(pending, timeout=AGAIN_SECONDS)
+        _, pending = await asyncio.wait(pending, timeout=RECANCEL_SECONDS)

@@ -38,7 +38,7 @@ from tq.verbs import (
 Document: TypeAlias = dict[str, object]
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  in UTC, which needs no saying here and takes time to say
-MINUTES_KEPT = 2_048
+MINUTE_CACHE_SIZE = 2_048
 """Texts of minutes: what is shown together is mostly of the same day, and the date takes most of the time."""
 
 
@@ -51,12 +51,12 @@ def of_task(task: TaskView) -> Document:
         "status": task.status,
         "state_reason": task.state_reason,
         "priority": task.priority,
-        "created_at": moment(task.created_ms),
-        "updated_at": moment(task.updated_ms),
-        "started_at": moment(task.started_ms),
-        "ended_at": moment(task.ended_ms),
-        "schedule_at": moment(task.schedule_at_ms),
-        "expires_at": moment(task.expires_at_ms),
+        "created_at": iso_timestamp(task.created_ms),
+        "updated_at": iso_timestamp(task.updated_ms),
+        "started_at": iso_timestamp(task.started_ms),
+        "ended_at": iso_timestamp(task.ended_ms),
+        "schedule_at": iso_timestamp(task.schedule_at_ms),
+        "expires_at": iso_timestamp(task.expires_at_ms),
         "timeout_seconds": seconds(task.timeout_ms),
         "max_retries": task.max_retries,
         "retry_count": task.retry_count,
@@ -81,9 +81,9 @@ def of_attempt(attempt: Attempt) -> Document:
     return {
         "number": attempt.number,
         "worker_id": attempt.worker_id,
-        "started_at": moment(attempt.started_ms),
-        "ended_at": moment(attempt.ended_ms),
-        "outcome": cause_word(attempt.cause) if attempt.ended_ms else None,
+        "started_at": iso_timestamp(attempt.started_ms),
+        "ended_at": iso_timestamp(attempt.ended_ms),
+        "outcome": cause_name(attempt.cause) if attempt.ended_ms else None,
         "error": attempt.error or None,
         "fencing_token": attempt.token,
     }
@@ -111,7 +111,7 @@ def of_submitted(task_id: bytes, state: int, created_ms: int) -> Document:
     return {
         "task_id": ids.to_text(task_id),
         "status": STATUS_OF_STATE[state],
-        "created_at": moment(created_ms),
+        "created_at": iso_timestamp(created_ms),
     }
 
 
@@ -176,8 +176,8 @@ def of_queues(queues: Queues) -> Document:
 def of_series(series: Series) -> Document:
     """The last hour in arrays of numbers, oldest first; null = not known."""
     return {
-        "now": moment(series.now_ms),
-        "start": moment(series.start_ms),
+        "now": iso_timestamp(series.now_ms),
+        "start": iso_timestamp(series.start_ms),
         "step_seconds": 60,
         "submitted": [_known(number) for number in series.submitted],
         "completed": [_known(number) for number in series.completed],
@@ -192,7 +192,7 @@ def of_latest(series: Series) -> Document:
     minutes = len(series.submitted)
     return {
         "minute": {
-            "at": moment(series.start_ms + (minutes - 1) * 60_000),
+            "at": iso_timestamp(series.start_ms + (minutes - 1) * 60_000),
             "submitted": _known(series.submitted[-1]),
             "completed": _known(series.completed[-1]),
             "failed": _known(series.failed[-1]),
@@ -248,8 +248,8 @@ def of_worker(worker: WorkerView) -> Document:
         "tasks": [ids.to_text(task_id) for task_id in worker.task_ids],
         "cpu_percent": worker.cpu_percent,
         "memory_bytes": worker.memory_bytes,
-        "last_heartbeat": moment(worker.last_heartbeat_ms),
-        "connected_at": moment(worker.connected_ms),
+        "last_heartbeat": iso_timestamp(worker.last_heartbeat_ms),
+        "connected_at": iso_timestamp(worker.connected_ms),
     }
 
 
@@ -272,7 +272,7 @@ def of_backup(backup: BackedUp) -> Document:
     return backup._asdict()
 
 
-def moment(ms: int) -> str | None:
+def iso_timestamp(ms: int) -> str | None:
     """Milliseconds since 1970 as ISO 8601; 0 is never, and null. Years past 9999, which ISO cannot say, too."""
     if not ms:
         return None
@@ -293,7 +293,7 @@ def seconds(ms: int) -> int | float:
     return ms // 1000 if ms % 1000 == 0 else ms / 1000
 
 
-def cause_word(cause: int) -> str:
+def cause_name(cause: int) -> str:
     """`timeout` for Cause.TIMEOUT; a newer broker's cause is its number."""
     try:
         return Cause(cause).name.lower()
@@ -301,7 +301,7 @@ def cause_word(cause: int) -> str:
         return str(cause)
 
 
-@lru_cache(maxsize=MINUTES_KEPT)
+@lru_cache(maxsize=MINUTE_CACHE_SIZE)
 def _minute(minutes: int) -> str:
     """Raises OverflowError for a year that ISO cannot say."""
     return (_EPOCH + timedelta(minutes=minutes)).isoformat(timespec="minutes")
@@ -309,14 +309,14 @@ def _minute(minutes: int) -> str:
 
 def _failure(failure: Failure) -> Document:
     return {
-        "at": moment(failure.at_ms),
+        "at": iso_timestamp(failure.at_ms),
         "task_id": ids.to_text(failure.task_id),
         "task_type": failure.task_type,
         "queue": failure.queue,
         "status": STATUS_OF_STATE[failure.state],
         "attempt": failure.attempt,
         "worker_id": failure.worker_id or None,
-        "outcome": cause_word(failure.cause) if failure.cause >= 0 else "dependency",
+        "outcome": cause_name(failure.cause) if failure.cause >= 0 else "dependency",
         "error": failure.error or None,
     }
 
@@ -328,8 +328,8 @@ def _group(group: DeadLetterGroup) -> Document:
         "queue": group.queue,
         "error": group.error,
         "count": group.tasks,
-        "first_seen": moment(group.first_ms),
-        "last_seen": moment(group.last_ms),
+        "first_seen": iso_timestamp(group.first_ms),
+        "last_seen": iso_timestamp(group.last_ms),
         "sample_task_id": ids.to_text(group.task_id),
     }
 

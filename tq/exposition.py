@@ -28,19 +28,19 @@ CONNECTIONS_MAX = 32
 """Scrapers come by ones and twos. One more takes the place of whoever has been silent for longest."""
 
 
-class Page(NamedTuple):
+class MetricsPage(NamedTuple):
     content_type: str
     body: bytes
 
 
-class Refusal(NamedTuple):
+class ScrapeRejection(NamedTuple):
     """Why somebody gets no page. status: 401, 403 or 503."""
 
     status: HTTPStatus
     text: str
 
 
-Gate: TypeAlias = Callable[[str, str], Awaitable[Refusal | None]]
+ScrapeAuthorizer: TypeAlias = Callable[[str, str], Awaitable[ScrapeRejection | None]]
 """(value of the header `Authorization`, the caller's host) -> a refusal, or None for whoever may scrape."""
 
 
@@ -49,21 +49,21 @@ def render(registry: CollectorRegistry) -> bytes:
     return generate_latest(registry)
 
 
-def page_for(registry: CollectorRegistry, accept: str) -> Page:
+def page_for(registry: CollectorRegistry, accept: str) -> MetricsPage:
     """The same in the format that the header `Accept` prefers: OpenMetrics, or the plain text format."""
     if "application/openmetrics-text" in accept:
         body: bytes = generate_open_metrics(registry)  # type: ignore[no-untyped-call]
-        return Page(OPEN_METRICS_TYPE, body)
-    return Page(CONTENT_TYPE, render(registry))
+        return MetricsPage(OPEN_METRICS_TYPE, body)
+    return MetricsPage(CONTENT_TYPE, render(registry))
 
 
 _GONE = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
 
 
-class MetricsDoor:
+class MetricsServer:
     """Listens on a port of its own. `open`, then `close`."""
 
-    def __init__(self, registry: CollectorRegistry, gate: Gate | None = None) -> None:
+    def __init__(self, registry: CollectorRegistry, gate: ScrapeAuthorizer | None = None) -> None:
         """gate: None = everybody may scrape."""
         self._registry = registry
         self._gate = gate
@@ -138,19 +138,19 @@ class MetricsDoor:
             await writer.drain()
         return not is_last
 
-    async def _refusal(self, headers: dict[str, str], writer: asyncio.StreamWriter) -> Refusal | None:
+    async def _refusal(self, headers: dict[str, str], writer: asyncio.StreamWriter) -> ScrapeRejection | None:
         if self._gate is None:
             return None
         address = writer.get_extra_info("peername")
         return await self._gate(headers.get("authorization", ""), str(address[0]) if address else "")
 
 
-def _lost(method: str, path: str) -> Refusal | None:
+def _lost(method: str, path: str) -> ScrapeRejection | None:
     """The refusal of a request for anything but the metrics."""
     if method not in ("GET", "HEAD"):
-        return Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "GET /metrics is all there is")
+        return ScrapeRejection(HTTPStatus.METHOD_NOT_ALLOWED, "GET /metrics is all there is")
     if path != "/metrics":
-        return Refusal(HTTPStatus.NOT_FOUND, "GET /metrics is all there is")
+        return ScrapeRejection(HTTPStatus.NOT_FOUND, "GET /metrics is all there is")
     return None
 
 
@@ -160,11 +160,11 @@ def _headers_of(lines: str) -> dict[str, str]:
     return {name.strip().lower(): value.strip() for name, colon, value in parts if colon}
 
 
-def _told(text: str) -> Page:
-    return Page("text/plain; charset=utf-8", f"{text}\n".encode())
+def _told(text: str) -> MetricsPage:
+    return MetricsPage("text/plain; charset=utf-8", f"{text}\n".encode())
 
 
-def _answer(status: HTTPStatus, page: Page, *, is_last: bool, has_body: bool = True) -> bytes:
+def _answer(status: HTTPStatus, page: MetricsPage, *, is_last: bool, has_body: bool = True) -> bytes:
     challenge = "WWW-Authenticate: Bearer\r\n" if status is HTTPStatus.UNAUTHORIZED else ""
     head = (
         f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {page.content_type}\r\n{challenge}"

@@ -17,10 +17,10 @@ WINDOW_MS = 1_000
 KINDS_MAX = 20
 """Kinds told by name in the line for the rest; further ones share `other`."""
 
-Level = Literal["warning", "error"]
+ThrottledLevel = Literal["warning", "error"]
 
 
-class Flood:
+class LogThrottle:
     """Keeps the count of one part's lines. Not safe between threads. `turn` is to be called now and then."""
 
     def __init__(self, log: Logger, now_ms: int) -> None:
@@ -28,9 +28,9 @@ class Flood:
         self._log = log
         self._since_ms = now_ms
         self._written: Counter[str] = Counter()
-        self._withheld: dict[tuple[Level, str], Counter[str]] = {}
+        self._withheld: dict[tuple[ThrottledLevel, str], Counter[str]] = {}
 
-    def lets(self, level: Level, event: str, kind: str) -> bool:
+    def allows(self, level: ThrottledLevel, event: str, kind: str) -> bool:
         """Whether the line may be written; if not, it has been counted. kind: a task type, or the like."""
         if self._written[event] < LINES_MAX:
             self._written[event] += 1
@@ -39,7 +39,7 @@ class Flood:
         counts[kind if kind in counts or len(counts) < KINDS_MAX else "other"] += 1
         return False
 
-    def turn(self, now_ms: int) -> None:
+    def tick(self, now_ms: int) -> None:
         """Begin a new window once the last one is over, and tell what it withheld."""
         if now_ms - self._since_ms < WINDOW_MS:
             return

@@ -32,7 +32,7 @@ _LIBRARY, _CONTEXTS = "opentelemetry.trace", "opentelemetry.context"
 _PROVIDER_VARIABLE = "OTEL_PYTHON_TRACER_PROVIDER"
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.FATAL})
 
-Ended: TypeAlias = Callable[[int], None]
+OutcomeRecorder: TypeAlias = Callable[[int], None]
 """Takes the Cause that an attempt ended with."""
 
 
@@ -66,7 +66,7 @@ def _is_under_way() -> bool:
     return get_current_span().get_span_context().is_valid
 
 
-def submitting(tasks: tuple[TaskSpec, ...]) -> AbstractContextManager[tuple[TaskSpec, ...]]:
+def submit_span(tasks: tuple[TaskSpec, ...]) -> AbstractContextManager[tuple[TaskSpec, ...]]:
     """A producer span around a submit; gives the tasks with the trace in their metadata.
 
     A task that carries a trace of its own keeps it.
@@ -74,7 +74,7 @@ def submitting(tasks: tuple[TaskSpec, ...]) -> AbstractContextManager[tuple[Task
     return _submitting(tasks) if tasks and is_tracing() else nullcontext(tasks)
 
 
-def running(delivery: Delivery) -> AbstractContextManager[Ended]:
+def run_span(delivery: Delivery) -> AbstractContextManager[OutcomeRecorder]:
     """A consumer span around one attempt, child of the one that submitted the task; to be told how it ended.
 
     It is the current span inside, so what the handler does hangs on it.
@@ -109,7 +109,7 @@ def _submitting(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
         yield _with_trace(tasks, carrier)
 
 
-def carried(
+def with_trace_headers(
     tasks: Sequence[TaskSpec], traceparent: str | None, tracestate: str | None
 ) -> tuple[TaskSpec, ...]:
     """The tasks with the trace context of the request that brought them, from its two headers; for doors.
@@ -139,7 +139,7 @@ def _fits(metadata: dict[str, str]) -> bool:
 
 
 @contextmanager
-def _running(delivery: Delivery) -> Iterator[Ended]:
+def _running(delivery: Delivery) -> Iterator[OutcomeRecorder]:
     from opentelemetry.trace import SpanKind, StatusCode, get_tracer
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -178,5 +178,5 @@ def _unheard(_cause: int) -> None:
     """Nobody traces."""
 
 
-_UNHEARD: AbstractContextManager[Ended] = nullcontext(_unheard)
+_UNHEARD: AbstractContextManager[OutcomeRecorder] = nullcontext(_unheard)
 """One for all attempts: it holds nothing of any of them."""

@@ -21,9 +21,9 @@ from tq import ids
 from tq.broker.access import Access
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.grpc.door import GrpcDoor
-from tq.broker.api.rest.app import Parts
-from tq.broker.api.rest.door import RestDoor
-from tq.broker.api.tcp import TcpDoor
+from tq.broker.api.rest.app import RestContext
+from tq.broker.api.rest.door import RestServer
+from tq.broker.api.tcp import TcpServer
 from tq.broker.backend import Answer, Capabilities, Peer
 from tq.broker.feed import Feed
 from tq.broker.observe import Observer
@@ -162,7 +162,7 @@ class OpenTcp:
 
 @asynccontextmanager
 async def open_tcp(parts: Behind) -> AsyncIterator[Open]:
-    door = TcpDoor(parts.service, parts.admission, parts.observer, SystemClock(), node_id="n")
+    door = TcpServer(parts.service, parts.admission, parts.observer, SystemClock(), node_id="n")
     try:
         yield OpenTcp(await door.open("127.0.0.1", 0, parts.tls.context if parts.tls else None))
     finally:
@@ -230,8 +230,8 @@ class OpenRest:
 
 @asynccontextmanager
 async def open_rest(parts: Behind) -> AsyncIterator[Open]:
-    made = Parts(parts.service, parts.observer, parts.feed, SystemClock(), ids.new_id)
-    door = RestDoor(made, parts.admission)
+    made = RestContext(parts.service, parts.observer, parts.feed, SystemClock(), ids.new_id)
+    door = RestServer(made, parts.admission)
     try:
         yield OpenRest(await door.open("127.0.0.1", 0, parts.tls))
     finally:

@@ -11,7 +11,7 @@ from lab.processes import wait_until
 from tests.access.broker_files import RELOAD_SECONDS_MAX, TOKENS, reload, running, write_config
 from tests.access.certificates import Authority
 from tq import Client
-from tq.client.sync_link import Link
+from tq.client.sync_link import ClientConnection
 from tq.client.tls import client_context
 from tq.errors import AuthenticationFailed, PermissionDenied, TqError
 from tq.verbs import GetStats
@@ -30,8 +30,8 @@ def test_a_reload_brings_keys_and_certificates_and_takes_them_away_while_others_
     old, new = client_context(authority.path), client_context(renewed.path)
     with running(tmp_path, config) as (broker, address):
         # A link that is lost stays lost: one that still answers is the same connection.
-        kept = Link.open(address, token="ops-token-1", tls=old)
-        gone = Link.open(address, token="ci-token-2", tls=old)
+        kept = ClientConnection.open(address, token="ops-token-1", tls=old)
+        gone = ClientConnection.open(address, token="ci-token-2", tls=old)
         gone.call(GetStats(), monotonic() + 60)
         config.write_text(
             config.read_text()

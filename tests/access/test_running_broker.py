@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from lab.processes import Process, program, start_broker, start_worker, wait_until
-from lab.servers import said
+from lab.servers import command_output
 from tests.access.broker_files import TOKENS, reload, running, write_config
 from tests.access.certificates import Authority, Pair
 from tests.admin.running import Admin
@@ -313,6 +313,6 @@ def test_failed_handshakes_at_the_grpc_port_do_not_fill_the_log(guarded: tuple[P
     port = int(addresses["grpc"].rpartition(":")[2])
 
     for _ in range(20):
-        said(port, b"this is no handshake of TLS\r\n")
+        command_output(port, b"this is no handshake of TLS\r\n")
 
     assert [line for line in broker.log_path.read_text().splitlines() if not line.startswith("{")] == []

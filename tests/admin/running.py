@@ -15,11 +15,11 @@ from lab.processes import program
 from tq.admin.main import main
 
 COMMAND_SECONDS_MAX = 90
-NOBODY = "127.0.0.1:1"
+UNREACHABLE_ADDRESS = "127.0.0.1:1"
 """An address where nothing listens."""
 
 
-class Done(NamedTuple):
+class CommandResult(NamedTuple):
     """A command that has ended."""
 
     exit_code: int
@@ -30,10 +30,10 @@ class Done(NamedTuple):
 class Admin:
     """tq-admin against the broker at an address."""
 
-    def __init__(self, address: str = NOBODY) -> None:
+    def __init__(self, address: str = UNREACHABLE_ADDRESS) -> None:
         self.address = address
 
-    def run(self, *arguments: str, stdin: bytes = b"", **env: str) -> Done:
+    def run(self, *arguments: str, stdin: bytes = b"", **env: str) -> CommandResult:
         """Run the program's own main with streams that are no terminals."""
         out, errors = io.StringIO(), io.StringIO()
         given = io.TextIOWrapper(io.BytesIO(stdin))
@@ -44,7 +44,7 @@ class Admin:
             mock.patch.dict(os.environ, {"TQ_BROKER_ADDR": self.address} | env),
         ):
             exit_code = main(arguments)
-        return Done(exit_code, out.getvalue(), errors.getvalue())
+        return CommandResult(exit_code, out.getvalue(), errors.getvalue())
 
     def document(self, *arguments: str, stdin: bytes = b"") -> Any:
         """What a command prints as JSON, once it has ended well."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from lab.processes import TCP_ALONE, broker_address, start_broker, start_worker, wait_until
+from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker, wait_until
 from tests.admin.running import COMMAND_SECONDS_MAX, Admin
 from tests.replication.slow_tasks import VARIABLE
 from tq.ids import new_id, to_text
@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """One broker and one worker for all the tests of this file; each test uses queues of its own."""
     directory = tmp_path_factory.mktemp("admin")
-    with start_broker(directory, *TCP_ALONE) as broker:
+    with start_broker(directory, *TCP_ONLY) as broker:
         where = broker_address(broker)
         with start_worker(
             directory, where, "--concurrency", "2", "--queues", "default", "--heartbeat-interval", "1"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import TCP_ALONE, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.admin.running import Admin
 
 
@@ -31,7 +31,7 @@ def test_a_key_that_would_not_work_is_refused(key: str) -> None:
 
 def test_a_backup_becomes_a_broker_with_the_same_tasks(tmp_path: Path) -> None:
     copy, data = tmp_path / "copy", tmp_path / "restored" / "data"
-    with start_broker(tmp_path, *TCP_ALONE) as broker:
+    with start_broker(tmp_path, *TCP_ONLY) as broker:
         first = Admin(broker_address(broker))
         task_id = first.submit("--type", "t", "--payload", "kept", "--unique-key", "k")
         assert first.document("backup", str(copy))["directory"] == str(copy)
@@ -42,7 +42,7 @@ def test_a_backup_becomes_a_broker_with_the_same_tasks(tmp_path: Path) -> None:
     assert offline.document("restore", str(copy), "--data-dir", str(data))["data_dir"] == str(data)
     assert offline.run("restore", str(copy), "--data-dir", str(data)).exit_code == 1
 
-    with start_broker(data.parent, *TCP_ALONE) as broker:
+    with start_broker(data.parent, *TCP_ONLY) as broker:
         second = Admin(broker_address(broker))
         assert second.document("status", task_id)["payload"] == "a2VwdA=="
         assert second.submit("--type", "t", "--unique-key", "k") == task_id
@@ -52,7 +52,7 @@ def test_a_backup_becomes_a_broker_with_the_same_tasks(tmp_path: Path) -> None:
 
 def test_a_damaged_backup_is_told_and_not_restored(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
-    with start_broker(tmp_path, *TCP_ALONE) as broker:
+    with start_broker(tmp_path, *TCP_ONLY) as broker:
         assert Admin(broker_address(broker)).run("backup", str(copy)).exit_code == 0
     table = max((copy / "store").iterdir(), key=lambda path: path.stat().st_size)
     content = bytearray(table.read_bytes())
@@ -78,7 +78,7 @@ def test_what_is_not_a_backup_is_not_restored(tmp_path: Path) -> None:
 
 
 def test_the_data_of_a_stopped_broker_is_verified_and_that_of_a_running_one_refused(tmp_path: Path) -> None:
-    with start_broker(tmp_path, *TCP_ALONE) as broker:
+    with start_broker(tmp_path, *TCP_ONLY) as broker:
         assert Admin(broker_address(broker)).run("submit", "--type", "t").exit_code == 0
         refused = Admin().run("verify", str(tmp_path / "data"))
         assert refused.exit_code == 1
@@ -92,7 +92,7 @@ def test_the_data_of_a_stopped_broker_is_verified_and_that_of_a_running_one_refu
 
 
 def test_verifying_a_backup_leaves_it_as_it_was(tmp_path: Path) -> None:
-    with start_broker(tmp_path, *TCP_ALONE) as broker:
+    with start_broker(tmp_path, *TCP_ONLY) as broker:
         assert Admin(broker_address(broker)).run("backup", str(tmp_path / "copy")).exit_code == 0
     before = sorted(path for path in (tmp_path / "copy").rglob("*"))
     for _ in range(2):

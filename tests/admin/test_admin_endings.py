@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from tests.admin.running import COMMAND_SECONDS_MAX, NOBODY, Admin
+from tests.admin.running import COMMAND_SECONDS_MAX, UNREACHABLE_ADDRESS, Admin
 from tests.admin.scripted import scripted_broker
 from tq import verbs
 from tq.admin import session
@@ -54,7 +54,7 @@ def test_a_mistake_on_the_command_line_ends_with_two(arguments: tuple[str, ...])
 def test_no_broker_ends_with_three_and_says_where_it_looked() -> None:
     done = Admin().run("stats")
     assert (done.exit_code, done.out) == (3, "")
-    assert NOBODY in done.errors
+    assert UNREACHABLE_ADDRESS in done.errors
 
 
 def test_brokers_that_are_silent_are_passed_over() -> None:
@@ -182,14 +182,14 @@ LEADERLESS = verbs.Health("degraded", False, "", 0, 0, "strict", ("no node is kn
 def test_who_waits_for_a_leader_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
     is_told = threading.Event()
 
-    say = session.say
+    say = session.print_message
 
     def told(text: str) -> None:
         say(text)
         is_told.set()
 
-    monkeypatch.setattr("tq.admin.session.WAITING_SECONDS", 0.0)
-    monkeypatch.setattr("tq.admin.session.say", told)
+    monkeypatch.setattr("tq.admin.session.NO_LEADER_HINT_SECONDS", 0.0)
+    monkeypatch.setattr("tq.admin.session.print_message", told)
 
     def answer(request: verbs.Request) -> verbs.Reply | TqError:
         if isinstance(request, verbs.GetHealth):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ALONE, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.admin.running import COMMAND_SECONDS_MAX, Admin
 from tq.admin.progress import progress
 
@@ -23,7 +23,7 @@ from tq.admin.progress import progress
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """One broker for all the tests of this file."""
     directory = tmp_path_factory.mktemp("admin")
-    with start_broker(directory, *TCP_ALONE) as broker:
+    with start_broker(directory, *TCP_ONLY) as broker:
         yield broker_address(broker)
 
 
@@ -66,7 +66,7 @@ def test_watch_repaints_a_terminal_until_ctrl_c(admin: Admin) -> None:
 
 
 def test_watch_waits_for_a_broker_that_went_away(tmp_path: Path) -> None:
-    with ReservedPort() as port, start_broker(tmp_path, *TCP_ALONE, port=port.number) as broker:
+    with ReservedPort() as port, start_broker(tmp_path, *TCP_ONLY, port=port.number) as broker:
         where = broker_address(broker)
         with Admin(where).start("health", "--format", "json", "--watch", "0.1", "--timeout", "0.3",
                       stdout=subprocess.PIPE) as process:  # fmt: skip
@@ -76,7 +76,7 @@ def test_watch_waits_for_a_broker_that_went_away(tmp_path: Path) -> None:
             broker.stop()
             assert b"waiting for it" in process.stderr.readline()
             with start_broker(
-                tmp_path, *TCP_ALONE, port=port.number, log_path=tmp_path / "second.log"
+                tmp_path, *TCP_ONLY, port=port.number, log_path=tmp_path / "second.log"
             ) as second:
                 broker_address(second)
                 while json.loads(process.stdout.readline())["status"] != "healthy":

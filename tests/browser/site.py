@@ -21,7 +21,7 @@ from tq import Client
 WAIT_S = 60.0
 """Longest wait for anything to show; what is quick is not slowed down by it."""
 WORKER = "worker-1"
-LET_PASS = ("Failed to load resource", "WebSocket connection to")
+NETWORK_ERRORS = ("Failed to load resource", "WebSocket connection to")
 """What Chromium itself writes to the console about a call or a socket that failed; only where a test makes them fail."""
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ class Site:
     client: Client
     key: str = ""
 
-    def ask(self, method: str, path: str, body: object = None) -> Any:
+    def call(self, method: str, path: str, body: object = None) -> Any:
         """One call below /api/v1; its document."""
         headers = {"Content-Type": "application/json"}
         if self.key:
@@ -123,7 +123,7 @@ class Tab:
     def _on_console(self, message: ConsoleMessage) -> None:
         if message.type not in ("error", "warning"):
             return
-        if not (self.may_fail and message.text.startswith(LET_PASS)):
+        if not (self.may_fail and message.text.startswith(NETWORK_ERRORS)):
             self.errors.append(message.text)
 
     def check(self) -> None:

@@ -85,7 +85,7 @@ def test_a_clone_carries_the_same_payload_and_waits_for_the_same_tasks(tab: Tab,
     found = site.client.get_task(clone.task_id, with_payload=True).view
     assert clone.task_id != first
     assert (found.payload, found.priority) == (b"\x00\xff\x01", 7)
-    assert site.ask("GET", f"/tasks/{clone.task_id}")["dependencies"] == [before]
+    assert site.call("GET", f"/tasks/{clone.task_id}")["dependencies"] == [before]
 
 
 def test_selected_tasks_are_cancelled_and_the_others_are_not(tab: Tab, site: Site) -> None:
@@ -120,7 +120,7 @@ def test_a_group_of_dead_letters_is_retried_with_more_retries_and_only_it(tab: T
     other = site.client.submit_task("fail", b"theirs", max_retries=0)
     site.wait_for_status("dead_letter", *mine, other)
     tab.open("/dlq", "dlq")
-    groups = site.ask("GET", "/dead-letters")["groups"]
+    groups = site.call("GET", "/dead-letters")["groups"]
     (group,) = [one["fingerprint"] for one in groups if "mine" in one["error"]]
 
     tab.row("groups", group).locator("[data-test=retry]").click()
@@ -129,7 +129,7 @@ def test_a_group_of_dead_letters_is_retried_with_more_retries_and_only_it(tab: T
     assert finished(tab) == 3
     assert {site.client.get_task(task_id).view.max_retries for task_id in mine} == {50}
     assert site.status(other) == "dead_letter"
-    site.ask("POST", "/tasks/bulk/cancel", {"task_ids": mine, "force": True})
+    site.call("POST", "/tasks/bulk/cancel", {"task_ids": mine, "force": True})
 
 
 def test_a_retry_of_all_keeps_to_its_rate_and_can_be_stopped(tab: Tab, site: Site) -> None:
@@ -155,7 +155,7 @@ def test_a_group_of_dead_letters_is_deleted_and_one_of_another_is_retried_alone(
     gone = [site.client.submit_task("fail", f"gone {n}".encode(), max_retries=0) for n in range(2)]
     kept = [site.client.submit_task("fail", f"kept {n}".encode(), max_retries=0) for n in range(2)]
     site.wait_for_status("dead_letter", *gone, *kept)
-    groups = site.ask("GET", "/dead-letters")["groups"]
+    groups = site.call("GET", "/dead-letters")["groups"]
     of = {word: one["fingerprint"] for one in groups for word in ("gone", "kept") if word in one["error"]}
     tab.open(f"/dlq?group={of['kept']}", "dlq")
 
@@ -178,7 +178,7 @@ def test_a_group_of_dead_letters_is_deleted_and_one_of_another_is_retried_alone(
 def test_one_dead_letter_is_deleted_from_its_group(tab: Tab, site: Site) -> None:
     task_id = site.client.submit_task("fail", b"to be deleted", max_retries=0)
     site.wait_for_status("dead_letter", task_id)
-    groups = site.ask("GET", "/dead-letters")["groups"]
+    groups = site.call("GET", "/dead-letters")["groups"]
     (group,) = [one["fingerprint"] for one in groups if "to be deleted" in one["error"]]
     tab.open(f"/dlq?group={group}", "dlq")
 
@@ -198,7 +198,7 @@ def test_a_queue_is_paused_with_a_reason_resumed_and_purged(tab: Tab, site: Site
     row.locator("[data-test=pause]").click()
     tab.confirm(reason="painting")
     row.get_by_text("painting").wait_for()
-    (found,) = [one for one in site.ask("GET", "/queues")["queues"] if one["queue"] == "door"]
+    (found,) = [one for one in site.call("GET", "/queues")["queues"] if one["queue"] == "door"]
     assert (found["paused"], found["paused_reason"]) == (True, "painting")
 
     row.locator("[data-test=resume]").click()
@@ -221,7 +221,7 @@ def test_a_worker_is_drained_and_leaves_once_it_runs_nothing(tab: Tab, site: Sit
         tab.open("/workers", "workers")
         (session,) = [
             one["session_id"]
-            for one in site.ask("GET", "/workers")["workers"]
+            for one in site.call("GET", "/workers")["workers"]
             if one["worker_id"] == "leaver"
         ]
 

@@ -61,7 +61,7 @@ def turned(document: Any, name: str = "") -> Any:
 def paths(evil: str, site: Site) -> list[tuple[str, str]]:
     """(page, address) of every page, with what it can show in detail."""
     (done,) = [one.task_id for one in site.client.list_tasks(status="completed").tasks[:1]]
-    group = site.ask("GET", "/dead-letters")["groups"][0]["fingerprint"]
+    group = site.call("GET", "/dead-letters")["groups"][0]["fingerprint"]
     return [
         ("overview", "/"),
         ("tasks", "/tasks"),

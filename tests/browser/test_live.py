@@ -122,7 +122,7 @@ def test_the_list_of_tasks_is_read_again_when_the_feed_tells_that_something_move
     tab.page.clock.install()
     tab.open("/tasks", "tasks")
     eventually(lambda: feed, "the page does not listen")
-    stats = site.ask("GET", "/stats")
+    stats = site.call("GET", "/stats")
     # A page that is left alone for long asks, or dials again: it hears the same both ways.
     tab.page.route("**/api/v1/stats*", lambda route: route.fulfill(json=stats))
 
@@ -156,7 +156,7 @@ def test_a_broker_that_is_back_is_listened_to_at_once(browser: Browser, site: Si
     tab = Tab(browser, site.origin)
     tab.may_fail = True
     tab.page.clock.install()
-    stats = {**site.ask("GET", "/stats"), "type": "stats", "at": "2026-01-01T00:00:00Z"}
+    stats = {**site.call("GET", "/stats"), "type": "stats", "at": "2026-01-01T00:00:00Z"}
     is_away = True
 
     def dial(route: WebSocketRoute) -> None:

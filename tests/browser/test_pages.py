@@ -161,7 +161,7 @@ def test_a_chart_has_a_gap_where_nothing_is_known(tab: Tab, site: Site) -> None:
     tab.open("/", "overview")
     chart = tab.page.locator("svg[data-test=chart-throughput]")
     bars = chart.locator(".layer.completed rect").count()
-    known = sum(number is not None for number in site.ask("GET", "/series")["submitted"])
+    known = sum(number is not None for number in site.call("GET", "/series")["submitted"])
 
     chart.focus()
     for _ in range(50):
@@ -228,7 +228,7 @@ def test_workers_show_what_they_serve_and_run(tab: Tab, site: Site) -> None:
 
     tab.open(f"/workers?worker={WORKER}", "workers")
 
-    (session,) = [one["session_id"] for one in site.ask("GET", "/workers")["workers"]]
+    (session,) = [one["session_id"] for one in site.call("GET", "/workers")["workers"]]
     text = tab.row("workers", session).inner_text()
     assert WORKER in text
     assert "active" in text.lower()
@@ -313,7 +313,7 @@ def test_dead_letters_are_grouped_by_what_went_wrong(tab: Tab, site: Site) -> No
 
     tab.open("/dlq", "dlq")
 
-    groups = site.ask("GET", "/dead-letters")["groups"]
+    groups = site.call("GET", "/dead-letters")["groups"]
     (group,) = [one for one in groups if "is away" in one["error"]]
     assert group["count"] == 3
     row = tab.row("groups", group["fingerprint"])

@@ -87,7 +87,7 @@ def test_selected_tasks_are_retried_and_all_that_match_are_deleted_once_the_coun
     tab: Tab, site: Site
 ) -> None:
     ids = site.client.submit_tasks([Task("unserved", queue="ended") for _ in range(60)])
-    site.ask("POST", "/tasks/bulk/cancel", {"task_ids": ids})
+    site.call("POST", "/tasks/bulk/cancel", {"task_ids": ids})
     tab.open("/tasks?queue=ended&status=cancelled", "tasks")
     tab.row("tasks", ids[-1]).locator("input[type=checkbox]").check()
 

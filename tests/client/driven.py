@@ -16,7 +16,7 @@ from tq.client.sync import Client
 FLAVOURS = ("threads", "asyncio", "uvloop")
 
 
-class Driven:
+class ClientDriver:
     """`Driven("uvloop", address).submit_task(...)`: an async client's methods run on a loop of this object's own."""
 
     def __init__(self, flavour: str, *args: Any, **options: Any) -> None:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.client.driven import FLAVOURS, Driven
+from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import FakeBroker, Fault
 from tq import ids, verbs
 from tq.client.task import Task
@@ -41,7 +41,7 @@ def nobody() -> Iterator[str]:
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
 def test_submit_whose_answer_is_lost_is_sent_again_and_makes_one_task(flavour: str, fault: Fault) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(verbs.Submit, fault, fault)
         task_id = client.submit_task("mail")
         assert [ids.to_text(each) for each in broker.order] == [task_id]
@@ -50,14 +50,14 @@ def test_submit_whose_answer_is_lost_is_sent_again_and_makes_one_task(flavour: s
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
 def test_batch_whose_answer_is_lost_is_sent_again_with_the_same_ids(flavour: str, fault: Fault) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(verbs.Submit, fault)
         task_ids = client.submit_tasks([Task("mail")] * 50)
         assert [ids.to_text(each) for each in broker.order] == task_ids
 
 
 def test_retry_whose_answer_is_lost_is_unknown_and_not_sent_again(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         client.cancel_task(task_id)
         broker.plan(verbs.Retry, Fault.CUT_AFTER)
@@ -68,7 +68,7 @@ def test_retry_whose_answer_is_lost_is_unknown_and_not_sent_again(flavour: str) 
 
 
 def test_cancel_that_worked_though_its_answer_was_lost_is_reported_as_done(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.plan(verbs.Cancel, Fault.CUT_AFTER)
         assert client.cancel_task(task_id) == "cancelled"
@@ -76,7 +76,7 @@ def test_cancel_that_worked_though_its_answer_was_lost_is_reported_as_done(flavo
 
 
 def test_cancel_that_may_have_come_too_late_stays_unknown(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.finish(ids.from_text(task_id))
         broker.plan(verbs.Cancel, Fault.CUT_AFTER)
@@ -85,7 +85,7 @@ def test_cancel_that_may_have_come_too_late_stays_unknown(flavour: str) -> None:
 
 
 def test_unanswered_cancel_is_unknown_when_its_time_is_up_and_nothing_more_is_asked(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.plan(verbs.Cancel, Fault.HOLD)
         with pytest.raises(OutcomeUnknown, match="did not answer in time"):
@@ -94,7 +94,7 @@ def test_unanswered_cancel_is_unknown_when_its_time_is_up_and_nothing_more_is_as
 
 
 def test_cancel_whose_task_cannot_be_looked_at_stays_unknown(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.plan(verbs.Cancel, Fault.CUT_AFTER)
         broker.plan(verbs.GetTask, PermissionDenied("you may not read"))
@@ -105,7 +105,7 @@ def test_cancel_whose_task_cannot_be_looked_at_stays_unknown(flavour: str) -> No
 def test_unanswered_submit_is_unknown_naming_its_id_and_an_unanswered_read_is_unavailable(
     flavour: str,
 ) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address, timeout=0.5) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address, timeout=0.5) as client:
         client.health(call_timeout=20)  # connected: what is short is the wait for the answer
         broker.plan(verbs.Submit, Fault.HOLD)
         broker.plan(verbs.GetStats, Fault.HOLD)
@@ -118,7 +118,7 @@ def test_unanswered_submit_is_unknown_naming_its_id_and_an_unanswered_read_is_un
 
 
 def test_answer_that_comes_after_its_call_gave_up_disturbs_nobody(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.health()
         broker.plan(verbs.GetHealth, Fault.HOLD)
         with pytest.raises(BrokerUnavailable):
@@ -130,7 +130,7 @@ def test_answer_that_comes_after_its_call_gave_up_disturbs_nobody(flavour: str) 
 
 
 def test_submit_whose_key_is_refused_after_a_lost_answer_may_have_been_accepted(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.ping()
         broker.refuse_hello = AuthenticationFailed("the key is not known any more")
         broker.plan(verbs.Submit, Fault.CUT_AFTER)
@@ -143,14 +143,14 @@ def test_submit_whose_key_is_refused_after_a_lost_answer_may_have_been_accepted(
 
 
 def test_full_queue_is_tried_again_after_the_time_the_broker_said(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(verbs.Submit, QueueFull("full", retry_after_ms=20), QueueFull("full", retry_after_ms=20))
         client.submit_task("mail")
     assert broker.count(verbs.Submit) == 3 and len(broker.hellos) == 1
 
 
 def test_full_queue_is_reported_at_once_when_its_retry_after_is_past_the_deadline(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address, timeout=5) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address, timeout=5) as client:
         broker.plan(verbs.Submit, QueueFull("full", retry_after_ms=60_000))
         with pytest.raises(QueueFull, match="was not accepted: full") as caught:
             client.submit_task("mail")
@@ -158,7 +158,7 @@ def test_full_queue_is_reported_at_once_when_its_retry_after_is_past_the_deadlin
 
 
 def test_rejected_request_is_not_sent_again(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(verbs.Submit, BadRequest("no such thing"))
         with pytest.raises(BadRequest, match="no such thing"):
             client.submit_task("mail")
@@ -166,7 +166,7 @@ def test_rejected_request_is_not_sent_again(flavour: str) -> None:
 
 
 def test_first_part_of_a_long_list_that_fails_ends_it_and_says_where(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         half = bytes(5 * 1024 * 1024)
         broker.plan(verbs.Submit, QueueFull("full", retry_after_ms=60_000))
         with pytest.raises(
@@ -177,7 +177,7 @@ def test_first_part_of_a_long_list_that_fails_ends_it_and_says_where(flavour: st
 
 
 def test_wrong_key_is_reported_at_once(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address, api_key="wrong") as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address, api_key="wrong") as client:
         broker.refuse_hello = AuthenticationFailed("the key is not known")
         with pytest.raises(AuthenticationFailed, match="not known"):
             client.submit_task("mail")
@@ -195,7 +195,10 @@ def test_server_that_is_no_broker_is_reported_at_once(flavour: str) -> None:
 
         thread = threading.Thread(target=speak_http)
         thread.start()
-        with Driven(flavour, f"127.0.0.1:{server.getsockname()[1]}") as client, pytest.raises(ProtocolError):
+        with (
+            ClientDriver(flavour, f"127.0.0.1:{server.getsockname()[1]}") as client,
+            pytest.raises(ProtocolError),
+        ):
             client.ping()
         thread.join(10)
 
@@ -203,7 +206,7 @@ def test_server_that_is_no_broker_is_reported_at_once(flavour: str) -> None:
 def test_nobody_listening_is_unavailable_when_the_time_is_up(flavour: str) -> None:
     with (
         nobody() as address,
-        Driven(flavour, address, timeout=0.5) as client,
+        ClientDriver(flavour, address, timeout=0.5) as client,
         pytest.raises(BrokerUnavailable, match=f"cannot reach {address}"),
     ):
         client.ping()
@@ -213,7 +216,7 @@ def test_peer_that_never_answers_the_hello_is_unavailable(flavour: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         with (
-            Driven(flavour, address, timeout=0.3, connect_timeout=0.1) as client,
+            ClientDriver(flavour, address, timeout=0.3, connect_timeout=0.1) as client,
             pytest.raises(BrokerUnavailable),
         ):
             client.ping()
@@ -223,13 +226,17 @@ def test_peer_that_never_answers_the_hello_is_unavailable(flavour: str) -> None:
 
 
 def test_dead_first_address_is_passed_over(flavour: str) -> None:
-    with nobody() as dead, FakeBroker() as broker, Driven(flavour, f"{dead},{broker.address}") as client:
+    with (
+        nobody() as dead,
+        FakeBroker() as broker,
+        ClientDriver(flavour, f"{dead},{broker.address}") as client,
+    ):
         client.ping()
         assert broker.count(verbs.Ping) == 1
 
 
 def test_request_goes_to_the_leader_a_follower_names_and_stays_there(flavour: str) -> None:
-    with FakeBroker() as follower, FakeBroker() as leader, Driven(flavour, follower.address) as client:
+    with FakeBroker() as follower, FakeBroker() as leader, ClientDriver(flavour, follower.address) as client:
         follower.plan(verbs.Submit, NotLeader(leader=leader.address))
         client.submit_task("mail")
         client.submit_task("mail")
@@ -238,7 +245,7 @@ def test_request_goes_to_the_leader_a_follower_names_and_stays_there(flavour: st
 
 
 def test_wait_follows_the_leader_a_node_names(flavour: str) -> None:
-    with FakeBroker() as follower, FakeBroker() as leader, Driven(flavour, follower.address) as client:
+    with FakeBroker() as follower, FakeBroker() as leader, ClientDriver(flavour, follower.address) as client:
         task_id = client.submit_task("mail")
         leader.tasks.update(follower.tasks)
         follower.plan(verbs.Watch, *[NotLeader(leader=leader.address)] * 100)
@@ -248,7 +255,7 @@ def test_wait_follows_the_leader_a_node_names(flavour: str) -> None:
 
 
 def test_nodes_that_point_at_each_other_do_not_make_the_client_spin(flavour: str) -> None:
-    with FakeBroker() as one, FakeBroker() as two, Driven(flavour, one.address, timeout=0.4) as client:
+    with FakeBroker() as one, FakeBroker() as two, ClientDriver(flavour, one.address, timeout=0.4) as client:
         for here, there in ((one, two), (two, one)):
             here.plan(verbs.GetStats, *[NotLeader(leader=there.address)] * 100)
         with pytest.raises(BrokerUnavailable):
@@ -257,28 +264,36 @@ def test_nodes_that_point_at_each_other_do_not_make_the_client_spin(flavour: str
 
 
 def test_node_that_cannot_serve_is_left_for_the_next(flavour: str) -> None:
-    with FakeBroker() as one, FakeBroker() as two, Driven(flavour, f"{one.address},{two.address}") as client:
+    with (
+        FakeBroker() as one,
+        FakeBroker() as two,
+        ClientDriver(flavour, f"{one.address},{two.address}") as client,
+    ):
         one.plan(verbs.Submit, BrokerUnavailable("no majority"))
         client.submit_task("mail")
         assert len(two.order) == 1
 
 
 def test_node_without_room_for_connections_is_left_for_the_next(flavour: str) -> None:
-    with FakeBroker() as one, FakeBroker() as two, Driven(flavour, f"{one.address},{two.address}") as client:
+    with (
+        FakeBroker() as one,
+        FakeBroker() as two,
+        ClientDriver(flavour, f"{one.address},{two.address}") as client,
+    ):
         one.refuse_hello = TooManyConnections("full house")
         client.ping()
         assert two.count(verbs.Ping) == 1
 
 
 def test_brokers_without_room_are_named_so_when_the_time_is_up(flavour: str) -> None:
-    with FakeBroker() as one, Driven(flavour, one.address, timeout=1.0) as client:
+    with FakeBroker() as one, ClientDriver(flavour, one.address, timeout=1.0) as client:
         one.refuse_hello = TooManyConnections("full house")
         with pytest.raises(TooManyConnections, match="full house"):
             client.ping()
 
 
 def test_attempt_that_the_deadline_cuts_short_does_not_hide_what_the_broker_said(flavour: str) -> None:
-    with FakeBroker() as one, Driven(flavour, one.address, timeout=1.0) as client:
+    with FakeBroker() as one, ClientDriver(flavour, one.address, timeout=1.0) as client:
         one.refuse_hello = TooManyConnections("full house")
         one.silent_after = 1
         with pytest.raises(TooManyConnections, match="full house"):
@@ -287,7 +302,11 @@ def test_attempt_that_the_deadline_cuts_short_does_not_hide_what_the_broker_said
 
 
 def test_node_that_is_stopping_gets_no_new_requests(flavour: str) -> None:
-    with FakeBroker() as one, FakeBroker() as two, Driven(flavour, f"{one.address},{two.address}") as client:
+    with (
+        FakeBroker() as one,
+        FakeBroker() as two,
+        ClientDriver(flavour, f"{one.address},{two.address}") as client,
+    ):
         client.ping()
         one.push(verbs.Draining(1000, "upgrade"))
         client.ping()  # the async flavours read the push in this turn of their loop, or before it
@@ -296,7 +315,7 @@ def test_node_that_is_stopping_gets_no_new_requests(flavour: str) -> None:
 
 
 def test_client_comes_back_when_the_broker_does(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.submit_task("mail")
         broker.stop()
         timer = threading.Timer(0.3, broker.listen)
@@ -310,7 +329,7 @@ def test_client_comes_back_when_the_broker_does(flavour: str) -> None:
 
 
 def test_wait_goes_on_after_the_connection_was_lost(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         first, second = client.submit_tasks([Task("mail")] * 2)
 
         def meddle() -> None:
@@ -327,7 +346,7 @@ def test_wait_goes_on_after_the_connection_was_lost(flavour: str) -> None:
 
 
 def test_task_that_ended_while_the_connection_was_down_is_not_missed(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
 
         def meddle() -> None:
@@ -343,5 +362,5 @@ def test_task_that_ended_while_the_connection_was_down_is_not_missed(flavour: st
 
 
 def test_wait_without_any_broker_ends_with_timeout_error(flavour: str) -> None:
-    with nobody() as address, Driven(flavour, address) as client, pytest.raises(TimeoutError):
+    with nobody() as address, ClientDriver(flavour, address) as client, pytest.raises(TimeoutError):
         client.wait_for_result(ids.to_text(ids.new_id()), timeout=0.2)

@@ -14,7 +14,7 @@ import uvloop
 from tests.client.fake_broker import WAIT_SECONDS, FakeBroker, Fault
 from tq import ids, verbs
 from tq.client.aio import AsyncClient
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.client.task import Task
 from tq.errors import (
     AuthenticationFailed,
@@ -57,7 +57,7 @@ def outcome_of(future: asyncio.Future[Reply]) -> Reply | BaseException:
 
 def test_requests_of_one_turn_leave_in_one_write_and_are_answered_each_its_own(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         broker.plan(verbs.GetStats, QueueFull("not now", retry_after_ms=5))
         futures = [link.request(each) for each in (verbs.GetHealth(), verbs.GetStats(), verbs.Ping())]
         await asyncio.wait(futures)
@@ -84,7 +84,7 @@ def test_concurrent_submits_of_one_turn_travel_in_one_request(run: Run) -> None:
 
 def test_request_after_submits_of_the_same_turn_arrives_after_them(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         spec = TaskSpec(bytes(16), "mail", b"")
         futures = [link.request(each) for each in (verbs.Submit((spec,)), verbs.GetTask(spec.task_id))]
         await asyncio.wait(futures)
@@ -158,7 +158,7 @@ def test_waits_begun_in_one_turn_share_one_watch(run: Run) -> None:
 def test_lost_connection_settles_every_waiter_by_whether_its_bytes_had_left(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         reasons: list[TqError] = []
-        link = await Link.open(broker.address, on_closed=reasons.append)
+        link = await ClientConnection.open(broker.address, on_closed=reasons.append)
         broker.plan(verbs.GetStats, *[Fault.HOLD] * 100)
         sent = [link.request(verbs.GetStats()) for _ in range(100)]
         await asyncio.to_thread(broker.wait_until, lambda: broker.count(verbs.GetStats) == 100)
@@ -185,7 +185,7 @@ def test_broker_that_hangs_up_tells_the_owner_once_after_the_waiters(run: Run) -
             seen.append(future.done())
             closed.set()
 
-        link = await Link.open(broker.address, on_closed=note)
+        link = await ClientConnection.open(broker.address, on_closed=note)
         future = link.request(verbs.Ping())
         await closed.wait()
         assert seen == [True] and isinstance(future.exception(), OutcomeUnknown)
@@ -198,7 +198,9 @@ def test_refused_hello_raises_and_tells_no_owner(run: Run) -> None:
         broker.refuse_hello = AuthenticationFailed("no")
         reasons: list[TqError] = []
         with pytest.raises(AuthenticationFailed):
-            await Link.open(broker.address, role="worker", token="t", name="n", on_closed=reasons.append)
+            await ClientConnection.open(
+                broker.address, role="worker", token="t", name="n", on_closed=reasons.append
+            )
         assert not reasons and broker.hellos[0].role == "worker"
 
     run(scenario)
@@ -210,14 +212,14 @@ def test_connection_whose_owner_gave_up_in_the_turn_of_the_welcome_is_closed(
     """A deadline that fell into that turn left a connection open that nobody had."""
 
     async def scenario(broker: FakeBroker) -> None:
-        received = Link.data_received
+        received = ClientConnection.data_received
 
-        def receive_and_give_up(link: Link, data: bytes) -> None:
+        def receive_and_give_up(link: ClientConnection, data: bytes) -> None:
             received(link, data)
             opening.cancel()
 
-        monkeypatch.setattr(Link, "data_received", receive_and_give_up)
-        opening = asyncio.create_task(Link.open(broker.address))
+        monkeypatch.setattr(ClientConnection, "data_received", receive_and_give_up)
+        opening = asyncio.create_task(ClientConnection.open(broker.address))
         with pytest.raises(asyncio.CancelledError):
             await opening
         await asyncio.to_thread(broker.wait_until, lambda: broker.hellos and not broker.peers)
@@ -228,7 +230,7 @@ def test_connection_whose_owner_gave_up_in_the_turn_of_the_welcome_is_closed(
 def test_pushes_reach_the_owner(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         came: asyncio.Future[verbs.Push] = asyncio.get_running_loop().create_future()
-        link = await Link.open(broker.address, on_push=came.set_result)
+        link = await ClientConnection.open(broker.address, on_push=came.set_result)
         push = verbs.Abort(((b"1" * 16, 7, "cancelled"),))
         await asyncio.to_thread(broker.push, push)
         assert await came == push
@@ -240,7 +242,7 @@ def test_pushes_reach_the_owner(run: Run) -> None:
 
 def test_request_past_its_deadline_is_unknown_and_the_others_go_on(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         broker.plan(verbs.GetStats, Fault.HOLD, Fault.HOLD)
         now = asyncio.get_running_loop().time()
         long, short = link.request(verbs.GetStats(), now + 9), link.request(verbs.GetStats(), now + 0.05)
@@ -256,7 +258,7 @@ def test_request_past_its_deadline_is_unknown_and_the_others_go_on(run: Run) -> 
 
 def test_request_too_large_for_a_frame_is_refused_and_nothing_else_suffers(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         spec = TaskSpec(b"1" * 16, "t", bytes(limits.FRAME_BYTES_MAX))
         with pytest.raises(PayloadTooLarge):
             await link.request(verbs.Submit((spec,)))
@@ -279,7 +281,7 @@ def test_callers_beyond_what_may_be_in_flight_are_held_back_and_all_are_answered
 
 def test_full_link_refuses_after_the_callers_deadline_and_sends_nothing(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         link.pause_writing()
         with pytest.raises(BrokerUnavailable, match="too slowly"):
             await link.call(verbs.Ping(), asyncio.get_running_loop().time() + 0.05)
@@ -295,7 +297,7 @@ def test_full_link_refuses_after_the_callers_deadline_and_sends_nothing(run: Run
 
 def test_retired_link_answers_what_is_in_flight_and_then_closes(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         broker.plan(verbs.GetStats, Fault.HOLD)
         future = link.request(verbs.GetStats())
         link.retire()
@@ -311,7 +313,7 @@ def test_retired_link_answers_what_is_in_flight_and_then_closes(run: Run) -> Non
 
 def test_cancelled_wait_leaves_nothing_behind_and_the_task_can_be_waited_for_again(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address)
+        link = await ClientConnection.open(broker.address)
         await link.request(verbs.Submit((TaskSpec(b"1" * 16, "t"),)))
         found: dict[bytes, TaskView] = {}
         wait = asyncio.create_task(link.watch([b"1" * 16], found))

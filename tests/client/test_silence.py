@@ -11,11 +11,11 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from lab.processes import wait_until
-from tests.client.driven import FLAVOURS, Driven
+from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import WAIT_SECONDS, FakeBroker, Fault
 from tq import ids, verbs
-from tq.client.backlog import Backlog
-from tq.client.link import Link
+from tq.client.backlog import SendBufferProbe
+from tq.client.link import ClientConnection
 from tq.errors import BrokerUnavailable
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import HelloReceived, RequestReceived
@@ -33,7 +33,7 @@ def test_silent_broker_is_taken_for_dead_and_the_call_goes_to_another(flavour: s
     with (
         FakeBroker() as mute,
         FakeBroker() as other,
-        Driven(flavour, f"{mute.address},{other.address}", keepalive=0.2) as client,
+        ClientDriver(flavour, f"{mute.address},{other.address}", keepalive=0.2) as client,
     ):
         client.ping()
         mute.plan(verbs.Submit, *[Fault.HOLD] * 10)
@@ -47,7 +47,7 @@ def test_leader_that_freezes_is_left_about_as_soon_as_there_is_another(flavour: 
     with (
         FakeBroker() as frozen,
         FakeBroker() as other,
-        Driven(flavour, f"{frozen.address},{other.address}") as client,
+        ClientDriver(flavour, f"{frozen.address},{other.address}") as client,
     ):
         client.ping()
         frozen.plan(verbs.Submit, Fault.HOLD)
@@ -61,7 +61,7 @@ def test_wait_at_a_broker_that_freezes_goes_on_at_another(flavour: str) -> None:
     with (
         FakeBroker() as frozen,
         FakeBroker() as other,
-        Driven(flavour, f"{frozen.address},{other.address}", keepalive=0.2) as client,
+        ClientDriver(flavour, f"{frozen.address},{other.address}", keepalive=0.2) as client,
     ):
         task_id = client.submit_task("mail")
         other.tasks.update(frozen.tasks)
@@ -72,7 +72,7 @@ def test_wait_at_a_broker_that_freezes_goes_on_at_another(flavour: str) -> None:
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_slow_answer_of_a_broker_that_lives_is_waited_for(flavour: str) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address, keepalive=0.1) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address, keepalive=0.1) as client:
         broker.plan(verbs.Backup, Fault.HOLD)
 
         def answer_late() -> None:
@@ -90,7 +90,7 @@ def test_slow_answer_of_a_broker_that_lives_is_waited_for(flavour: str) -> None:
 def test_somebody_who_takes_the_connection_and_says_nothing_may_be_no_broker(flavour: str) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        Driven(flavour, f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
+        ClientDriver(flavour, f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
         pytest.raises(BrokerUnavailable, match="is a tq broker there"),
     ):
         client.stats()
@@ -100,7 +100,7 @@ def test_broker_of_whom_nobody_wants_anything_is_asked_whether_it_lives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(broker: FakeBroker) -> None:
-        link = await Link.open(broker.address, keepalive_s=0.1)
+        link = await ClientConnection.open(broker.address, keepalive_s=0.1)
         await asyncio.to_thread(broker.wait_until, lambda: broker.count(verbs.Ping) == 2)
         broker.plan(verbs.Ping, *[Fault.HOLD] * 10)
         await asyncio.to_thread(broker.wait_until, lambda: not broker.peers)
@@ -143,7 +143,7 @@ def _serve(listener: socket.socket) -> None:
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_broker_that_is_still_being_sent_a_large_payload_is_not_given_up(flavour: str) -> None:
-    with far_broker() as address, Driven(flavour, address, keepalive=KEEPALIVE_SECONDS) as client:
+    with far_broker() as address, ClientDriver(flavour, address, keepalive=KEEPALIVE_SECONDS) as client:
         client.submit_task("mail", PAYLOAD)
 
 
@@ -151,18 +151,18 @@ def test_what_waits_moves_while_the_peer_takes_it_and_not_when_it_stopped() -> N
     with socket.create_server(("127.0.0.1", 0)) as listener:
         sender = socket.create_connection(listener.getsockname())
         peer, _ = listener.accept()
-    backlog = Backlog()
+    backlog = SendBufferProbe()
     with sender, peer:
-        assert not backlog.moves(sender)
+        assert not backlog.is_draining(sender)
         sender.setblocking(False)
         sent = 0
         with suppress(BlockingIOError):
             while True:
                 sent += sender.send(PAYLOAD)
-        until(lambda: not backlog.moves(sender))
+        until(lambda: not backlog.is_draining(sender))
         peer.recv(sent // 2, socket.MSG_WAITALL)
-        until(lambda: backlog.moves(sender))
-        until(lambda: not backlog.moves(sender))
+        until(lambda: backlog.is_draining(sender))
+        until(lambda: not backlog.is_draining(sender))
 
 
 def until(condition: Callable[[], bool]) -> None:

@@ -12,7 +12,7 @@ import pytest
 from tests.client.fake_broker import FakeBroker, Fault
 from tq import ids, verbs
 from tq.client.sync import Client
-from tq.client.sync_link import Link
+from tq.client.sync_link import ClientConnection
 from tq.client.task import Task
 from tq.errors import BrokerUnavailable, OutcomeUnknown
 
@@ -55,7 +55,7 @@ def test_leader_whose_time_is_up_hands_over_to_a_thread_that_still_waits() -> No
 
 def test_lost_connection_wakes_every_thread_with_the_right_outcome() -> None:
     with FakeBroker() as broker, ThreadPoolExecutor(THREADS) as pool:
-        link = Link.open(broker.address)
+        link = ClientConnection.open(broker.address)
         broker.plan(verbs.GetStats, *[Fault.HOLD] * 8)
         calls = [pool.submit(link.call, verbs.GetStats()) for _ in range(8)]
         broker.wait_until(lambda: broker.count(verbs.GetStats) == 8)
@@ -114,7 +114,7 @@ def test_broker_that_hung_up_while_nobody_looked_is_noticed_before_the_next_requ
 
 def test_retired_link_with_nothing_in_flight_closes_at_once() -> None:
     with FakeBroker() as broker:
-        link = Link.open(broker.address)
+        link = ClientConnection.open(broker.address)
         link.retire()
         assert not link.is_open
         link.close()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.driven import FLAVOURS, Driven
+from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import FakeBroker, Fault
 from tq import ids, verbs
 from tq.client.task import Task
@@ -43,7 +43,7 @@ def trusting(certificate: Path) -> ssl.SSLContext:
 def test_large_batches_and_results_pass_and_a_lost_connection_is_made_again(
     flavour: str, at_broker: ssl.SSLContext, trusting: ssl.SSLContext
 ) -> None:
-    with FakeBroker(tls=at_broker) as broker, Driven(flavour, broker.address, tls=trusting) as client:
+    with FakeBroker(tls=at_broker) as broker, ClientDriver(flavour, broker.address, tls=trusting) as client:
         payload = bytes(range(256)) * 12_000
         task_ids = client.submit_tasks([Task("mail", payload)] * 3)
         broker.finish(ids.from_text(task_ids[0]), result=payload)
@@ -54,14 +54,14 @@ def test_large_batches_and_results_pass_and_a_lost_connection_is_made_again(
 
 
 def test_certificate_nobody_vouches_for_is_refused_at_once(flavour: str, at_broker: ssl.SSLContext) -> None:
-    with FakeBroker(tls=at_broker) as broker, Driven(flavour, broker.address, tls=True) as client:
+    with FakeBroker(tls=at_broker) as broker, ClientDriver(flavour, broker.address, tls=True) as client:
         with pytest.raises(AuthenticationFailed, match="certificate"):
             client.ping()
         assert not broker.hellos
 
 
 def test_broker_without_tls_is_not_spoken_to_in_the_clear(flavour: str, trusting: ssl.SSLContext) -> None:
-    with FakeBroker() as broker, Driven(flavour, broker.address, tls=trusting, timeout=0.5) as client:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address, tls=trusting, timeout=0.5) as client:
         with pytest.raises(TqError):
             client.ping()
         assert not broker.hellos
@@ -72,7 +72,7 @@ def test_client_without_tls_is_told_that_the_broker_is_unavailable(
 ) -> None:
     with (
         FakeBroker(tls=at_broker) as broker,
-        Driven(flavour, broker.address, timeout=0.5) as client,
+        ClientDriver(flavour, broker.address, timeout=0.5) as client,
         pytest.raises(BrokerUnavailable),
     ):
         client.ping()

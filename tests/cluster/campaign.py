@@ -15,9 +15,9 @@ from lab.network import Network
 from tests.cluster.clocks import Clocks
 from tests.cluster.faults import Fault
 from tests.cluster.history import History
-from tests.cluster.judge import judge
+from tests.cluster.judge import check_history
 from tests.cluster.register import Register
-from tests.cluster.scene import Disks, Scene, Workers
+from tests.cluster.scene import ClusterTestbed, Disks, Workers
 from tests.cluster.stillness import check_equal
 from tests.cluster.workloads import RECOVERY_SECONDS_MAX, Workloads
 from tq import AsyncClient
@@ -69,11 +69,11 @@ async def run(
             load = Workloads(
                 brokers.addresses, history, random.Random(rng.random()), pause=options.submit_pause
             )
-            scene = Scene(
+            scene = ClusterTestbed(
                 *(brokers, stage.network, workers, history, rng, stage.clocks, operator, load.weigh_down),
                 stage.disks,
             )
-            seats = [stage.network.seat(name) for name in brokers.names]
+            seats = [stage.network.address_of(name) for name in brokers.names]
             loading = asyncio.create_task(load.run(seats, submitters=options.submitters))
             await _strike_on(scene, load, faults, options)
             load.stop()
@@ -90,7 +90,9 @@ def _start(brokers: Brokers) -> None:
     brokers.wait_for_leader()
 
 
-async def _strike_on(scene: Scene, load: Workloads, faults: Mapping[str, Fault], options: Options) -> None:
+async def _strike_on(
+    scene: ClusterTestbed, load: Workloads, faults: Mapping[str, Fault], options: Options
+) -> None:
     end = time.monotonic() + options.seconds
     async with load.client() as client:
         for struck, name in enumerate(_rounds(list(faults), scene.rng)):
@@ -106,7 +108,9 @@ def _rounds(names: list[str], rng: random.Random) -> Iterator[str]:
         yield from rng.sample(names, len(names))
 
 
-async def _strike(name: str, fault: Fault, scene: Scene, load: Workloads, client: AsyncClient) -> None:
+async def _strike(
+    name: str, fault: Fault, scene: ClusterTestbed, load: Workloads, client: AsyncClient
+) -> None:
     history = scene.history
     history.faults[name] += 1
     start = time.monotonic()
@@ -124,11 +128,11 @@ async def _strike(name: str, fault: Fault, scene: Scene, load: Workloads, client
         history.told(f"{name}: again after {found:.2f} s, over after {time.monotonic() - start:.1f} s")
 
 
-async def _judge(scene: Scene, register: Register) -> None:
+async def _judge(scene: ClusterTestbed, register: Register) -> None:
     history, brokers = scene.history, scene.brokers
     history.told("no more faults; judging")
     try:
-        await judge(brokers.addresses, history, register)
+        await check_history(brokers.addresses, history, register)
     except TqError as error:
         history.violated(f"the judge got no answer: {error}")
     scene.workers.close()

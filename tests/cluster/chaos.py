@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.harness import percentile
 from lab.cluster import Brokers
-from lab.gates import Gates
+from lab.gates import ProxyNetwork
 from lab.processes import stop_on_signals
 from tests.cluster import namespaces
 from tests.cluster.campaign import Options, Stage, run
@@ -106,7 +106,7 @@ def _stage(
     """The cluster with everything the machine allows to break, and the faults for it."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     faults = FAULTS | FILE_FAULTS | MEMBER_FAULTS
-    network: Gates | Namespaces
+    network: ProxyNetwork | Namespaces
     disks = None
     if has_namespaces:
         network = Namespaces(names)
@@ -114,7 +114,7 @@ def _stage(
         stack.callback(disks.close)
         faults |= DISK_FAULTS
     else:
-        network = Gates(names, all_doors=True)
+        network = ProxyNetwork(names, all_apis=True)
     stack.callback(network.close)
     clocks = Clocks(directory, names)
     data_dir = disks.data_dir if disks is not None else None

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lab.damage import data_bytes
 from tests.cluster.faults import Fault
-from tests.cluster.scene import Scene
+from tests.cluster.scene import ClusterTestbed
 
 BLOCK_BYTES = 4096
 TAIL_BYTES_MAX = 2000
@@ -19,7 +19,7 @@ HEAVY_BYTES = 24 * 1024**2
 
 
 @asynccontextmanager
-async def damaged(scene: Scene) -> AsyncIterator[bool]:
+async def damaged(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """A file of a node that is down is not what it was. It notices and is rebuilt by its peers, or it did not matter."""
     name, history = scene.any_node(), scene.history
     await scene.kill(name)
@@ -33,7 +33,7 @@ async def damaged(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def wiped(scene: Scene) -> AsyncIterator[bool]:
+async def wiped(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """A node comes back with an empty disk: as another one, that must not vote on what it has forgotten."""
     name = scene.any_node()
     await scene.kill(name)
@@ -87,7 +87,7 @@ def _lose(path: Path, rng: random.Random) -> str:
 
 
 @asynccontextmanager
-async def disk_full(scene: Scene) -> AsyncIterator[bool]:
+async def disk_full(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """A node runs out of room under load. It may stop; it may not go on as if it had written."""
     disks, brokers = scene.disks, scene.brokers
     assert disks is not None
@@ -105,7 +105,9 @@ async def disk_full(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def power_cut(scene: Scene, choose: Callable[[Scene], list[str]]) -> AsyncIterator[bool]:
+async def power_cut(
+    scene: ClusterTestbed, choose: Callable[[ClusterTestbed], list[str]]
+) -> AsyncIterator[bool]:
     """Some nodes lose everything that had not reached their disks, all in the same moment."""
     disks, brokers = scene.disks, scene.brokers
     assert disks is not None
@@ -128,6 +130,6 @@ DISK_FAULTS: dict[str, Fault] = {
     "disk full": disk_full,
     "power cut: one node": partial(power_cut, choose=lambda scene: [scene.any_node()]),
     "power cut: the leader": partial(power_cut, choose=lambda scene: [scene.leader()]),
-    "power cut: a majority": partial(power_cut, choose=Scene.majority),
+    "power cut: a majority": partial(power_cut, choose=ClusterTestbed.majority),
     "power cut: all nodes": partial(power_cut, choose=lambda scene: list(scene.names)),
 }

@@ -15,14 +15,14 @@ from typing import TypeAlias
 
 import grpc
 
-from lab.network import Seat
+from lab.network import NodeAddress
 from tq import ids
 from tq.errors import Outcome
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.task import TaskSpec
 
-Door: TypeAlias = Callable[[Seat, TaskSpec], Outcome | None]
+Door: TypeAlias = Callable[[NodeAddress, TaskSpec], Outcome | None]
 """None = acknowledged."""
 
 CALL_SECONDS = 15.0
@@ -34,7 +34,7 @@ ONCE_AND_DIRECT = (
 )
 
 
-def by_rest(seat: Seat, task: TaskSpec) -> Outcome | None:
+def by_rest(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
     body = {
         "task_id": ids.to_text(task.task_id),
         "task_type": task.task_type,
@@ -54,7 +54,7 @@ def by_rest(seat: Seat, task: TaskSpec) -> Outcome | None:
     return None if response.status in (HTTPStatus.OK, HTTPStatus.CREATED) else Outcome(answer["outcome"])
 
 
-def by_grpc(seat: Seat, task: TaskSpec) -> Outcome | None:
+def by_grpc(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
     spec = pb.TaskSpec(
         task_id=ids.to_text(task.task_id),
         task_type=task.task_type,

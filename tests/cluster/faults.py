@@ -13,12 +13,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import TypeAlias
 
-from lab.network import CLIENTS, Way
+from lab.network import CLIENTS, Direction
 from tests.cluster.partitions import SHAPES, Shape, leaves_majority
-from tests.cluster.scene import Scene
+from tests.cluster.scene import ClusterTestbed
 from tq.broker.foundation import PATIENCE_ELECTIONS
 
-Fault: TypeAlias = Callable[[Scene], AbstractAsyncContextManager[bool]]
+Fault: TypeAlias = Callable[[ClusterTestbed], AbstractAsyncContextManager[bool]]
 
 DEAD_SECONDS_MAX = 2.0
 WORKER_PAUSE_SECONDS = 12.0
@@ -33,7 +33,7 @@ STROBES = 6
 
 
 @asynccontextmanager
-async def killed(scene: Scene, choose: Callable[[Scene], list[str]]) -> AsyncIterator[bool]:
+async def killed(scene: ClusterTestbed, choose: Callable[[ClusterTestbed], list[str]]) -> AsyncIterator[bool]:
     names = choose(scene)
     await scene.kill(*names)
     yield scene.has_majority
@@ -41,7 +41,7 @@ async def killed(scene: Scene, choose: Callable[[Scene], list[str]]) -> AsyncIte
 
 
 @asynccontextmanager
-async def paused(scene: Scene, choose: Callable[[Scene], list[str]]) -> AsyncIterator[bool]:
+async def paused(scene: ClusterTestbed, choose: Callable[[ClusterTestbed], list[str]]) -> AsyncIterator[bool]:
     names = choose(scene)
     scene.brokers.pause(*names)
     try:
@@ -51,7 +51,7 @@ async def paused(scene: Scene, choose: Callable[[Scene], list[str]]) -> AsyncIte
 
 
 @asynccontextmanager
-async def pause_and_kill(scene: Scene) -> AsyncIterator[bool]:
+async def pause_and_kill(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """The schedule that split NATS: one sleeps while another dies and returns, then those two are the majority."""
     sleeper, victim, *others = scene.rng.sample(scene.names, len(scene.names))
     scene.brokers.pause(sleeper)
@@ -70,7 +70,7 @@ async def pause_and_kill(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def partitioned(scene: Scene, shape: Shape, *, resets: bool) -> AsyncIterator[bool]:
+async def partitioned(scene: ClusterTestbed, shape: Shape, *, resets: bool) -> AsyncIterator[bool]:
     leader = scene.brokers.leader()
     ways = shape(scene.names, leader, scene.rng)
     await scene.off(partial(scene.network.cut, ways, resets=resets))
@@ -81,7 +81,7 @@ async def partitioned(scene: Scene, shape: Shape, *, resets: bool) -> AsyncItera
 
 
 @asynccontextmanager
-async def partitioned_and_killed(scene: Scene) -> AsyncIterator[bool]:
+async def partitioned_and_killed(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """The leader is cut off, and one that it had talked to dies."""
     leader = scene.leader()
     victim = scene.rng.choice([name for name in scene.names if name != leader])
@@ -97,7 +97,7 @@ async def partitioned_and_killed(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def follower_deaf(scene: Scene) -> AsyncIterator[bool]:
+async def follower_deaf(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """What it forwards is committed, and it has to answer its callers without ever hearing so."""
     leader = scene.leader()
     deaf = scene.rng.choice([name for name in scene.names if name != leader])
@@ -112,10 +112,12 @@ async def follower_deaf(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def flapping(scene: Scene) -> AsyncIterator[bool]:
+async def flapping(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """A node's links break and come back, again and again."""
     node = scene.leader() if scene.rng.random() < 0.5 else scene.any_node()
-    ways: set[Way] = {way for name in scene.names if name != node for way in ((node, name), (name, node))}
+    ways: set[Direction] = {
+        way for name in scene.names if name != node for way in ((node, name), (name, node))
+    }
     for _ in range(FLAPS):
         resets = scene.rng.random() < 0.5
         await scene.off(partial(scene.network.cut, ways, resets=resets))
@@ -126,7 +128,7 @@ async def flapping(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def slow(scene: Scene) -> AsyncIterator[bool]:
+async def slow(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """Everything to and from a node, or between all nodes, is late."""
     node = scene.any_node()
     others = [*scene.names, CLIENTS]
@@ -141,7 +143,7 @@ async def slow(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def clock_stepped(scene: Scene) -> AsyncIterator[bool]:
+async def clock_stepped(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """The wall clock of a node jumps, and later back."""
     name = scene.leader() if scene.rng.random() < 0.5 else scene.any_node()
     scene.clocks.step(name, scene.rng.choice(CLOCK_STEPS))
@@ -152,7 +154,7 @@ async def clock_stepped(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def clocks_strobed(scene: Scene) -> AsyncIterator[bool]:
+async def clocks_strobed(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """Every clock jumps back and forth by itself."""
     try:
         for _ in range(STROBES):
@@ -166,7 +168,7 @@ async def clocks_strobed(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def rolling_restart(scene: Scene) -> AsyncIterator[bool]:
+async def rolling_restart(scene: ClusterTestbed) -> AsyncIterator[bool]:
     for name in scene.rng.sample(scene.names, len(scene.names)):
         code = await scene.off(scene.brokers.stop, name)
         if code != 0:
@@ -176,14 +178,14 @@ async def rolling_restart(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def worker_killed(scene: Scene) -> AsyncIterator[bool]:
+async def worker_killed(scene: ClusterTestbed) -> AsyncIterator[bool]:
     number = scene.rng.randrange(scene.workers.count)
     await scene.off(scene.workers.kill_and_restart, number)
     yield True
 
 
 @asynccontextmanager
-async def worker_asleep(scene: Scene) -> AsyncIterator[bool]:
+async def worker_asleep(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """Longer than its leases live: what it does when it wakes up comes too late."""
     number = scene.rng.randrange(scene.workers.count)
     scene.workers.send(number, signal.SIGSTOP)
@@ -194,19 +196,19 @@ async def worker_asleep(scene: Scene) -> AsyncIterator[bool]:
         scene.workers.send(number, signal.SIGCONT)
 
 
-def _leader(scene: Scene) -> list[str]:
+def _leader(scene: ClusterTestbed) -> list[str]:
     return [scene.leader()]
 
 
 FAULTS: dict[str, Fault] = {
     "kill one node": partial(killed, choose=lambda scene: [scene.any_node()]),
     "kill the leader": partial(killed, choose=_leader),
-    "kill a minority": partial(killed, choose=Scene.minority),
-    "kill a majority": partial(killed, choose=Scene.majority),
+    "kill a minority": partial(killed, choose=ClusterTestbed.minority),
+    "kill a majority": partial(killed, choose=ClusterTestbed.majority),
     "kill all nodes": partial(killed, choose=lambda scene: list(scene.names)),
     "pause one node": partial(paused, choose=lambda scene: [scene.any_node()]),
     "pause the leader": partial(paused, choose=_leader),
-    "pause a majority": partial(paused, choose=Scene.majority),
+    "pause a majority": partial(paused, choose=ClusterTestbed.majority),
     "pause, kill, change places": pause_and_kill,
     "leader cut off, another killed": partitioned_and_killed,
     **{

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lab.judging import drained, torn, views_of
+from lab.judging import drained, partial_batches, views_of
 from tests.cluster.history import History
 from tests.cluster.register import Register
 from tests.cluster.workloads import QUEUE
@@ -15,7 +15,7 @@ LEFT_MAX = 3
 QUARANTINED = "crashed or lost its worker"
 
 
-async def judge(addresses: str, history: History, register: Register) -> None:
+async def check_history(addresses: str, history: History, register: Register) -> None:
     """Wait until the queue is empty, then compare every task; what is wrong goes to `history.violations`."""
     async with AsyncClient(addresses, timeout=DRAIN_SECONDS_MAX) as client:
         if not await drained(client.call, QUEUE, DRAIN_SECONDS_MAX):
@@ -33,7 +33,7 @@ async def judge(addresses: str, history: History, register: Register) -> None:
         history.violated(f"task {task_id.hex()} was acknowledged and is lost")
     for task_id in history.refused & views.keys():
         history.violated(f"task {task_id.hex()} exists, and its submit was said not to have happened")
-    for violation in torn(history.doubtful_batches, views):
+    for violation in partial_batches(history.doubtful_batches, views):
         history.violated(violation)
     history.counts["unknown outcomes that had happened"] = len(history.doubtful & views.keys())
     for view in views.values():

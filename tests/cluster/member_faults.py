@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from tests.cluster.faults import Fault
-from tests.cluster.scene import Scene
+from tests.cluster.scene import ClusterTestbed
 from tq.errors import TqError
 from tq.verbs import AddNode, RemoveNode, TransferLeadership
 
@@ -16,7 +16,7 @@ CHANGE_SECONDS_MAX = 30.0
 RETRY_SECONDS = 0.5
 
 
-async def _change(scene: Scene, request: AddNode | RemoveNode) -> None:
+async def _change(scene: ClusterTestbed, request: AddNode | RemoveNode) -> None:
     """Ask until it is done: a change may be refused while a node is not connected, or has to wait for the one before."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + CHANGE_SECONDS_MAX
@@ -33,7 +33,7 @@ async def _change(scene: Scene, request: AddNode | RemoveNode) -> None:
 
 
 @asynccontextmanager
-async def leadership_transferred(scene: Scene) -> AsyncIterator[bool]:
+async def leadership_transferred(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """To a node that is named, or to whichever is furthest on; it may be refused, not half done."""
     for _ in range(TRANSFERS):
         target = scene.rng.choice((*scene.names, ""))
@@ -47,7 +47,7 @@ async def leadership_transferred(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def removed_and_added(scene: Scene) -> AsyncIterator[bool]:
+async def removed_and_added(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """A node is taken out of the cluster, dies, and is taken in again with what it had."""
     name = scene.any_node()
     await _change(scene, RemoveNode(name))
@@ -59,7 +59,7 @@ async def removed_and_added(scene: Scene) -> AsyncIterator[bool]:
 
 
 @asynccontextmanager
-async def replaced(scene: Scene) -> AsyncIterator[bool]:
+async def replaced(scene: ClusterTestbed) -> AsyncIterator[bool]:
     """A node dies for good; it is taken out, and a new one is taken in under its name."""
     name = scene.any_node()
     await scene.kill(name)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from lab.network import CLIENTS, Seat, Way
+from lab.network import CLIENTS, Direction, NodeAddress
 from tests.cluster.shell import run, try_to
 
 INSIDE = "CHAOS_INSIDE"
@@ -53,13 +53,13 @@ class Namespaces:
         for node in nodes:
             self._add(node)
 
-    def seat(self, node: str) -> Seat:
+    def address_of(self, node: str) -> NodeAddress:
         address = self._address(node)
-        return Seat(
+        return NodeAddress(
             address, address, TCP_PORT, RAFT_PORT, ("ip", "netns", "exec", node), REST_PORT, GRPC_PORT
         )
 
-    def cut(self, ways: Collection[Way], *, resets: bool) -> None:
+    def cut(self, ways: Collection[Direction], *, resets: bool) -> None:
         self.heal()
         for sender, receiver in ways:
             verdict = "unreachable" if resets else "blackhole"
@@ -68,7 +68,7 @@ class Namespaces:
                 # Both ends lose their connections; not every kernel can.
                 try_to(*_in(receiver), "ss", "-K", "dst", self._seen_by(sender, receiver))
 
-    def slow(self, ways: Collection[Way], seconds: float) -> None:
+    def slow(self, ways: Collection[Direction], seconds: float) -> None:
         """By a bucket that lets one segment pass in that time. All that goes to a node shares it."""
         self.heal()
         rate = f"{int(SEGMENT_BITS / seconds)}bit"

@@ -6,13 +6,13 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import TypeAlias
 
-from lab.network import CLIENTS, Way
+from lab.network import CLIENTS, Direction
 
-Shape: TypeAlias = Callable[[Sequence[str], str, random.Random], set[Way]]
+Shape: TypeAlias = Callable[[Sequence[str], str, random.Random], set[Direction]]
 """(nodes, the leader or "", chance) -> the ways that are cut."""
 
 
-def both_ways(one: Collection[str], other: Collection[str]) -> set[Way]:
+def both_ways(one: Collection[str], other: Collection[str]) -> set[Direction]:
     return {way for a in one for b in other for way in ((a, b), (b, a))}
 
 
@@ -21,28 +21,28 @@ def pick(nodes: Sequence[str], leader: str, rng: random.Random) -> str:
     return leader if leader and rng.random() < 0.5 else rng.choice(nodes)
 
 
-def one_alone(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def one_alone(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     alone = pick(nodes, leader, rng)
     return both_ways([alone], [node for node in nodes if node != alone])
 
 
-def halves(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def halves(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """A minority as large as it can be, with or without the leader."""
     shuffled = rng.sample(nodes, len(nodes))
     return both_ways(shuffled[: len(nodes) // 2], shuffled[len(nodes) // 2 :])
 
 
-def everyone_alone(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def everyone_alone(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     return {(a, b) for a in nodes for b in nodes if a != b}
 
 
-def bridge(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def bridge(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """Two sides that see each other only through one node."""
     middle, *rest = rng.sample(nodes, len(nodes))
     return both_ways(rest[: len(rest) // 2], rest[len(rest) // 2 :])
 
 
-def majority_ring(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def majority_ring(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """Everybody sees a majority, and nobody the same one. Of three nodes this is the bridge."""
     ring = rng.sample(nodes, len(nodes))
     reach = len(nodes) // 4 or 1
@@ -53,25 +53,25 @@ def majority_ring(nodes: Sequence[str], leader: str, rng: random.Random) -> set[
     return {(ring[a], ring[b]) for a, b in far}
 
 
-def deaf(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def deaf(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """One node is heard and hears nothing."""
     node = pick(nodes, leader, rng)
     return {(other, node) for other in nodes if other != node}
 
 
-def mute(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def mute(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """One node hears and is not heard."""
     node = pick(nodes, leader, rng)
     return {(node, other) for other in nodes if other != node}
 
 
-def one_way_link(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def one_way_link(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """A single direction between two nodes."""
     one, other = rng.sample(nodes, 2)
     return {(one, other)}
 
 
-def clients_cut_off(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Way]:
+def clients_cut_off(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
     """A node that its peers see and its clients do not."""
     return both_ways([pick(nodes, leader, rng)], [CLIENTS])
 
@@ -89,7 +89,7 @@ SHAPES: dict[str, Shape] = {
 }
 
 
-def leaves_majority(nodes: Sequence[str], ways: Collection[Way], leader: str) -> bool:
+def leaves_majority(nodes: Sequence[str], ways: Collection[Direction], leader: str) -> bool:
     """Whether clients are served while these ways are cut.
 
     Some node must talk both ways with a majority and with clients. Bridges and rings leave one, though it may take an

@@ -86,7 +86,7 @@ class Workers:
 
 
 @dataclass
-class Scene:
+class ClusterTestbed:
     """disks: None where the machine does not allow to make any."""
 
     brokers: Brokers

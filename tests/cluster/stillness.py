@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from lab.cluster import Brokers
 from tests.cluster.history import History
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.errors import TqError
 from tq.verbs import Cluster, GetCluster
 
@@ -82,7 +82,7 @@ async def _applied(brokers: Brokers) -> set[int]:
 
 async def _applied_by(address: str) -> int:
     try:
-        link = await Link.open(address, timeout_s=CALL_SECONDS)
+        link = await ClientConnection.open(address, timeout_s=CALL_SECONDS)
         try:
             view = await link.request(GetCluster(), asyncio.get_running_loop().time() + CALL_SECONDS)
         finally:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Brokers
-from lab.gates import Gates
+from lab.gates import ProxyNetwork
 from tests.cluster.campaign import Options, Stage, run
 from tests.cluster.clocks import Clocks
 from tests.cluster.doors import DOORS
@@ -28,7 +28,7 @@ FAULTS_LEAST = 10
 @pytest.mark.timeout(SECONDS_MAX)
 def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) -> None:
     print(f"seed {SEED}")
-    with closing(Gates(NODES, all_doors=True)) as network:
+    with closing(ProxyNetwork(NODES, all_apis=True)) as network:
         clocks = Clocks(tmp_path, NODES)
         brokers = Brokers(tmp_path, network, NODES, env=clocks.env, command=clocks.command)
         stage = Stage(tmp_path, brokers, network, clocks)

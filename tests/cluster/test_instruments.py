@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from lab.gates import Gates
+from lab.gates import ProxyNetwork
 from lab.network import CLIENTS
 from tests.cluster.history import History
 from tests.cluster.partitions import SHAPES, leaves_majority
@@ -77,8 +77,8 @@ def test_the_register_takes_growing_tokens_and_tells_of_a_lease_that_two_have() 
 
 
 def test_a_gate_holds_one_way_lets_the_other_pass_and_breaks_both() -> None:
-    with closing(Gates(["n1"])) as gates, socket.socket() as listener:
-        seat = gates.seat("n1")
+    with closing(ProxyNetwork(["n1"])) as gates, socket.socket() as listener:
+        seat = gates.address_of("n1")
         listener.bind((seat.host, seat.tcp_port))
         listener.listen()
         client = socket.create_connection((seat.advertised_host, seat.tcp_port), 10)

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from lab.network import Seat
+from lab.network import NodeAddress
 from tests.cluster.doors import DOORS
 from tests.cluster.history import History
 from tq import AsyncClient, ids
@@ -48,7 +48,7 @@ class Workloads:
     def client(self) -> AsyncClient:
         return AsyncClient(self._addresses, timeout=CALL_SECONDS, keepalive=KEEPALIVE_SECONDS)
 
-    async def run(self, seats: Sequence[Seat], *, submitters: int) -> None:
+    async def run(self, seats: Sequence[NodeAddress], *, submitters: int) -> None:
         """Until `stop`; what has begun by then is ended."""
         rngs = [random.Random(self._rng.random()) for _ in range(submitters + 1)]
         async with asyncio.TaskGroup() as group:
@@ -89,7 +89,7 @@ class Workloads:
                 await self._submit(client, tuple(_task(rng) for _ in range(size)))
                 await asyncio.sleep(self._pause)
 
-    async def _submit_through(self, door: str, seats: Sequence[Seat], rng: random.Random) -> None:
+    async def _submit_through(self, door: str, seats: Sequence[NodeAddress], rng: random.Random) -> None:
         """To any node, which has to find the leader itself."""
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(1) as thread:  # the loop's own few are needed to end a fault

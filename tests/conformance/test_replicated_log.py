@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.replication.live import lonely_raft
+from tests.replication.live import single_node_raft
 from tq.broker.replication.journal import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.replication.log import ReplicatedLog
@@ -45,7 +45,7 @@ class Node:
 
     def _make(self, journal: Journal, disk: DiskThread) -> ReplicatedLog:
         if self._kind == "raft of one":
-            return lonely_raft(journal, disk, self.errors.append)
+            return single_node_raft(journal, disk, self.errors.append)
         relaxed_ms = 20 if "relaxed" in self._kind else None
         return LocalLog(journal, disk, self.errors.append, relaxed_ms=relaxed_ms)
 

@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ALONE, Process, broker_address, start_broker, start_worker
+from lab.processes import TCP_ONLY, Process, broker_address, start_broker, start_worker
 from tests.crash.exact_worker import ExactWorker
 from tests.crash.history import History
-from tests.crash.judge import judge
+from tests.crash.judge import check_history
 from tests.crash.load import SUBMITTERS, WORK, submit_until
 from tq.errors import TqError
 
@@ -25,7 +25,7 @@ EARLY_SECONDS_MAX = 0.4
 WORKER_KILL_SHARE = 0.15
 REAL_WORKERS = 2
 CAPACITY = 32
-BROKER_OPTIONS = ("--queue-depth-threshold", "10000000", *TCP_ALONE)
+BROKER_OPTIONS = ("--queue-depth-threshold", "10000000", *TCP_ONLY)
 
 
 class Campaign:
@@ -124,7 +124,7 @@ async def run(directory: Path, *, kills: int, seed: int, acknowledged: int = 0) 
         stop_submitting.set()
         await asyncio.gather(*submitting)
         try:
-            await judge(running.address, history)
+            await check_history(running.address, history)
         except TqError as error:
             history.violated(f"the judge got no answer: {error}\n{running.last_words()}")
         stop.set()

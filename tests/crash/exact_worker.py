@@ -12,7 +12,7 @@ import time
 from tests.crash.history import History
 from tests.crash.line import DIAL_SECONDS, REQUEST_SECONDS_MAX
 from tq import ids
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.errors import TqError
 from tq.task import Cause
 from tq.verbs import (
@@ -69,7 +69,7 @@ class ExactWorker:
             await self._reached.wait()
 
     async def _serve(self, stop: asyncio.Event) -> None:
-        link = await Link.open(
+        link = await ClientConnection.open(
             self._address, role="worker", on_push=self._pushed, on_closed=lambda _: self._wake.set()
         )
         try:
@@ -82,7 +82,7 @@ class ExactWorker:
         finally:
             link.close()
 
-    async def _register(self, link: Link) -> None:
+    async def _register(self, link: ClientConnection) -> None:
         holds = tuple((item.task_id, item.token) for item in self._held.values())
         register = Register(
             self._session_id,
@@ -125,7 +125,7 @@ class ExactWorker:
             history.violated(f"{len(self._held)} tasks were handed to a worker with {self._capacity} slots")
         history.tokens[task_id] = delivery.token
 
-    async def _settle(self, link: Link) -> None:
+    async def _settle(self, link: ClientConnection) -> None:
         items = tuple(self._held.values())
         if not items:
             return
@@ -140,7 +140,7 @@ class ExactWorker:
                 self._history.completed[item.task_id] = item.result
             self._history.counts["settles accepted" if code == SETTLED_OK else "settles refused"] += 1
 
-    async def _ask(self, link: Link, request: Settle | Register) -> Reply:
+    async def _ask(self, link: ClientConnection, request: Settle | Register) -> Reply:
         """One request that tells the broker of everything held."""
         self._asked_about = len(self._held)
         try:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 
-from lab.judging import Ask, drained, torn, views_of
+from lab.judging import Ask, drained, partial_batches, views_of
 from tests.crash.exact_worker import ExactWorker
 from tests.crash.history import History
 from tests.crash.line import REQUEST_SECONDS_MAX
 from tests.crash.load import ORDERED, WORK
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.task import Cause, State, TaskView
 from tq.verbs import Reply, Request
 
@@ -25,9 +25,9 @@ EXPECTED = {
 }
 
 
-async def judge(address: str, history: History) -> None:
+async def check_history(address: str, history: History) -> None:
     """Wait until the served queue is empty, then compare; what is wrong goes to `history.violations`."""
-    link = await Link.open(address)
+    link = await ClientConnection.open(address)
 
     def ask(request: Request) -> Awaitable[Reply]:
         return link.request(request, asyncio.get_running_loop().time() + REQUEST_SECONDS_MAX)
@@ -51,7 +51,7 @@ async def _compare(ask: Ask, history: History) -> None:
             _judge_task(view, task_type, history)
         elif task_id in history.acknowledged:
             history.violated(f"{task_type} task {task_id.hex()} was acknowledged and is lost")
-    for violation in torn(history.doubtful_batches, views):
+    for violation in partial_batches(history.doubtful_batches, views):
         history.violated(violation)
 
 

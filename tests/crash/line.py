@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.crash.history import History
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.errors import BrokerUnavailable, Outcome, TqError
 from tq.verbs import Reply, Request
 
@@ -15,18 +15,18 @@ REQUEST_SECONDS_MAX = 20.0
 ATTEMPTS_MAX = 500
 
 
-class Line:
+class RawConnection:
     """One client's way to the broker, wherever in its life the broker is."""
 
     def __init__(self, address: str, history: History) -> None:
         self._address = address
         self._history = history
-        self._link: Link | None = None
+        self._link: ClientConnection | None = None
 
     async def call(self, request: Request) -> Reply:
         """One try. Raises what became of it."""
         if self._link is None or not self._link.is_usable:
-            self._link = await Link.open(self._address)
+            self._link = await ClientConnection.open(self._address)
         return await self._link.request(request, asyncio.get_running_loop().time() + REQUEST_SECONDS_MAX)
 
     async def insist(self, request: Request, *, unknown_max: int = ATTEMPTS_MAX) -> Reply:

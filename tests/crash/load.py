@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from tests.crash.history import History
-from tests.crash.line import Line
+from tests.crash.line import RawConnection
 from tq import ids
 from tq.errors import OutcomeUnknown
 from tq.task import PRIORITY_MAX, TaskSpec
@@ -27,26 +27,26 @@ GIVE_UP_SHARE = 0.2
 PAUSE_SECONDS = 0.002
 """Between two submits of one submitter: the load is to keep the broker busy, not to fill the disk."""
 
-Submitter = Callable[[Line, History, random.Random], Awaitable[None]]
+Submitter = Callable[[RawConnection, History, random.Random], Awaitable[None]]
 
 
-async def one(line: Line, history: History, rng: random.Random) -> None:
+async def one(line: RawConnection, history: History, rng: random.Random) -> None:
     await _submit(line, history, rng, (_work_task(rng),))
 
 
-async def batch(line: Line, history: History, rng: random.Random) -> None:
+async def batch(line: RawConnection, history: History, rng: random.Random) -> None:
     tasks = tuple(_work_task(rng) for _ in range(rng.randint(2, BATCH_TASKS_MAX)))
     await _submit(line, history, rng, tasks)
 
 
-async def timed(line: Line, history: History, rng: random.Random) -> None:
+async def timed(line: RawConnection, history: History, rng: random.Random) -> None:
     due_ms = time.time_ns() // 1_000_000 + rng.randint(100, AHEAD_MS_MAX)
     task = TaskSpec(ids.new_id(), "timed", queue=WORK, schedule_at_ms=due_ms)
     history.due_ms[task.task_id] = due_ms
     await _submit(line, history, rng, (task,))
 
 
-async def ordered(line: Line, history: History, rng: random.Random) -> None:
+async def ordered(line: RawConnection, history: History, rng: random.Random) -> None:
     """Never given up, and the next one only after the answer, so that the order is known."""
     task = TaskSpec(ids.new_id(), "ordered", queue=ORDERED, priority=rng.randint(0, PRIORITY_MAX))
     await line.insist(Submit((task,)))
@@ -54,7 +54,7 @@ async def ordered(line: Line, history: History, rng: random.Random) -> None:
     history.ordered.append((-task.priority, len(history.ordered), task.task_id))
 
 
-async def unique(line: Line, history: History, rng: random.Random) -> None:
+async def unique(line: RawConnection, history: History, rng: random.Random) -> None:
     """A key of a fixed few, each time with another id: the answer must be the task that has the key."""
     key = f"key-{rng.randrange(UNIQUE_KEYS_MAX)}"
     task = TaskSpec(ids.new_id(), "held", queue=HELD, unique_key=key)
@@ -72,7 +72,7 @@ async def submit_until(
     stop: asyncio.Event, submitter: Submitter, address: str, history: History, rng: random.Random
 ) -> None:
     """Run one submitter over and over. What it has begun when stop is set, it ends."""
-    line = Line(address, history)
+    line = RawConnection(address, history)
     while not stop.is_set():
         await submitter(line, history, rng)
         await asyncio.sleep(PAUSE_SECONDS)
@@ -85,7 +85,9 @@ def _work_task(rng: random.Random) -> TaskSpec:
     return TaskSpec(task_id, task_type, task_id, queue=WORK, priority=rng.randint(0, PRIORITY_MAX))
 
 
-async def _submit(line: Line, history: History, rng: random.Random, tasks: tuple[TaskSpec, ...]) -> None:
+async def _submit(
+    line: RawConnection, history: History, rng: random.Random, tasks: tuple[TaskSpec, ...]
+) -> None:
     give_up = rng.random() < GIVE_UP_SHARE
     types = {task.task_id: task.task_type for task in tasks}
     try:

@@ -14,7 +14,7 @@ import uvloop
 from tests.doors.double import MemoryBackend
 from tq.broker.access import Access, OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.tcp import TcpDoor
+from tq.broker.api.tcp import TcpServer
 from tq.broker.observe import Observer
 from tq.broker.service import Service
 from tq.clock import SystemClock
@@ -44,7 +44,7 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
 class Serving:
     """What a scenario may look at."""
 
-    door: TcpDoor
+    door: TcpServer
     backend: MemoryBackend
     service: Service
     observer: Observer
@@ -93,7 +93,7 @@ async def serving(
     defects: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
     service = Service(backend, access or OpenAccess(), admission, observer, defects.append)
-    door = TcpDoor(service, admission, observer, SystemClock(), node_id="node1")
+    door = TcpServer(service, admission, observer, SystemClock(), node_id="node1")
     host, port = await door.open("127.0.0.1", 0, tls)
     here = Serving(door, backend, service, observer, host, port, [])
     try:

@@ -8,7 +8,7 @@ from tests.doors.serving import Dialler
 from tests.engine.harness import Engine, spec, with_engine
 from tq.broker.access import OpenAccess
 from tq.broker.admission import MIB, Admission, Limits
-from tq.broker.api.tcp import TcpDoor
+from tq.broker.api.tcp import TcpServer
 from tq.broker.observe import Observer
 from tq.broker.service import Service
 from tq.protocol.events import Welcomed
@@ -23,7 +23,7 @@ def test_peer_that_asks_for_more_than_may_lie_unread_gets_all_and_keeps_its_conn
         [task_id] = await engine.submit(spec(payload=bytes(2 * MIB)))
         admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), Observer()
         service = Service(engine.backend, OpenAccess(), admission, observer, engine.fatal.append)
-        door = TcpDoor(service, admission, observer, engine.clock, node_id="node1")
+        door = TcpServer(service, admission, observer, engine.clock, node_id="node1")
         peer = Dialler(*await asyncio.open_connection(*await door.open("127.0.0.1", 0)))
         try:
             peer.core.start_hello("client")
@@ -36,7 +36,7 @@ def test_peer_that_asks_for_more_than_may_lie_unread_gets_all_and_keeps_its_conn
             write = peer.send(Submit((spec(),)))
             for _ in range(2 * READS):  # others are served meanwhile, and each gives the peer a turn
                 await engine.call(GetTask(task_id))
-            engine.log.let_go()
+            engine.log.commit_held()
 
             assert isinstance(await peer.reply_to(write), Submitted)
             for read in reads:

@@ -13,7 +13,7 @@ import pytest
 from tests.doors.serving import run, serving
 from tq import logs
 from tq.broker.admission import Limits
-from tq.broker.api.tcp import COMPLAINTS_MAX
+from tq.broker.api.tcp import PEER_WARNINGS_MAX
 from tq.errors import BrokerUnavailable, ProtocolError
 from tq.ids import new_id
 from tq.protocol.connection import Connection, Role
@@ -232,7 +232,7 @@ def test_a_slow_frame_that_keeps_its_pace_may_take_longer_than_the_idle_time() -
 def test_a_crowd_of_bad_peers_does_not_flood_the_log() -> None:
     out = StringIO()
     logs.configure("warning", "json", out)
-    bad = 3 * COMPLAINTS_MAX + 5  # two sweeps among them, and one third is still too many
+    bad = 3 * PEER_WARNINGS_MAX + 5  # two sweeps among them, and one third is still too many
 
     async def scenario() -> None:
         async with serving() as here:

@@ -165,7 +165,7 @@ def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
             gone.writer.transport.abort()
             # A connection that is not read is only seen to be gone once it is written to.
             while here.door.is_full:
-                here.door.announce(Draining(1, ""))
+                here.door.broadcast(Draining(1, ""))
                 await asyncio.sleep(0.002)
 
             here.backend.release()

@@ -303,7 +303,7 @@ def test_a_stop_announces_itself_answers_what_is_under_way_and_says_goodbye() ->
 
             here.door.stop_accepting()
             here.service.drain()
-            here.door.announce(DRAINING)
+            here.door.broadcast(DRAINING)
             refused = client.send(submit())
             assert await client.next_push() == DRAINING
             assert isinstance(await client.reply_to(refused), BrokerUnavailable)
@@ -314,8 +314,8 @@ def test_a_stop_announces_itself_answers_what_is_under_way_and_says_goodbye() ->
             assert await waiting
             assert isinstance(await client.reply_to(under_way), Submitted)
 
-            here.door.say_goodbye(BrokerUnavailable("the broker stopped"))
-            emptied = asyncio.ensure_future(here.door.emptied(10_000))
+            here.door.close_connections(BrokerUnavailable("the broker stopped"))
+            emptied = asyncio.ensure_future(here.door.wait_disconnected(10_000))
             error = await client.farewell()
             assert isinstance(error, BrokerUnavailable)
             await client.hang_up()
@@ -331,8 +331,8 @@ def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
         async with serving() as here:
             client = await here.dial()
 
-            here.door.say_goodbye(BrokerUnavailable("the broker stopped"))
-            assert not await here.door.emptied(20)
+            here.door.close_connections(BrokerUnavailable("the broker stopped"))
+            assert not await here.door.wait_disconnected(20)
             await here.door.cut()
 
             assert not here.door.connections_held
@@ -349,7 +349,7 @@ def test_goodbye_reaches_the_others_when_a_peer_has_hung_up_unnoticed(run_on: Ca
         async with serving() as here:
             with socket.create_connection((here.host, here.port)):
                 other = await here.dial()
-            here.door.say_goodbye(BrokerUnavailable("the broker stopped"))
+            here.door.close_connections(BrokerUnavailable("the broker stopped"))
             assert isinstance(await other.farewell(), BrokerUnavailable)
 
     run_on(scenario())

@@ -58,11 +58,11 @@ def test_a_goodbye_is_read_through_tls(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(tls=server_side(certificate)) as here:
             client = await here.dial(tls=client_side(certificate))
-            here.door.say_goodbye(BrokerUnavailable("the broker stopped"))
+            here.door.close_connections(BrokerUnavailable("the broker stopped"))
 
             assert isinstance(await client.farewell(), BrokerUnavailable)
             client.writer.close()
-            assert await here.door.emptied(10_000)
+            assert await here.door.wait_disconnected(10_000)
 
     run(scenario())
 

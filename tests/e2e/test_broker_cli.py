@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import TCP_ALONE, Process, ProcessFailed, broker_address, program, start_broker, wait_until
+from lab.processes import TCP_ONLY, Process, ProcessFailed, broker_address, program, start_broker, wait_until
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import PushReceived, ReplyReceived
 from tq.task import PENDING, TaskSpec, TaskView
@@ -190,7 +190,7 @@ def test_a_port_in_use_is_named_with_what_to_do(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
 
-        with start_broker(tmp_path, *TCP_ALONE, port=port) as process:
+        with start_broker(tmp_path, *TCP_ONLY, port=port) as process:
             assert process.wait() == 69
 
     problem = _cannot_start(process)
@@ -201,7 +201,7 @@ def test_a_port_in_use_is_named_with_what_to_do(tmp_path: Path) -> None:
 def test_a_data_directory_of_another_broker_is_refused_with_its_process_id(
     tmp_path: Path, broker: Process
 ) -> None:
-    with start_broker(tmp_path, *TCP_ALONE, log_path=tmp_path / "second.log") as second:
+    with start_broker(tmp_path, *TCP_ONLY, log_path=tmp_path / "second.log") as second:
         assert second.wait() == 69
 
     assert str(broker.pid) in _cannot_start(second)
@@ -211,7 +211,7 @@ def test_a_data_directory_of_another_broker_is_refused_with_its_process_id(
 def test_a_data_directory_that_is_a_file_is_named_with_what_to_do(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("not a directory")
 
-    with start_broker(tmp_path, *TCP_ALONE) as process:
+    with start_broker(tmp_path, *TCP_ONLY) as process:
         assert process.wait() == 2
 
     problem = _cannot_start(process)
@@ -220,7 +220,7 @@ def test_a_data_directory_that_is_a_file_is_named_with_what_to_do(tmp_path: Path
 
 
 def test_a_host_that_nobody_knows_is_named_with_what_to_do(tmp_path: Path) -> None:
-    with start_broker(tmp_path, *TCP_ALONE, "--host", "no-such-host.invalid") as process:
+    with start_broker(tmp_path, *TCP_ONLY, "--host", "no-such-host.invalid") as process:
         assert process.wait() in (2, 69)
 
     assert "no-such-host.invalid" in _cannot_start(process)
@@ -228,13 +228,13 @@ def test_a_host_that_nobody_knows_is_named_with_what_to_do(tmp_path: Path) -> No
 
 
 def test_a_damaged_store_is_refused_with_its_name_and_a_command_that_helps(tmp_path: Path) -> None:
-    with start_broker(tmp_path, *TCP_ALONE) as process:
+    with start_broker(tmp_path, *TCP_ONLY) as process:
         with Client(broker_address(process)) as client:
             client.ask(Submit((TaskSpec(TASK_ID, "t", b"x" * 1000),)))
         process.stop()
     (tmp_path / "data" / "store" / "CURRENT").unlink()
 
-    with start_broker(tmp_path, *TCP_ALONE) as process:
+    with start_broker(tmp_path, *TCP_ONLY) as process:
         assert process.wait() == 65
 
     problem = _cannot_start(process)
@@ -287,7 +287,7 @@ def _seconds_to_stop(broker: Process) -> float:
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
 def test_what_was_acknowledged_is_there_after_a_restart(tmp_path: Path, end: signal.Signals) -> None:
-    with start_broker(tmp_path, *TCP_ALONE) as process:
+    with start_broker(tmp_path, *TCP_ONLY) as process:
         with Client(broker_address(process)) as client:
             assert isinstance(client.ask(Submit((TaskSpec(TASK_ID, "t", b"kept"),))), Submitted)
         os.kill(process.pid, end)
@@ -297,7 +297,7 @@ def test_what_was_acknowledged_is_there_after_a_restart(tmp_path: Path, end: sig
             process.kill()
             raise
 
-    with start_broker(tmp_path, *TCP_ALONE) as process, Client(broker_address(process)) as client:
+    with start_broker(tmp_path, *TCP_ONLY) as process, Client(broker_address(process)) as client:
         view = client.ask(GetTask(TASK_ID, with_payload=True))
 
     assert isinstance(view, TaskView)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ALONE, broker_address, start_broker
-from tests.client.driven import FLAVOURS, Driven
+from lab.processes import TCP_ONLY, broker_address, start_broker
+from tests.client.driven import FLAVOURS, ClientDriver
 from tq import ids, verbs
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.client.task import Task
 from tq.errors import InvalidStatus, TaskFailed, TaskNotFound
 from tq.task import Cause
@@ -20,7 +20,7 @@ from tq.task import Cause
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ALONE) as process:
+    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ONLY) as process:
         yield broker_address(process)
 
 
@@ -35,7 +35,7 @@ def serve(address: str, task_type: str, count: int) -> None:
                 for task in push.tasks:
                     deliveries.put_nowait(task)
 
-        link = await Link.open(address, role="worker", on_push=take)
+        link = await ClientConnection.open(address, role="worker", on_push=take)
         await link.request(verbs.Register(ids.new_id(), "w1", ("default",), (task_type,), 10))
         for _ in range(count):
             task = await deliveries.get()
@@ -54,7 +54,7 @@ def serve(address: str, task_type: str, count: int) -> None:
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_results_and_failures_of_real_tasks_reach_who_waits(flavour: str, address: str) -> None:
     task_type = f"reverse-{flavour}"
-    with Driven(flavour, address) as client:
+    with ClientDriver(flavour, address) as client:
         task_ids = client.submit_tasks(
             [Task(task_type, b"abc"), Task(task_type, b"fail")] + [Task(task_type, b"x")] * 98
         )
@@ -71,7 +71,7 @@ def test_results_and_failures_of_real_tasks_reach_who_waits(flavour: str, addres
 def test_every_question_and_change_is_understood_by_the_real_broker(
     flavour: str, address: str, tmp_path: Path
 ) -> None:
-    with Driven(flavour, address) as client:
+    with ClientDriver(flavour, address) as client:
         queue = f"changes-{flavour}"
         task_id = client.submit_task(
             "t", queue=queue, unique_key=queue, unique_ttl="1h", delay="1h", metadata={"a": "b"}
@@ -102,12 +102,12 @@ def test_every_question_and_change_is_understood_by_the_real_broker(
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_clients_and_their_waits_outlive_a_killed_broker(flavour: str, tmp_path: Path) -> None:
-    with ReservedPort() as port, start_broker(tmp_path, *TCP_ALONE, port=port.number) as first:
+    with ReservedPort() as port, start_broker(tmp_path, *TCP_ONLY, port=port.number) as first:
         address = broker_address(first)
-        with Driven(flavour, address) as client:
+        with ClientDriver(flavour, address) as client:
             before = client.submit_task("reverse", b"abc")
             first.kill()
-            with start_broker(tmp_path, *TCP_ALONE, port=port.number) as second:
+            with start_broker(tmp_path, *TCP_ONLY, port=port.number) as second:
                 broker_address(second)
                 after = client.submit_task("reverse", b"xyz")
                 serve(address, "reverse", 2)

@@ -75,7 +75,7 @@ class Engine:
         return await asyncio.wait_for(self.begin(request, peer), WAIT_SECONDS)
 
     def begin(self, request: Request, peer: FakePeer | None = None) -> asyncio.Future[Reply]:
-        return begun(self.backend, peer or self.peer, request)
+        return start_request(self.backend, peer or self.peer, request)
 
     async def submit(self, *specs: TaskSpec) -> list[bytes]:
         await self.call(Submit(specs))
@@ -102,7 +102,7 @@ class Engine:
         await self.disk.stop()
 
 
-def begun(backend: Backend, peer: Peer, request: Request) -> asyncio.Future[Reply]:
+def start_request(backend: Backend, peer: Peer, request: Request) -> asyncio.Future[Reply]:
     """Its answer, when it has one; which is once."""
     future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 

@@ -62,7 +62,7 @@ def test_tasks_count_as_waiting_from_their_submit_on_and_once() -> None:
         assert engine.backend.depth == 2, "on its way to the disk"
         second = engine.begin(Submit((spec(),)))
         assert engine.backend.depth == 3
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(first, second)
         assert engine.backend.depth == 3
         engine.log.fails_next = True
@@ -110,7 +110,7 @@ def test_what_arrives_while_an_entry_commits_shares_the_next() -> None:
         first = engine.begin(Submit((spec(),)))
         await asyncio.sleep(0)
         rest = [engine.begin(Submit((spec(),))) for _ in range(50)]
-        engine.log.let_go()
+        engine.log.commit_held()
         replies = await asyncio.gather(first, *rest)
         assert all(isinstance(reply, Submitted) for reply in replies)
         assert engine.log.last_index == 2
@@ -188,7 +188,7 @@ def test_a_due_task_runs_when_its_time_comes() -> None:
         [task_id] = await engine.submit(spec(delay_ms=30))
         assert (await engine.call(GetTask(task_id))).state == SCHEDULED
         engine.clock.advance(31)
-        engine.backend._timekeeper.look()
+        engine.backend._timekeeper.reschedule()
         assert (await worker.delivered(1))[0].task_id == task_id
 
     with_engine(run)
@@ -206,7 +206,7 @@ def test_a_failed_attempt_is_retried_and_then_buried_with_its_history() -> None:
         view = await engine.call(GetTask(task_id))
         assert (view.state, view.status, view.error) == (RETRYING, "failed", "Traceback\nValueError: one")
         engine.clock.advance(20)
-        engine.backend._timekeeper.look()
+        engine.backend._timekeeper.reschedule()
         [second] = await worker.delivered(1)
         waiting = engine.begin(GetTask(task_id, wait_ms=10_000))
         await engine.call(

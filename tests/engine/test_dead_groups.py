@@ -8,19 +8,19 @@ import pytest
 
 from tests.engine.harness import FakePeer
 from tq.broker.engine import dead_groups
-from tq.broker.engine.dead_groups import DeadGroups
-from tq.broker.engine.dead_rows import DeadRow
-from tq.broker.machine.kinds import Kind
+from tq.broker.engine.dead_groups import DeadLetterGrouper
+from tq.broker.engine.dead_rows import DeadLetterRow
+from tq.broker.machine.kinds import ReadyQueue
 from tq.errors import TqError
 from tq.verbs import DeadLetters, GroupDeadLetters, Reply
 
-ROWS = [DeadRow(seq, bytes(16), 1, 1_000, "fatal: x", "fatal: x") for seq in (2, 1)]
+ROWS = [DeadLetterRow(seq, bytes(16), 1, 1_000, "fatal: x", "fatal: x") for seq in (2, 1)]
 
 
 class Rows:
     """`DeadRows` in memory, answered at once. left: what is there; surveyed: the kinds of each step of a survey."""
 
-    def __init__(self, left: list[DeadRow]) -> None:
+    def __init__(self, left: list[DeadLetterRow]) -> None:
         self.left = left
         self.surveyed: list[list[int]] = []
         self.after_walk: Callable[[], None] = lambda: None
@@ -29,14 +29,22 @@ class Rows:
         return ([1] if self.left else [], len(self.left))
 
     def walk(
-        self, kinds: Sequence[int], cursor: int, take: Callable[[list[DeadRow] | TqError], bool], peer: object
+        self,
+        kinds: Sequence[int],
+        cursor: int,
+        take: Callable[[list[DeadLetterRow] | TqError], bool],
+        peer: object,
     ) -> None:
         rows = list(self.left)
         self.after_walk()
         take(rows)
 
     def step(
-        self, kinds: Sequence[int], cursor: int, done: Callable[[list[DeadRow] | TqError], None], peer: None
+        self,
+        kinds: Sequence[int],
+        cursor: int,
+        done: Callable[[list[DeadLetterRow] | TqError], None],
+        peer: None,
     ) -> None:
         self.surveyed.append(list(kinds))
         done([row for row in self.left if not cursor or row.seq < cursor])
@@ -49,17 +57,17 @@ def _few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dead_groups, "QUICK_ROWS", 2)
 
 
-def asked(groups: DeadGroups) -> DeadLetters:
+def asked(groups: DeadLetterGrouper) -> DeadLetters:
     replies: list[Reply | TqError] = []
-    groups.ask(FakePeer(), GroupDeadLetters(), replies.append)
+    groups.get_groups(FakePeer(), GroupDeadLetters(), replies.append)
     (reply,) = replies
     assert isinstance(reply, DeadLetters)
     return reply
 
 
-def groups_over(rows: Rows) -> DeadGroups:
-    kinds = {1: Kind(1, "default", "echo")}
-    return DeadGroups(rows, kinds, lambda: 0, lambda seconds, then: then())  # type: ignore[arg-type]
+def groups_over(rows: Rows) -> DeadLetterGrouper:
+    kinds = {1: ReadyQueue(1, "default", "echo")}
+    return DeadLetterGrouper(rows, kinds, lambda: 0, lambda seconds, then: then())  # type: ignore[arg-type]
 
 
 def test_nothing_is_surveyed_when_all_have_gone_since_the_survey_whose_answer_is_told() -> None:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
-from tq.broker.engine.deliveries import PORTION_BYTES, RENEW_MS
+from tq.broker.engine.deliveries import CHUNK_BYTES, RENEW_MS
 from tq.ids import new_id
 from tq.task import lease_ms
 from tq.verbs import (
@@ -23,7 +23,7 @@ from tq.verbs import (
     SettleItem,
 )
 
-LONG = b"p" * PORTION_BYTES
+LONG = b"p" * CHUNK_BYTES
 """One fills a portion."""
 SESSION = new_id()
 
@@ -59,14 +59,14 @@ async def leased(engine: Engine, count: int, **fields: object) -> tuple[Reader, 
 @pytest.mark.parametrize("small", [0, 1, 40], ids=["long", "one-small", "many-small"])
 def test_a_large_lease_comes_in_portions_and_in_order(small: int) -> None:
     async def run(engine: Engine) -> None:
-        sizes = [1] * small + [PORTION_BYTES // 2] * 20
+        sizes = [1] * small + [CHUNK_BYTES // 2] * 20
         task_ids = await engine.submit(*[spec(payload=b"p" * size) for size in sizes])
         worker = await engine.worker(capacity=len(sizes))
         found: list[bytes] = []
         while len(found) < len(task_ids):
             push = await worker.next()
             assert isinstance(push, Deliver)
-            assert sum(len(task.payload) for task in push.tasks[:-1]) < PORTION_BYTES
+            assert sum(len(task.payload) for task in push.tasks[:-1]) < CHUNK_BYTES
             found += ids(list(push.tasks))
         assert found == task_ids
 

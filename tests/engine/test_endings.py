@@ -8,12 +8,12 @@ from threading import Event
 import pytest
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine.endings import PORTION_BYTES, PORTION_TASKS
+from tq.broker.engine.endings import CHUNK_BYTES, CHUNK_TASKS
 from tq.ids import new_id
 from tq.task import Cause
 from tq.verbs import GetTask, ListTasks, Settle, SettleItem, TaskEnded, Watch, Watching
 
-LONG = b"r" * (PORTION_BYTES // 2)
+LONG = b"r" * (CHUNK_BYTES // 2)
 
 
 class SlowPeer(FakePeer):
@@ -44,7 +44,7 @@ async def told(peer: FakePeer) -> list[bytes]:
     return [view.task_id for view in push.tasks]
 
 
-@pytest.mark.parametrize(("count", "portion", "result"), [(7, 2, LONG), (1_200, PORTION_TASKS, b"r")])
+@pytest.mark.parametrize(("count", "portion", "result"), [(7, 2, LONG), (1_200, CHUNK_TASKS, b"r")])
 def test_what_is_too_much_for_one_answer_follows_in_order(count: int, portion: int, result: bytes) -> None:
     async def run(engine: Engine) -> None:
         peer, unknown = FakePeer(), [new_id(), new_id()]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.engine.failing import fail
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine.failures import telling_line
+from tq.broker.engine.failures import summary_line
 from tq.broker.engine.trends import percentile
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
@@ -79,7 +79,7 @@ def test_each_minute_stands_for_itself_and_a_standstill_counts_as_one() -> None:
     clock = ManualClock()
 
     async def scenario(engine: Engine) -> None:
-        turn = engine.backend._operating.turn
+        turn = engine.backend._operating.sample
         turn()
         await engine.submit(spec(), spec())
         clock.advance(MINUTE_MS)
@@ -112,7 +112,7 @@ def test_queues_say_how_quick_they_fill_and_empty() -> None:
         assert (first.queues[0].in_per_minute, first.queues[0].out_per_minute) == (-1, -1)
         for _ in range(4):
             clock.advance(5_000)
-            engine.backend._operating.turn()
+            engine.backend._operating.sample()
         later = await engine.call(GetStats())
         assert isinstance(later, Stats)
         assert (later.queues[0].in_per_minute, later.queues[0].out_per_minute) == (30, 0)
@@ -203,7 +203,7 @@ def test_after_a_restart_failures_begin_with_the_newest_dead_letters() -> None:
     ids=["empty", "first", "traceback"],
 )
 def test_the_telling_line_of_an_error(text: str, line: str) -> None:
-    assert telling_line(text) == line
+    assert summary_line(text) == line
 
 
 # ---------------------------------------------------------------- lists

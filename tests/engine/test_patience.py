@@ -18,7 +18,7 @@ Test = Callable[[Engine], Awaitable[None]]
 @pytest.fixture(autouse=True)
 def _endless_patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is patient waits longer than any test: what ends without company was not patient."""
-    monkeypatch.setattr(proposer, "PATIENCE_SECONDS", 3_600.0)
+    monkeypatch.setattr(proposer, "LINGER_SECONDS", 3_600.0)
 
 
 async def _running(engine: Engine, count: int = 1) -> tuple[FakePeer, list[Delivery]]:
@@ -53,7 +53,7 @@ def test_a_settle_behind_an_entry_in_flight_waits_for_company_too() -> None:
         await asyncio.sleep(0)
         # Before the other task waits: afterwards the slot is wanted.
         settled = engine.begin(_done(delivery), worker)
-        engine.log.let_go()
+        engine.log.commit_held()
         await submitted
         await asyncio.sleep(0.001)
         assert not settled.done()
@@ -102,7 +102,7 @@ def _with_a_call_that_waits_for_the_result() -> Test:
 
 def _with_many_of_its_kind() -> Test:
     async def run(engine: Engine) -> None:
-        worker, deliveries = await _running(engine, proposer.PATIENT_COMMANDS_MAX)
+        worker, deliveries = await _running(engine, proposer.LINGERING_COMMANDS_MAX)
         await asyncio.gather(*(engine.begin(_done(each), worker) for each in deliveries))
 
     return run
@@ -135,7 +135,7 @@ def test_a_stop_sends_patient_settles_on_their_way() -> None:
 
 
 def test_patience_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proposer, "PATIENCE_SECONDS", 0.003)
+    monkeypatch.setattr(proposer, "LINGER_SECONDS", 0.003)
 
     async def run(engine: Engine) -> None:
         worker, [delivery] = await _running(engine)

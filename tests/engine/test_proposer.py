@@ -10,7 +10,7 @@ import pytest
 from tests.engine.harness import Engine, spec, with_engine
 from tq.broker.engine.entries import pack_entry, unpack_entry
 from tq.broker.engine.proposer import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
-from tq.broker.machine.commands import CODE_OF, ForgetTasks, SubmitTasks, Tick
+from tq.broker.machine.commands import COMMAND_CODES, DeleteTasks, SubmitTasks, Tick
 from tq.broker.replication import messages
 from tq.broker.replication.memory import MemoryLog
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged
@@ -26,7 +26,7 @@ def test_an_entry_gathers_no_more_tasks_than_its_bound() -> None:
         await asyncio.sleep(0)
         size = ENTRY_TASKS_MAX // 2
         rest = [engine.begin(Submit(tuple(spec() for _ in range(size)))) for _ in range(3)]
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(first, *rest)
         counts = [len(unpack_entry(data)[1]) for data in engine.log.entries]
         assert counts == [1, 2, 1]
@@ -42,7 +42,7 @@ def test_what_tasks_depend_on_counts_against_the_bound_of_an_entry() -> None:
         await asyncio.sleep(0)
         dependencies = (before,) * (ENTRY_TASKS_MAX // 2 - 1)
         rest = [engine.begin(Submit((spec(dependencies=dependencies),))) for _ in range(3)]
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(first, *rest)
         assert [len(unpack_entry(data)[1]) for data in engine.log.entries] == [1, 1, 2, 1]
 
@@ -56,7 +56,7 @@ def test_an_entry_gathers_no_more_bytes_than_its_bound() -> None:
         await asyncio.sleep(0)
         big = b"x" * (ENTRY_BYTES_MAX // 2)
         rest = [engine.begin(Submit((spec(payload=big),))) for _ in range(3)]
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(first, *rest)
         assert [len(unpack_entry(data)[1]) for data in engine.log.entries] == [1, 2, 1]
 
@@ -79,7 +79,7 @@ def test_results_count_as_well_and_are_no_reason_to_refuse_anybody() -> None:
             engine.begin(Settle((SettleItem(lease.task_id, lease.token, result=result),)), worker)
             for worker, lease in zip(workers, leases, strict=True)
         ]
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(first, *settles)
         assert max(map(len, engine.log.entries)) < ENTRY_BYTES_MAX + 10_000
 
@@ -94,7 +94,7 @@ def test_an_entry_is_never_longer_than_the_log_takes_whatever_its_tasks_hold_bes
         tasks = messages.ENTRY_BYTES_MAX // METADATA_BYTES_MAX // 2
         large = {"text": "x" * (METADATA_BYTES_MAX - 100)}
         rest = [engine.begin(Submit(tuple(spec(metadata=large) for _ in range(tasks)))) for _ in range(3)]
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(first, *rest)
         assert max(map(len, engine.log.entries)) <= messages.ENTRY_BYTES_MAX
         assert sum(len(unpack_entry(data)[1]) for data in engine.log.entries) == 4
@@ -119,7 +119,7 @@ def test_what_was_taken_before_a_stop_is_answered_and_what_comes_after_is_refuse
         await asyncio.sleep(0)
         with pytest.raises(BrokerUnavailable):
             await engine.call(Submit((spec(),)))
-        engine.log.let_go()
+        engine.log.commit_held()
         await stopping
         assert taken.done()
         assert taken.exception() is None
@@ -163,7 +163,7 @@ def test_an_entry_is_the_same_after_its_way_through_bytes() -> None:
 
 def test_an_entry_that_names_no_state_forgets_whatever_has_ended() -> None:
     data = msgpack.packb((1, 42, [(10, [b"i" * 16])]))
-    assert unpack_entry(data) == (42, [ForgetTasks((b"i" * 16,), 0)])
+    assert unpack_entry(data) == (42, [DeleteTasks((b"i" * 16,), 0)])
 
 
 def test_an_entry_of_another_release_is_refused_by_name() -> None:
@@ -172,13 +172,13 @@ def test_an_entry_of_another_release_is_refused_by_name() -> None:
     with pytest.raises(StoreDamaged, match="format 99"):
         unpack_entry(bytes(data))
     with pytest.raises(StoreDamaged, match="command 120"):
-        unpack_entry(pack_entry(0, [Tick()]).replace(bytes([CODE_OF[Tick]]), bytes([120])))
+        unpack_entry(pack_entry(0, [Tick()]).replace(bytes([COMMAND_CODES[Tick]]), bytes([120])))
     with pytest.raises(StoreDamaged, match="cannot be read"):
         unpack_entry(b"\xc1")
 
 
 def test_command_codes_are_never_reused() -> None:
-    assert {kind.__name__: code for kind, code in CODE_OF.items()} == {
+    assert {kind.__name__: code for kind, code in COMMAND_CODES.items()} == {
         "SubmitTasks": 1,
         "OpenSession": 2,
         "CloseSession": 3,

@@ -9,8 +9,8 @@ import pytest
 from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
 from tq.broker.engine.entries import unpack_entry
 from tq.broker.engine.old_tasks import STEP_ROWS
-from tq.broker.engine.purges import PORTION_TASKS
-from tq.broker.machine.commands import ForgetTasks
+from tq.broker.engine.purges import DELETE_CHUNK_TASKS
+from tq.broker.machine.commands import DeleteTasks
 from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, TaskView
 from tq.verbs import (
     Cancel,
@@ -40,7 +40,7 @@ async def completed_meanwhile(
     changing = engine.begin(request)
     await engine.call(ListTasks())  # behind the search
     assert not changing.done()
-    engine.log.let_go()
+    engine.log.commit_held()
     await asyncio.wait_for(asyncio.gather(leasing, completing), WAIT_SECONDS)
     return await asyncio.wait_for(changing, WAIT_SECONDS)
 
@@ -104,7 +104,7 @@ def test_tasks_that_depend_on_each_other_are_purged_together() -> None:
 @pytest.mark.parametrize("state", [PENDING, CANCELLED])
 def test_large_purge_lets_others_have_their_turn(state: int) -> None:
     async def run(engine: Engine) -> None:
-        task_ids = await engine.submit(*[spec() for _ in range(2 * PORTION_TASKS + 1)])
+        task_ids = await engine.submit(*[spec() for _ in range(2 * DELETE_CHUNK_TASKS + 1)])
         if state == CANCELLED:
             await asyncio.gather(*[engine.begin(Cancel(task_id)) for task_id in task_ids])
         before = engine.log.last_index
@@ -113,24 +113,24 @@ def test_large_purge_lets_others_have_their_turn(state: int) -> None:
 
         commands = [unpack_entry(data)[1] for data in engine.log.entries[before:]]
         forgotten = [
-            sum(len(one.task_ids) for one in entry if isinstance(one, ForgetTasks)) for entry in commands
+            sum(len(one.task_ids) for one in entry if isinstance(one, DeleteTasks)) for entry in commands
         ]
-        assert [count for count in forgotten if count] == [PORTION_TASKS, PORTION_TASKS, 1]
+        assert [count for count in forgotten if count] == [DELETE_CHUNK_TASKS, DELETE_CHUNK_TASKS, 1]
 
     with_engine(run)
 
 
 def test_purge_that_is_cut_off_says_what_it_has_done() -> None:
     async def run(engine: Engine) -> None:
-        await engine.submit(*[spec() for _ in range(PORTION_TASKS + 1)])
+        await engine.submit(*[spec() for _ in range(DELETE_CHUNK_TASKS + 1)])
         engine.log.holds = True
         purge = engine.begin(Purge(PENDING, limit=10_000))
-        for _ in range(PORTION_TASKS // STEP_ROWS + 2):
+        for _ in range(DELETE_CHUNK_TASKS // STEP_ROWS + 2):
             await engine.call(ListTasks(limit=1))  # behind a step of the search
-        engine.log.let_go()
+        engine.log.commit_held()
         engine.log.fails_next = True
 
-        assert await asyncio.wait_for(purge, WAIT_SECONDS) == Purged(PORTION_TASKS, True)
+        assert await asyncio.wait_for(purge, WAIT_SECONDS) == Purged(DELETE_CHUNK_TASKS, True)
         assert await engine.call(Purge(PENDING)) == Purged(1, False)
 
     with_engine(run)

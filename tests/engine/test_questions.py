@@ -125,7 +125,7 @@ def test_retention_forgets_by_itself() -> None:
         [task_id] = await engine.submit(spec())
         await engine.call(Cancel(task_id))
         engine.clock.advance(1_500)
-        engine.backend._purges.retire()
+        engine.backend._purges.enforce_retention()
         await engine.call(ListTasks())  # behind the search for what is old
         await engine.call(ResumeQueue("default"))  # behind the forgetting, in the log
         assert engine.backend._state.totals[State.CANCELLED] == 0

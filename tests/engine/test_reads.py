@@ -7,7 +7,7 @@ from collections.abc import Callable
 from threading import Event
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine.reads import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, Reads
+from tq.broker.engine.reads import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
 from tq.verbs import ListTasks, TaskPage
@@ -25,7 +25,7 @@ class Asked:
         loop = asyncio.get_running_loop()
         self.disk = DiskThread(loop, lambda error: None)
         self.disk.start()
-        self.reads = Reads(self.disk, self._count, lambda: self.now_ns)
+        self.reads = ReadBatcher(self.disk, self._count, lambda: self.now_ns)
 
     def _count(self) -> None:
         self.batches += 1

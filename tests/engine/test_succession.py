@@ -17,8 +17,8 @@ HOUR_MS = 3_600_000
 
 
 def leads_again(engine: Engine) -> None:
-    engine.backend.lead(False)
-    engine.backend.lead(True)
+    engine.backend.on_leadership_change(False)
+    engine.backend.on_leadership_change(True)
 
 
 @pytest.mark.parametrize("ahead_ms", [HOUR_MS, -HOUR_MS])
@@ -66,11 +66,11 @@ def test_workers_and_waiters_are_let_go_by_a_node_that_leads_no_more() -> None:
         (task_id,) = await engine.submit(spec("unserved"))
         worker, waiter = await engine.worker(), FakePeer()
         await engine.call(Watch((task_id,)), waiter)
-        engine.backend.lead(False)
+        engine.backend.on_leadership_change(False)
         for peer in (worker, waiter):
             assert [type(error) for error in peer.dismissals] == [NotLeader]
         assert not [push for push in worker.pushes if isinstance(push, Deliver)]
-        engine.backend.lead(True)
+        engine.backend.on_leadership_change(True)
 
     with_engine(test)
 

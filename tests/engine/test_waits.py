@@ -71,7 +71,7 @@ def test_a_wait_goes_on_when_its_task_is_retried_before_its_end_is_told(together
         if not together:
             await ended
         retried = engine.begin(Retry(task_id))
-        engine.log.let_go()
+        engine.log.commit_held()
         await asyncio.gather(ended, retried)
         may_read.set()
         [delivery] = await worker.delivered(1)

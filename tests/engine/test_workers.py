@@ -71,11 +71,11 @@ def test_a_worker_that_registers_just_before_its_node_leads_again_keeps_its_slot
     async def run(engine: Engine) -> None:
         session_id = new_id()
         await engine.worker(session_id=session_id)
-        engine.backend.lead(False)
+        engine.backend.on_leadership_change(False)
         # What arrives while an entry of the last term waits for its fate is proposed in the next one.
         worker = FakePeer()
         registering = engine.begin(Register(session_id, "w1", ("default",), ("echo",), capacity=1), worker)
-        engine.backend.lead(True)
+        engine.backend.on_leadership_change(True)
         await registering
         await engine.submit(spec())
         assert len(await worker.delivered(1)) == 1
@@ -89,10 +89,10 @@ def test_a_worker_whose_registration_is_decided_when_its_node_leads_no_more_goes
     async def run(engine: Engine) -> None:
         session_id, worker = new_id(), FakePeer()
         registering = engine.begin(Register(session_id, "w1", ("default",), ("echo",), capacity=1), worker)
-        engine.backend.lead(False)
+        engine.backend.on_leadership_change(False)
         with pytest.raises(NotLeader):
             await registering
-        engine.backend.lead(True)
+        engine.backend.on_leadership_change(True)
         engine.clock.advance(5_000)
         engine.backend._sweep()
         with pytest.raises(LeaseLost):
@@ -344,7 +344,7 @@ def test_a_worker_that_is_back_before_its_old_connection_is_missed_gets_work() -
         registered = engine.begin(Register(session_id, "w1", ("default",), ("echo",), 1, (), 15_000), new)
         await asyncio.sleep(0)
         engine.backend.disconnected(old)
-        engine.log.let_go()
+        engine.log.commit_held()
         await registered
         await engine.submit(spec())
         assert len(await new.delivered(1)) == 1
@@ -383,7 +383,7 @@ def test_a_worker_that_comes_back_in_the_moment_it_is_given_up_is_not() -> None:
         await asyncio.sleep(0)
         engine.clock.advance(6_000)
         engine.backend._sweep()
-        engine.log.let_go()
+        engine.log.commit_held()
         await registered
         await engine.submit(spec())
         assert len(await new.delivered(1)) == 1

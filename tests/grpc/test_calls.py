@@ -46,7 +46,7 @@ def test_submits_that_come_together_share_entries_of_the_log() -> None:
             asked = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(100)]
             await here.until(lambda: here.observer.requests[Submit] == 101)
             here.engine.log.holds = False
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
             await asyncio.gather(*asked)
 
             assert here.engine.log.last_index - before < 50
@@ -67,7 +67,7 @@ def test_a_caller_that_leaves_while_its_submit_is_under_way_leaves_no_call_behin
 
             await here.until(lambda: here.door.calls_count == 0)
             here.engine.log.holds = False
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
             assert await here.client.submit()
 
     run(scenario())
@@ -81,7 +81,7 @@ def test_calls_that_wait_for_long_keep_no_others_out() -> None:
             asked = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
             await here.until(lambda: here.observer.requests[Submit] == count)
             here.engine.log.holds = False
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
 
             assert len(await asyncio.gather(*asked)) == count
 
@@ -111,7 +111,7 @@ def test_one_call_more_than_the_most_is_told_so(monkeypatch: pytest.MonkeyPatch)
             await here.until(lambda: here.door.calls_count == 2)
             error = await refused(here.client.ask(TASK))
             here.engine.log.holds = False
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
             await asyncio.gather(*held)
 
             assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED

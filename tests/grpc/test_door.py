@@ -82,7 +82,7 @@ def test_calls_under_way_are_answered_while_the_door_closes() -> None:
             submitting = asyncio.ensure_future(here.client.submit())
             await here.until(lambda: here.observer.requests[Submit])
             closing = asyncio.ensure_future(here.door.close(5_000))
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
             await closing
 
             assert await submitting

@@ -305,7 +305,7 @@ def test_a_consumer_that_leaves_while_it_registers_leaves_no_worker_behind() -> 
             await here.until(lambda: here.observer.requests[Register] == 1)
             consumer.cancel()
             await here.until(lambda: here.door.calls_count == 0)
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
 
             assert (await here.client.ask(pb.GetStatsRequest())).worker_count == 0
 

@@ -111,7 +111,7 @@ def test_a_job_whose_caller_leaves_while_it_is_taken_goes_to_the_next() -> None:
             await here.until(lambda: here.observer.requests[Claim] == 2)
             leaving.cancel()
             await here.until(lambda: here.door.calls_count == 0)
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
             await here.until_settled(job_id)
 
             job = await dequeue(here)
@@ -129,7 +129,7 @@ def test_a_caller_that_leaves_while_its_session_is_opened_leaves_no_worker_behin
             await here.until(lambda: here.observer.requests[Register] == 1)
             leaving.cancel()
             await here.until(lambda: here.door.calls_count == 0)
-            here.engine.log.let_go()
+            here.engine.log.commit_held()
 
             await until_workers(here, 0)
 

@@ -363,7 +363,7 @@ def test_worker_is_told_that_the_broker_drains_and_then_let_go() -> None:
             delivery = await worker.delivery()
             here.door.stop_accepting()
             here.service.drain()
-            here.door.announce(Draining(2_000, "the broker is stopping"))
+            here.door.broadcast(Draining(2_000, "the broker is stopping"))
             await worker.until(lambda: worker.draining)
             answer = await worker.settle(delivery)
             closing = asyncio.ensure_future(here.door.close(1_000))

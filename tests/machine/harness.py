@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from tq.broker.engine.entries import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row
 from tq.broker.machine.commands import Command
-from tq.broker.machine.effects import Lease, Outcome, Record
-from tq.broker.machine.heads import EndedRecord, Head
+from tq.broker.machine.effects import ApplyResult, DeliverTasks, RowValue
+from tq.broker.machine.heads import EndedRecord, LiveTask
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
-from tq.broker.machine.state import CLASS_OF_STATE, State
+from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import TqError
@@ -25,7 +25,7 @@ class Rows:
     def __init__(self, tables: dict[Table, dict[bytes, bytes]] | None = None) -> None:
         self.tables = tables or {table: {} for table in Table}
 
-    def write(self, outcome: Outcome) -> None:
+    def write(self, outcome: ApplyResult) -> None:
         for table, key, value in pack_writes(outcome.writes):
             if value is None:
                 self.tables[table].pop(key, None)
@@ -57,9 +57,9 @@ class Node:
             for table in RESTORE_ORDER:
                 for key in sorted(rows.tables[table]):
                     self.machine.restore(table, *unpack_row(table, key, rows.tables[table][key]))
-            self.machine.restored()
+            self.machine.finish_restore()
 
-    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> Outcome:
+    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         outcome = self.machine.apply(index, now_ms, commands)
         self.rows.write(outcome)
         for _, key, value in pack_writes([(Table.ENDED, *one) for one in outcome.archived.items()]):
@@ -78,14 +78,14 @@ class Node:
         return node
 
 
-def _forbid_illegal_moves(state: State) -> None:
-    move = state.move
+def _forbid_illegal_moves(state: MachineState) -> None:
+    move = state.transition
 
-    def checked(head: Head, to: int) -> None:
+    def checked(head: LiveTask, to: int) -> None:
         assert to in LEGAL_TRANSITIONS[head.state], f"{head.state} may not become {to}"
         move(head, to)
 
-    state.move = checked  # type: ignore[method-assign, assignment]
+    state.transition = checked  # type: ignore[method-assign, assignment]
 
 
 class Broker:
@@ -100,7 +100,7 @@ class Broker:
     def machine(self) -> Machine:
         return self.node.machine
 
-    def apply(self, *commands: Command) -> Outcome:
+    def apply(self, *commands: Command) -> ApplyResult:
         """Apply the commands as one entry, as it comes back out of the log."""
         self.log.append(pack_entry(self.now_ms, commands))
         outcome = self.node.apply(len(self.log), *unpack_entry(self.log[-1]))
@@ -116,12 +116,12 @@ class Broker:
         return node
 
 
-def said(outcome: Outcome) -> str:
+def describe_result(outcome: ApplyResult) -> str:
     """Everything an entry said, as text: two nodes must say the same."""
     replies = [str(one) if isinstance(one, TqError) else repr(one) for one in outcome.replies]
     effects = [
-        (one[0], [(head.task_id, head.hold, head.attempts) for head in one.heads])
-        if isinstance(one, Lease)
+        (one[0], [(head.task_id, head.lease, head.attempts) for head in one.tasks])
+        if isinstance(one, DeliverTasks)
         else one
         for one in outcome.effects
     ]
@@ -136,19 +136,19 @@ def check_rows(node: Node) -> None:
     state, tables = node.machine.state, node.rows.tables
     index: dict[bytes, bytes] = {}
     live: dict[bytes, bytes] = {}
-    for head in state.heads.values():
-        kind = head.terms.kind.number
-        index[keys.index_key(CLASS_OF_STATE[head.state], kind, head.seq)] = head.task_id
+    for head in state.live_tasks.values():
+        kind = head.policy.kind.number
+        index[keys.index_key(INDEX_CLASS[head.state], kind, head.seq)] = head.task_id
         live.update(
             (key, value) for _, key, value in pack_writes([(Table.LIVE, head.seq, head.record())]) if value
         )
         assert head.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
     counts = {number: [0] * 4 for number in state.kinds_by_number}
-    seqs = {head.seq for head in state.heads.values()}
+    seqs = {head.seq for head in state.live_tasks.values()}
     for task_id in tables[Table.ENDED]:
         record = node.rows.get(task_id)
         assert record is not None
-        index[keys.index_key(CLASS_OF_STATE[record.state], record.kind, record.seq)] = task_id
+        index[keys.index_key(INDEX_CLASS[record.state], record.kind, record.seq)] = task_id
         counts[record.kind][record.state - COMPLETED] += 1
         seqs.add(record.seq)
     assert tables[Table.LIVE] == live
@@ -161,7 +161,7 @@ def check_rows(node: Node) -> None:
     assert {keys.seq_of(key) for key in tables[Table.PAYLOAD]} == seqs
     for table in (Table.EXTRA, Table.RESULT, Table.ATTEMPT):
         assert {keys.seq_of(key) for key in tables[table]} <= seqs
-    small: list[tuple[Table, object, Record]] = []
+    small: list[tuple[Table, object, RowValue]] = []
     small += [(Table.SESSION, session_id, session.record()) for session_id, session in state.sessions.items()]
     small += [(Table.UNIQUE, name, tuple(held)) for name, held in state.unique.items()]
     small += [(Table.QUEUE, name, tuple(pause)) for name, pause in state.pauses.items()]

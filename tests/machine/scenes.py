@@ -8,7 +8,7 @@ from tests.machine.harness import Broker
 from tq.broker.machine.commands import (
     CancelTask,
     CloseSession,
-    ForgetTasks,
+    DeleteTasks,
     ImportTasks,
     OpenSession,
     RetryTask,
@@ -16,8 +16,8 @@ from tq.broker.machine.commands import (
     SubmitTasks,
     Tick,
 )
-from tq.broker.machine.effects import Lease, Outcome, Revoke
-from tq.broker.machine.heads import EndedRecord, Head
+from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
+from tq.broker.machine.heads import EndedRecord, LiveTask
 from tq.task import DEAD_LETTER, Cause, EndedTask, TaskSpec
 from tq.verbs import Reply, Settled, SettleItem
 
@@ -53,16 +53,16 @@ class Scene(Broker):
         queues: tuple[str, ...] = ("default",),
         task_types: tuple[str, ...] = ("send",),
         holds: tuple[tuple[bytes, int], ...] = (),
-    ) -> Outcome:
+    ) -> ApplyResult:
         return self.apply(opening(name, capacity, queues=queues, task_types=task_types, holds=holds))
 
-    def close(self, name: str = "w1", cause: int = Cause.LEASE_LOST) -> Outcome:
+    def close(self, name: str = "w1", cause: int = Cause.LEASE_LOST) -> ApplyResult:
         return self.apply(CloseSession(name.encode(), cause))
 
-    def settle(self, *numbers: int, name: str = "", cause: int = Cause.DONE, **fields: Any) -> Outcome:
+    def settle(self, *numbers: int, name: str = "", cause: int = Cause.DONE, **fields: Any) -> ApplyResult:
         """Settle running tasks with the tokens they run under, by whoever runs them unless a name is given."""
         heads = [self.head(number) for number in numbers]
-        holds = [head.hold for head in heads if head.hold]
+        holds = [head.lease for head in heads if head.lease]
         assert len(holds) == len(heads), "all of them run"
         items = tuple(
             SettleItem(head.task_id, hold.token, int(cause), **fields)
@@ -70,30 +70,30 @@ class Scene(Broker):
         )
         return self.apply(SettleTasks(name.encode() or holds[0].session_id, items))
 
-    def settle_late(self, number: int, token: int, name: str = "w1", cause: int = Cause.DONE) -> Outcome:
+    def settle_late(self, number: int, token: int, name: str = "w1", cause: int = Cause.DONE) -> ApplyResult:
         return self.apply(SettleTasks(name.encode(), (SettleItem(task_id(number), token, int(cause)),)))
 
-    def cancel(self, number: int, *, force: bool = False) -> Outcome:
+    def cancel(self, number: int, *, force: bool = False) -> ApplyResult:
         return self.apply(CancelTask(task_id(number), force))
 
-    def retry(self, number: int, max_retries: int = -1) -> Outcome:
+    def retry(self, number: int, max_retries: int = -1) -> ApplyResult:
         return self.apply(RetryTask(task_id(number), max_retries))
 
-    def forget(self, *numbers: int) -> Outcome:
-        return self.apply(ForgetTasks(tuple(task_id(number) for number in numbers)))
+    def forget(self, *numbers: int) -> ApplyResult:
+        return self.apply(DeleteTasks(tuple(task_id(number) for number in numbers)))
 
     def take_in(self, *tasks: EndedTask) -> Reply | Exception:
         return self.apply(ImportTasks(tasks)).replies[0]
 
-    def wait(self, ms: int) -> Outcome:
+    def wait(self, ms: int) -> ApplyResult:
         """Let time pass and a tick come."""
         self.now_ms += ms
         return self.apply(Tick())
 
     # ------------------------------------------------------------ looking
 
-    def head(self, number: int) -> Head:
-        return self.machine.state.heads[task_id(number)]
+    def head(self, number: int) -> LiveTask:
+        return self.machine.state.live_tasks[task_id(number)]
 
     def record(self, number: int) -> EndedRecord:
         record = self.node.rows.get(task_id(number))
@@ -101,16 +101,16 @@ class Scene(Broker):
         return record
 
     def state(self, number: int) -> int:
-        head = self.machine.state.heads.get(task_id(number))
+        head = self.machine.state.live_tasks.get(task_id(number))
         return self.record(number).state if head is None else head.state
 
     def token(self, number: int) -> int:
-        hold = self.head(number).hold
+        hold = self.head(number).lease
         assert hold is not None, f"task {number} runs"
         return hold.token
 
     def why(self, number: int) -> str:
-        return self.machine.why_waiting(self.head(number))
+        return self.machine.wait_reason(self.head(number))
 
 
 def opening(
@@ -124,29 +124,29 @@ def opening(
     return OpenSession(name.encode(), name, queues, task_types, capacity, holds, "host", 1, "1.0")
 
 
-def leased(outcome: Outcome) -> list[int]:
+def leased(outcome: ApplyResult) -> list[int]:
     """Numbers of the tasks an entry handed out, in order."""
     return [
         int.from_bytes(head.task_id, "big")
         for effect in outcome.effects
-        if isinstance(effect, Lease)
-        for head in effect.heads
+        if isinstance(effect, DeliverTasks)
+        for head in effect.tasks
     ]
 
 
-def leased_to(outcome: Outcome) -> dict[str, list[int]]:
+def leased_to(outcome: ApplyResult) -> dict[str, list[int]]:
     return {
-        effect.session_id.decode(): [int.from_bytes(head.task_id, "big") for head in effect.heads]
+        effect.session_id.decode(): [int.from_bytes(head.task_id, "big") for head in effect.tasks]
         for effect in outcome.effects
-        if isinstance(effect, Lease)
+        if isinstance(effect, DeliverTasks)
     }
 
 
-def revoked(outcome: Outcome) -> list[Revoke]:
-    return [effect for effect in outcome.effects if isinstance(effect, Revoke)]
+def revoked(outcome: ApplyResult) -> list[RevokeLease]:
+    return [effect for effect in outcome.effects if isinstance(effect, RevokeLease)]
 
 
-def codes(outcome: Outcome) -> list[int]:
+def codes(outcome: ApplyResult) -> list[int]:
     """What a settle or an extension, the only command of its entry, was answered item by item."""
     (reply,) = outcome.replies
     assert isinstance(reply, Settled)

@@ -110,7 +110,7 @@ def test_chain_of_ten_thousand_dependents_falls_without_recursion() -> None:
     scene.cancel(1)
 
     assert scene.machine.state.totals[DEAD_LETTER] == 9_999
-    assert scene.machine.state.heads == {} and scene.machine.state.dependents == {}
+    assert scene.machine.state.live_tasks == {} and scene.machine.state.dependents == {}
 
 
 def test_diamond_of_dependents_falls_once(scene: Scene) -> None:

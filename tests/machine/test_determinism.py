@@ -9,19 +9,19 @@ import sys
 
 import pytest
 
-from tests.machine.harness import Node, said
+from tests.machine.harness import Node, describe_result
 from tests.machine.scenes import Scene, opening, past, spec, task_id
 from tq.broker.engine.entries import unpack_entry
 from tq.broker.machine.commands import (
-    CODE_OF,
+    COMMAND_CODES,
     CancelTask,
     ChangeCapacity,
     ClaimTasks,
     CloseSession,
     Command,
+    DeleteTasks,
     DrainSessions,
     ExtendLeases,
-    ForgetTasks,
     ImportTasks,
     OpenSession,
     RetryTask,
@@ -32,7 +32,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
-from tq.broker.machine.state import TERMS_MAX, State
+from tq.broker.machine.state import POLICIES_MAX, MachineState
 from tq.broker.tables import Table
 from tq.task import ENDED_STATES, Cause
 from tq.verbs import SettleItem
@@ -52,7 +52,7 @@ def busy_day(seed: int, entries: int = 150) -> Scene:
 def _command(rng: random.Random, scene: Scene) -> Command:
     state = scene.machine.state
     number, name = rng.randrange(60), rng.choice("abcdef")
-    running = [head for head in state.heads.values() if head.hold]
+    running = [head for head in state.live_tasks.values() if head.lease]
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []
@@ -65,11 +65,11 @@ def _command(rng: random.Random, scene: Scene) -> Command:
         return SubmitTasks((spec(number, dependencies=depend, **fields), spec(number + 100, **fields)))
     if roll < 13 and running:
         head = rng.choice(running)
-        assert head.hold is not None
+        assert head.lease is not None
         if roll == 7:
-            return ExtendLeases(head.hold.session_id, ((head.task_id, head.hold.token, 500),))
+            return ExtendLeases(head.lease.session_id, ((head.task_id, head.lease.token, 500),))
         cause = rng.choice((0, 0, *map(int, Cause)))
-        return SettleTasks(head.hold.session_id, (SettleItem(head.task_id, head.hold.token, cause),))
+        return SettleTasks(head.lease.session_id, (SettleItem(head.task_id, head.lease.token, cause),))
     others: list[Command] = [
         opening(name, rng.randrange(4), queues=tuple(rng.sample("xyz", 2))),
         opening(name, rng.randrange(4), queues=("x", "y", "z")),
@@ -78,7 +78,7 @@ def _command(rng: random.Random, scene: Scene) -> Command:
         ClaimTasks(name.encode(), rng.randrange(3)),
         CancelTask(task_id(number), True),
         RetryTask(task_id(number), -1),
-        ForgetTasks((task_id(number), task_id(number + 100))),
+        DeleteTasks((task_id(number), task_id(number + 100))),
         ImportTasks(
             (past(number, state=rng.choice(ENDED_STATES), queue=rng.choice("xyz"), failures=number % 3),)
         ),
@@ -107,9 +107,9 @@ def test_node_restarted_at_any_point_goes_on_as_if_it_had_not(seed: int) -> None
     restarted: list[Node] = []
     for position, data in enumerate(scene.log):
         entry = unpack_entry(data)
-        word = said(first.apply(position + 1, *entry))
+        word = describe_result(first.apply(position + 1, *entry))
         for node in restarted:
-            assert said(node.apply(position + 1, *unpack_entry(data))) == word
+            assert describe_result(node.apply(position + 1, *unpack_entry(data))) == word
             assert node.machine.digest() == first.machine.digest()
         if position % 10 == 0:
             restarted = [*restarted[-3:], first.restart()]
@@ -151,12 +151,12 @@ def test_numbers_of_commands_in_the_log_never_change() -> None:
         ExtendLeases: 7,
         CancelTask: 8,
         RetryTask: 9,
-        ForgetTasks: 10,
+        DeleteTasks: 10,
         SetPause: 11,
         Tick: 12,
         DrainSessions: 13,
         ImportTasks: 14,
-    } == CODE_OF
+    } == COMMAND_CODES
 
 
 def test_row_of_a_table_that_is_not_state_is_a_broken_invariant() -> None:
@@ -179,18 +179,18 @@ def test_memory_of_terms_is_bounded_and_tasks_alike_share_theirs() -> None:
     scene = Scene()
     scene.node.check_each = False
     scene.submit(spec(1), spec(2))
-    assert scene.head(1).terms is scene.head(2).terms
+    assert scene.head(1).policy is scene.head(2).policy
 
-    scene.submit(*[spec(number + 10, timeout_ms=number + 1) for number in range(TERMS_MAX)])
+    scene.submit(*[spec(number + 10, timeout_ms=number + 1) for number in range(POLICIES_MAX)])
 
-    assert len(scene.machine.state._terms) <= TERMS_MAX
-    assert scene.head(10).terms.timeout_ms == 1
+    assert len(scene.machine.state._terms) <= POLICIES_MAX
+    assert scene.head(10).policy.timeout_ms == 1
 
 
 def test_state_of_a_broken_machine_is_noticed() -> None:
     scene = Scene()
     scene.submit(spec(1))
-    state: State = scene.machine.state
+    state: MachineState = scene.machine.state
     state.totals[0] += 1
 
     with pytest.raises(AssertionError, match="totals"):

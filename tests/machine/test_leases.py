@@ -15,7 +15,7 @@ from tq.broker.machine.commands import (
     SettleTasks,
     SubmitTasks,
 )
-from tq.broker.machine.effects import Dismiss, Revoke
+from tq.broker.machine.effects import NotifyDrain, RevokeLease
 from tq.broker.machine.machine import Machine
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
@@ -235,7 +235,7 @@ def test_cancelled_running_task_frees_its_slot_only_when_its_worker_settles(scen
     outcome = scene.cancel(1, force=True)
 
     assert scene.state(1) == CANCELLED
-    assert revoked(outcome) == [Revoke(b"w1", task_id(1), token, "cancelled")] and leased(outcome) == []
+    assert revoked(outcome) == [RevokeLease(b"w1", task_id(1), token, "cancelled")] and leased(outcome) == []
     assert leased(scene.settle_late(1, token, cause=Cause.CANCELLED)) == [2]
 
 
@@ -269,7 +269,7 @@ def test_taken_slots_outlive_a_restart_of_the_broker(scene: Scene) -> None:
 
 def dismissed(scene: Scene, worker: str) -> list[bytes]:
     outcome = scene.apply(DrainSessions(worker))
-    return [effect.session_id for effect in outcome.effects if isinstance(effect, Dismiss)]
+    return [effect.session_id for effect in outcome.effects if isinstance(effect, NotifyDrain)]
 
 
 def test_drained_worker_is_told_and_handed_nothing_more_whatever_it_asks_for(scene: Scene) -> None:
@@ -326,7 +326,7 @@ def test_drained_worker_that_comes_back_is_told_again_and_one_that_starts_anew_w
     scene.apply(DrainSessions("w1"))
 
     back = scene.open()
-    assert Dismiss(b"w1") in back.effects
+    assert NotifyDrain(b"w1") in back.effects
     assert leased(scene.apply(SubmitTasks((spec(1),)))) == []
 
     assert leased(scene.apply(opening("new")._replace(worker_id="w1"))) == [1]

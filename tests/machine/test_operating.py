@@ -6,7 +6,7 @@ import pytest
 
 from tests.machine.scenes import Scene, leased, past, spec, task_id
 from tq.broker.engine.entries import unpack_attempt, unpack_metadata
-from tq.broker.machine.commands import ChangeCapacity, ForgetTasks, SetPause
+from tq.broker.machine.commands import ChangeCapacity, DeleteTasks, SetPause
 from tq.broker.storage.keys import attempt_key, seq_key
 from tq.broker.tables import Table
 from tq.errors import BadRequest, InvalidStatus, TaskNotFound
@@ -87,7 +87,7 @@ def test_retry_may_raise_max_retries(scene: Scene) -> None:
 
     scene.retry(1, 5)
 
-    assert scene.head(1).terms.max_retries == 5
+    assert scene.head(1).policy.max_retries == 5
 
 
 def test_only_dead_letters_and_cancelled_tasks_can_be_retried(scene: Scene) -> None:
@@ -184,7 +184,7 @@ def test_task_that_ended_otherwise_than_named_is_passed_over(scene: Scene) -> No
     scene.open()
     scene.settle(2)
 
-    assert scene.apply(ForgetTasks((task_id(1), task_id(2)), CANCELLED)).replies == [Purged(1, False)]
+    assert scene.apply(DeleteTasks((task_id(1), task_id(2)), CANCELLED)).replies == [Purged(1, False)]
     assert scene.state(2) == COMPLETED
 
 

@@ -134,7 +134,7 @@ def test_place_of_a_session_that_left_is_taken_by_the_next(scene: Scene) -> None
     scene.open("d")
     scene.open("e")
 
-    places = {key.decode(): one.place for key, one in scene.machine.state.sessions.items()}
+    places = {key.decode(): one.position for key, one in scene.machine.state.sessions.items()}
     assert places == {"a": 0, "c": 2, "d": 1, "e": 3}
 
 
@@ -151,7 +151,7 @@ def test_stale_entries_of_a_bucket_do_not_leak(big: Scene, monkeypatch: pytest.M
 
     kind = big.machine.state.kinds["default", "send"]
 
-    standing = len(kind.buckets[150]) + len(kind.returned[150])
+    standing = len(kind.buckets[150]) + len(kind.requeued[150])
     assert standing <= 20 + 51
     assert leased(big.open(capacity=99)) == [*range(10), *range(1_990, 2_000)]
     big.machine.check()
@@ -165,7 +165,7 @@ def test_dead_waits_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> 
 
     big.apply(*[CancelTask(task_id(number), False) for number in range(490)])
 
-    assert len(big.machine.state.waits.heap) <= 62
+    assert len(big.machine.state.timers.heap) <= 62
     big.machine.check()
 
 
@@ -197,7 +197,7 @@ def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scene) -> None:
     big.submit(*[spec(number, queue=queue) for number, queue in enumerate(queues)])
     calls = 0
 
-    class Counting(kinds.Kind):
+    class Counting(kinds.ReadyQueue):
         __slots__ = ()
 
         def rank(self) -> int:
@@ -223,7 +223,7 @@ def test_hand_backs_of_ten_thousand_tasks_cost_no_search(big: Scene) -> None:
     big.apply(*[CloseSession(name.encode(), Cause.RELEASED) for name in names])
 
     kind = big.machine.state.kinds["default", "send"]
-    assert len(kind.returned[150]) == 10_000 and not kind.buckets[150]
+    assert len(kind.requeued[150]) == 10_000 and not kind.buckets[150]
     assert leased(big.open(capacity=10_000)) == list(range(10_000))
 
 

@@ -11,7 +11,7 @@ from tq.broker.machine.commands import (
     ExtendLeases,
     SettleTasks,
 )
-from tq.broker.machine.effects import Revoke
+from tq.broker.machine.effects import RevokeLease
 from tq.broker.tables import Table
 from tq.retry import CUSTOM, FIXED, LINEAR, RetryPolicy
 from tq.task import (
@@ -238,7 +238,7 @@ def test_expired_lease_returns_task_to_its_queue_and_tells_the_worker(scene: Sce
 
     outcome = scene.wait(1_000)
 
-    assert revoked(outcome) == [Revoke(b"w1", task_id(1), token, "timeout")]
+    assert revoked(outcome) == [RevokeLease(b"w1", task_id(1), token, "timeout")]
     assert scene.state(1) == PENDING
     assert scene.head(1).counters == Counters(timeouts=1)
 

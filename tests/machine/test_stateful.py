@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
-from tests.machine.harness import Broker, Node, said
+from tests.machine.harness import Broker, Node, describe_result
 from tests.machine.model import Model
 from tq.broker.machine.commands import (
     CancelTask,
@@ -19,9 +19,9 @@ from tq.broker.machine.commands import (
     ClaimTasks,
     CloseSession,
     Command,
+    DeleteTasks,
     DrainSessions,
     ExtendLeases,
-    ForgetTasks,
     ImportTasks,
     OpenSession,
     RetryTask,
@@ -30,7 +30,7 @@ from tq.broker.machine.commands import (
     SubmitTasks,
     Tick,
 )
-from tq.broker.machine.effects import Lease, Outcome
+from tq.broker.machine.effects import ApplyResult, DeliverTasks
 from tq.errors import InvalidStatus, LeaseLost, TaskNotFound, WorkerNotFound
 from tq.ids import to_text
 from tq.retry import CUSTOM, EXPONENTIAL, FIXED, LINEAR, RetryPolicy
@@ -92,15 +92,15 @@ class Comparison(RuleBasedStateMachine):
         outcome = self.broker.apply(*self.commands)
         if self.second is not None:
             index = len(self.broker.log)
-            again = said(self.second.apply(index, self.broker.now_ms, self.commands))
-            assert again == said(outcome), "a restored node says the same"
+            again = describe_result(self.second.apply(index, self.broker.now_ms, self.commands))
+            assert again == describe_result(outcome), "a restored node says the same"
             assert self.second.machine.digest() == self.broker.machine.digest()
         for reply, expected, command in zip(outcome.replies, self.expected, self.commands, strict=True):
             assert _in_short(reply, command) == expected
         self.commands, self.expected = [], []
         self.compare(outcome)
 
-    def compare(self, outcome: Outcome) -> None:
+    def compare(self, outcome: ApplyResult) -> None:
         model, state = self.model, self.broker.machine.state
         for head in outcome.ended:
             task = model.tasks.get(head.task_id)
@@ -110,38 +110,38 @@ class Comparison(RuleBasedStateMachine):
         self.compare_leases(outcome)
         assert {
             task_id for task_id, task in model.tasks.items() if task.state < COMPLETED
-        } == state.heads.keys()
+        } == state.live_tasks.keys()
         for task_id, task in model.tasks.items():
-            head_or_record = state.heads.get(task_id) or self.broker.node.rows.get(task_id)
+            head_or_record = state.live_tasks.get(task_id) or self.broker.node.rows.get(task_id)
             assert head_or_record is not None and head_or_record.state == task.state
             assert list(head_or_record.counters or [0] * 6) == task.counts
             assert head_or_record.attempts == task.attempts
-        for head in state.heads.values():
+        for head in state.live_tasks.values():
             assert head.due_ms == (
                 0 if model.tasks[head.task_id].state not in (1, 5) else model.tasks[head.task_id].due_ms
             )
-            assert self.broker.machine.why_waiting(head)
+            assert self.broker.machine.wait_reason(head)
         assert set(state.unique) == set(model.keys)
         for session_id, worker in model.workers.items():
             session = state.sessions[session_id]
-            assert sorted(worker.slots) == sorted([*session.held.items(), *session.zombies])
+            assert sorted(worker.slots) == sorted([*session.held.items(), *session.revoked])
             assert session.credit == worker.credit
 
-    def compare_leases(self, outcome: Outcome) -> None:
+    def compare_leases(self, outcome: ApplyResult) -> None:
         model, token = self.model, len(self.broker.log)
         got: dict[bytes, list[bytes]] = {}
         again: dict[bytes, list[tuple[bytes, int]]] = {}
         for effect in outcome.effects:
-            if not isinstance(effect, Lease):
+            if not isinstance(effect, DeliverTasks):
                 continue
-            for head in effect.heads:
-                assert head.hold is not None and head.hold.session_id == effect.session_id
-                if head.hold.token == token:
+            for head in effect.tasks:
+                assert head.lease is not None and head.lease.session_id == effect.session_id
+                if head.lease.token == token:
                     model.lease(effect.session_id, head.task_id, token)
                     got.setdefault(effect.session_id, []).append(head.task_id)
                     self.leases.append((effect.session_id, head.task_id, token))
                 else:
-                    again.setdefault(effect.session_id, []).append((head.task_id, head.hold.token))
+                    again.setdefault(effect.session_id, []).append((head.task_id, head.lease.token))
         for session_id, task_ids in got.items():
             ranks = [model.tasks[task_id].rank for task_id in task_ids]
             assert ranks == sorted(ranks), "best first"
@@ -292,7 +292,7 @@ class Comparison(RuleBasedStateMachine):
 
     def forget(self, data: st.DataObject, ends: bool) -> None:
         task_ids = tuple(data.draw(st.lists(ids, min_size=1, max_size=6)))
-        self.do(ForgetTasks(task_ids), lambda: self.model.forget(task_ids), ends)
+        self.do(DeleteTasks(task_ids), lambda: self.model.forget(task_ids), ends)
 
     def take_in(self, data: st.DataObject, ends: bool) -> None:
         """Tasks that ended elsewhere."""

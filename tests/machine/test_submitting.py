@@ -6,7 +6,7 @@ import pytest
 
 from tests.machine.scenes import Scene, leased, spec, task_id
 from tq.broker.machine import submit
-from tq.broker.machine.commands import CancelTask, ForgetTasks, RetryTask, SubmitTasks
+from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask, SubmitTasks
 from tq.errors import BadRequest, InvalidStatus
 from tq.ids import to_text
 from tq.task import (
@@ -44,7 +44,7 @@ def test_same_id_again_returns_the_task_that_exists(scene: Scene) -> None:
     reply = scene.submit(spec(1, priority=200), spec(2))
 
     assert reply == Submitted(scene.now_ms, bytes([PENDING, PENDING]), (Existing(0, task_id(1), created_ms),))
-    assert scene.head(1).terms.priority == 7
+    assert scene.head(1).policy.priority == 7
 
 
 def test_id_of_an_ended_task_returns_the_ended_task(scene: Scene) -> None:
@@ -68,7 +68,7 @@ def test_unknown_dependency_refuses_the_whole_batch(scene: Scene) -> None:
     reply = scene.submit(spec(1), spec(2, dependencies=[9]))
 
     assert isinstance(reply, BadRequest) and "tasks[1].dependencies" in reply.text
-    assert not scene.machine.state.heads
+    assert not scene.machine.state.live_tasks
 
 
 def test_dependency_that_comes_later_in_the_batch_is_refused(scene: Scene) -> None:
@@ -107,7 +107,7 @@ def test_unique_key_gives_the_task_that_lives_with_it(scene: Scene) -> None:
     reply = scene.submit(spec(2, unique_key="k"))
 
     assert isinstance(reply, Submitted) and reply.existing[0].task_id == task_id(1)
-    assert task_id(2) not in scene.machine.state.heads
+    assert task_id(2) not in scene.machine.state.live_tasks
 
 
 def test_unique_key_without_ttl_is_free_when_its_task_has_ended(scene: Scene) -> None:
@@ -303,7 +303,7 @@ def test_task_submitted_cancelled_brought_back_and_cancelled_in_one_entry_is_can
 
 def test_task_submitted_cancelled_forgotten_and_submitted_in_one_entry_is_a_new_task(scene: Scene) -> None:
     submit_it = SubmitTasks((spec(1, metadata={"a": "b"}),))
-    scene.apply(submit_it, CancelTask(task_id(1), False), ForgetTasks((task_id(1), task_id(1))), submit_it)
+    scene.apply(submit_it, CancelTask(task_id(1), False), DeleteTasks((task_id(1), task_id(1))), submit_it)
 
     assert scene.state(1) == PENDING
     assert scene.machine.state.totals[CANCELLED] == 0

@@ -44,17 +44,17 @@ def value(found: Values, name: str, **labels: str) -> float:
     return found[name, frozenset(labels.items())]
 
 
-async def ask(port: int, request: bytes) -> tuple[str, dict[str, str], bytes]:
+async def http_request(port: int, request: bytes) -> tuple[str, dict[str, str], bytes]:
     """One request on a connection of its own; the answer as status line, headers, body."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(request)
-        return await read_answer(reader)
+        return await read_response(reader)
     finally:
         writer.close()
 
 
-async def read_answer(reader: asyncio.StreamReader) -> tuple[str, dict[str, str], bytes]:
+async def read_response(reader: asyncio.StreamReader) -> tuple[str, dict[str, str], bytes]:
     async with asyncio.timeout(WAIT_SECONDS):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         status, *lines = head.strip().split("\r\n")

@@ -11,18 +11,25 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open_metrics
 
-from tests.metrics.scrapes import WAIT_SECONDS, ask, read_answer
+from tests.metrics.scrapes import WAIT_SECONDS, http_request, read_response
 from tq import exposition
-from tq.exposition import CONNECTIONS_MAX, CONTENT_TYPE, REQUEST_BYTES_MAX, Gate, MetricsDoor, Refusal
+from tq.exposition import (
+    CONNECTIONS_MAX,
+    CONTENT_TYPE,
+    REQUEST_BYTES_MAX,
+    MetricsServer,
+    ScrapeAuthorizer,
+    ScrapeRejection,
+)
 
 GET = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
-def with_door(scenario: Callable[[int], Awaitable[None]], gate: Gate | None = None) -> None:
+def with_door(scenario: Callable[[int], Awaitable[None]], gate: ScrapeAuthorizer | None = None) -> None:
     async def run() -> None:
         registry = CollectorRegistry()
         Gauge("tq_x", "X.", registry=registry).set(1)
-        door = MetricsDoor(registry, gate)
+        door = MetricsServer(registry, gate)
         _, port = await door.open("127.0.0.1", 0)
         try:
             await scenario(port)
@@ -34,7 +41,7 @@ def with_door(scenario: Callable[[int], Awaitable[None]], gate: Gate | None = No
 
 def test_a_scrape_gets_the_plain_format() -> None:
     async def scenario(port: int) -> None:
-        status, headers, body = await ask(port, GET)
+        status, headers, body = await http_request(port, GET)
         assert status == "HTTP/1.1 200 OK"
         assert headers["content-type"] == CONTENT_TYPE
         assert body.endswith(b"tq_x 1.0\n")
@@ -45,7 +52,7 @@ def test_a_scrape_gets_the_plain_format() -> None:
 def test_a_scrape_that_prefers_openmetrics_gets_it() -> None:
     async def scenario(port: int) -> None:
         accept = b"Accept: application/openmetrics-text;version=1.0.0,text/plain;q=0.5"
-        _, headers, body = await ask(port, b"GET /metrics HTTP/1.1\r\n" + accept + b"\r\n\r\n")
+        _, headers, body = await http_request(port, b"GET /metrics HTTP/1.1\r\n" + accept + b"\r\n\r\n")
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
         assert [family.name for family in parse_open_metrics(body.decode())] == ["tq_x"]
 
@@ -57,10 +64,10 @@ def test_a_connection_serves_scrape_after_scrape() -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for _ in range(3):
             writer.write(GET)
-            status, headers, _ = await read_answer(reader)
+            status, headers, _ = await read_response(reader)
             assert (status, headers["connection"]) == ("HTTP/1.1 200 OK", "keep-alive")
         writer.write(GET.replace(b"Host: x", b"Connection: close"))
-        await read_answer(reader)
+        await read_response(reader)
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         writer.close()
 
@@ -80,7 +87,7 @@ def test_a_connection_serves_scrape_after_scrape() -> None:
 )
 def test_anything_else_is_told_that_there_is_nothing_else(request_line: bytes, status: str) -> None:
     async def scenario(port: int) -> None:
-        answered, _, _ = await ask(port, request_line + b"\r\n\r\n")
+        answered, _, _ = await http_request(port, request_line + b"\r\n\r\n")
         assert answered == f"HTTP/1.1 {status}"
 
     with_door(scenario)
@@ -102,9 +109,13 @@ def test_head_gets_the_headers_only() -> None:
 def test_a_gate_keeps_the_page_from_whoever_it_refuses(method: bytes) -> None:
     asked = []
 
-    async def gate(authorization: str, address: str) -> Refusal | None:
+    async def gate(authorization: str, address: str) -> ScrapeRejection | None:
         asked.append((authorization, address))
-        return None if authorization == "Bearer right" else Refusal(HTTPStatus.UNAUTHORIZED, "who are you?")
+        return (
+            None
+            if authorization == "Bearer right"
+            else ScrapeRejection(HTTPStatus.UNAUTHORIZED, "who are you?")
+        )
 
     async def scenario(port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -116,10 +127,10 @@ def test_a_gate_keeps_the_page_from_whoever_it_refuses(method: bytes) -> None:
             assert await reader.readexactly(len("who are you?\n")) == b"who are you?\n"
 
         writer.write(b"GET /metrics HTTP/1.1\r\nAuthorization: Bearer right\r\n\r\n")
-        status, _, body = await read_answer(reader)
+        status, _, body = await read_response(reader)
         assert (status, body[-8:]) == ("HTTP/1.1 200 OK", b"q_x 1.0\n")
         assert asked == [("Bearer wrong", "127.0.0.1"), ("Bearer right", "127.0.0.1")]
-        assert (await ask(port, b"GET /other HTTP/1.1\r\n\r\n"))[0] == "HTTP/1.1 404 Not Found"
+        assert (await http_request(port, b"GET /other HTTP/1.1\r\n\r\n"))[0] == "HTTP/1.1 404 Not Found"
         writer.close()
 
     with_door(scenario, gate)
@@ -135,7 +146,7 @@ def test_a_request_without_an_end_is_cut_off() -> None:
             rest = b""
         assert rest == b""
         writer.close()
-        assert (await ask(port, GET))[0] == "HTTP/1.1 200 OK"
+        assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
 
     with_door(scenario)
 
@@ -168,16 +179,16 @@ def test_connections_that_say_nothing_do_not_keep_a_scraper_out() -> None:
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
         for reader, writer in held:
             writer.write(GET)
-            await read_answer(reader)
+            await read_response(reader)
         # The first to come speaks again, so the second is the one that has been silent for longest.
         held[0][1].write(GET)
-        await read_answer(held[0][0])
-        assert (await ask(port, GET))[0] == "HTTP/1.1 200 OK"
+        await read_response(held[0][0])
+        assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
         with suppress(ConnectionResetError):
             assert await asyncio.wait_for(held[1][0].read(), WAIT_SECONDS) == b""
         for reader, writer in (held[0], held[2]):
             writer.write(GET)
-            assert (await read_answer(reader))[0] == "HTTP/1.1 200 OK"
+            assert (await read_response(reader))[0] == "HTTP/1.1 200 OK"
         for _, writer in held:
             writer.close()
 
@@ -186,11 +197,11 @@ def test_connections_that_say_nothing_do_not_keep_a_scraper_out() -> None:
 
 async def closed_on() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """A scraper that had its answer when the door closed."""
-    door = MetricsDoor(CollectorRegistry())
+    door = MetricsServer(CollectorRegistry())
     _, port = await door.open("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(GET)
-    await read_answer(reader)
+    await read_response(reader)
     door.close()
     return reader, writer
 

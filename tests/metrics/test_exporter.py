@@ -325,7 +325,7 @@ def test_a_scrape_looks_at_no_task() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(spec(), spec())
         state = engine.backend._state
-        state.heads = _Unwalkable(state.heads)  # type: ignore[assignment]
+        state.live_tasks = _Unwalkable(state.live_tasks)  # type: ignore[assignment]
         exporter = exporter_of(engine)
         engine.store.scan = None  # type: ignore[assignment, method-assign]
 

@@ -9,10 +9,10 @@ import pytest
 from lab.processes import broker_address, start_broker, start_worker
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
 from tests.metrics.logged import Logged, logged
-from tests.worker.harness import bench, run
+from tests.worker.harness import run, running_worker
 from tq import Client, Task
 from tq.errors import TqError
-from tq.floods import KINDS_MAX, LINES_MAX, WINDOW_MS, Flood
+from tq.floods import KINDS_MAX, LINES_MAX, WINDOW_MS, LogThrottle
 from tq.ids import to_text
 from tq.logs import get_logger
 from tq.task import Cause
@@ -30,12 +30,12 @@ LEADING = ["timestamp", "level", "message", "event", "component"]
 
 def test_the_first_lines_of_an_event_are_written_and_the_rest_is_counted() -> None:
     with logged() as kept:
-        flood = Flood(get_logger("test"), 0)
-        let = [flood.lets("error", "e", f"t{number % 2}") for number in range(LINES_MAX + 5)]
-        other = flood.lets("warning", "w", "t0")
-        flood.turn(WINDOW_MS - 1)
+        flood = LogThrottle(get_logger("test"), 0)
+        let = [flood.allows("error", "e", f"t{number % 2}") for number in range(LINES_MAX + 5)]
+        other = flood.allows("warning", "w", "t0")
+        flood.tick(WINDOW_MS - 1)
         assert kept.lines() == []
-        flood.turn(WINDOW_MS)
+        flood.tick(WINDOW_MS)
 
     assert let == [True] * LINES_MAX + [False] * 5
     assert other
@@ -45,22 +45,22 @@ def test_the_first_lines_of_an_event_are_written_and_the_rest_is_counted() -> No
 
 
 def test_a_new_window_lets_lines_through_again() -> None:
-    flood = Flood(get_logger("test"), 0)
+    flood = LogThrottle(get_logger("test"), 0)
     for _ in range(LINES_MAX):
-        flood.lets("warning", "e", "t")
-    assert not flood.lets("warning", "e", "t")
+        flood.allows("warning", "e", "t")
+    assert not flood.allows("warning", "e", "t")
     with logged():
-        flood.turn(WINDOW_MS)
+        flood.tick(WINDOW_MS)
 
-    assert flood.lets("warning", "e", "t")
+    assert flood.allows("warning", "e", "t")
 
 
 def test_kinds_without_number_share_a_name() -> None:
     with logged() as kept:
-        flood = Flood(get_logger("test"), 0)
+        flood = LogThrottle(get_logger("test"), 0)
         for number in range(LINES_MAX + 10 * KINDS_MAX):
-            flood.lets("warning", "e", f"t{number}")
-        flood.turn(WINDOW_MS)
+            flood.allows("warning", "e", f"t{number}")
+        flood.tick(WINDOW_MS)
 
     [line] = kept.lines("lines_withheld")
     assert line["count"] == 10 * KINDS_MAX
@@ -207,7 +207,7 @@ def test_ten_thousand_failures_are_a_few_lines() -> None:
         items = tuple(SettleItem(each.task_id, each.token, int(Cause.ERROR)) for each in deliveries)
         await engine.call(Settle(items), worker)
         engine.clock.advance(1_000)
-        engine.backend._chronicle.turn()
+        engine.backend._chronicle.flush_suppressed()
 
     with logged() as kept:
         with_engine(scenario)
@@ -233,8 +233,8 @@ def failing_app() -> App:
 @pytest.mark.parametrize(("attempt", "level"), [(1, "warning"), (4, "error")])
 def test_a_worker_tells_the_type_of_an_error_and_not_its_text(attempt: int, level: str) -> None:
     async def scenario() -> None:
-        async with bench(failing_app(), WorkerOptions(worker_id="w7")) as it:
-            await it.broker.ending(it.broker.submit("fail", SECRET.encode(), attempt=attempt))
+        async with running_worker(failing_app(), WorkerOptions(worker_id="w7")) as it:
+            await it.broker.settlement(it.broker.submit("fail", SECRET.encode(), attempt=attempt))
 
     with logged() as kept:
         run(scenario())
@@ -247,9 +247,9 @@ def test_a_worker_tells_the_type_of_an_error_and_not_its_text(attempt: int, leve
 
 def test_a_handler_that_always_fails_does_not_flood_the_workers_log() -> None:
     async def scenario() -> None:
-        async with bench(failing_app(), WorkerOptions(concurrency=50)) as it:
+        async with running_worker(failing_app(), WorkerOptions(concurrency=50)) as it:
             for key in [it.broker.submit("fail", b"x") for _ in range(500)]:
-                await it.broker.ending(key)
+                await it.broker.settlement(key)
 
     with logged() as kept:
         run(scenario())
@@ -265,9 +265,9 @@ def test_payloads_that_no_handler_can_read_stay_out_of_the_log() -> None:
     def mail(to: str) -> None: ...
 
     async def scenario() -> None:
-        async with bench(app) as it:
-            await it.broker.ending(it.broker.submit("mail", SECRET.encode()))
-            await it.broker.ending(it.broker.submit("mail", pack_arguments((), {SECRET: 1}, of="mail")))
+        async with running_worker(app) as it:
+            await it.broker.settlement(it.broker.submit("mail", SECRET.encode()))
+            await it.broker.settlement(it.broker.submit("mail", pack_arguments((), {SECRET: 1}, of="mail")))
 
     with logged() as kept:
         run(scenario())

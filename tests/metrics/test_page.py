@@ -17,7 +17,7 @@ from tests.checks.sources import ROOT, text_of
 from tests.engine.harness import Engine, with_engine
 from tests.metrics.scrapes import exporter_of
 from tests.metrics.test_exporter import run_some
-from tests.worker.harness import bench, run
+from tests.worker.harness import run, running_worker
 from tq import exposition
 from tq.broker.measures import DISK_BOUNDS_NS, Histogram, LogMeasures, StoreMeasures
 from tq.broker.metrics.exporter import Exporter
@@ -85,8 +85,8 @@ def exported_by_a_worker() -> dict[str, Described]:
         @app.task(name="job")
         async def job() -> None: ...
 
-        async with bench(app) as it:
-            await it.broker.ending(it.broker.submit("job", pack_arguments((), {}, of="job")))
+        async with running_worker(app) as it:
+            await it.broker.settlement(it.broker.submit("job", pack_arguments((), {}, of="job")))
             return described(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
 
     return run(scenario())

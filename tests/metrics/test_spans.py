@@ -17,17 +17,17 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusCode, TraceFlags
 
 from lab.processes import broker_address, start_broker
-from tests.worker.harness import bench, run
+from tests.worker.harness import run, running_worker
 from tq import AsyncClient, current
 from tq.client.routing import parse_addresses
 from tq.ids import new_id, to_text
-from tq.spans import is_tracing, running, submitting
+from tq.spans import is_tracing, run_span, submit_span
 from tq.task import METADATA_BYTES_MAX, Cause, TaskSpec
 from tq.verbs import Delivery
 from tq.worker.app import App
 from tq.worker.arguments import pack_arguments
 from tq.worker.runtime import Worker, WorkerOptions
-from tq.worker.uplink import Dialing
+from tq.worker.uplink import ConnectOptions
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TRACE_ID, SPAN_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736, 0x00F067AA0BA902B7
@@ -69,7 +69,7 @@ def test_nothing_is_traced_where_a_library_has_imported_it_and_nobody_records(
     asked: list[str] = []
     monkeypatch.setattr(trace, "get_tracer", lambda name, version: asked.append(name))
     task, delivered = spec(), delivery({})
-    with submitting((task,)) as tasks, running(delivered) as ended:
+    with submit_span((task,)) as tasks, run_span(delivered) as ended:
         ended(Cause.DONE)
     assert (tasks, asked) == ((task,), [])
 
@@ -101,7 +101,7 @@ def test_who_records_is_found_where_the_library_keeps_it_elsewhere(
 
 def test_a_submit_is_a_producer_span_whose_trace_goes_with_the_task(spans: InMemorySpanExporter) -> None:
     task = spec(metadata={"user": "7"})
-    with trace.get_tracer("test").start_as_current_span("request") as around, submitting((task,)) as sent:
+    with trace.get_tracer("test").start_as_current_span("request") as around, submit_span((task,)) as sent:
         pass
 
     span = spans.get_finished_spans()[0]
@@ -123,7 +123,7 @@ def test_a_submit_is_a_producer_span_whose_trace_goes_with_the_task(spans: InMem
 
 
 def test_a_batch_is_one_span(spans: InMemorySpanExporter) -> None:
-    with submitting((spec(), spec())) as sent:
+    with submit_span((spec(), spec())) as sent:
         pass
 
     attributes = only(spans).attributes
@@ -133,7 +133,7 @@ def test_a_batch_is_one_span(spans: InMemorySpanExporter) -> None:
 
 
 def test_a_task_with_a_trace_of_its_own_keeps_it(spans: InMemorySpanExporter) -> None:
-    with submitting((spec(metadata={"traceparent": PARENT}),)) as sent:
+    with submit_span((spec(metadata={"traceparent": PARENT}),)) as sent:
         pass
 
     assert sent[0].metadata == {"traceparent": PARENT}
@@ -141,7 +141,7 @@ def test_a_task_with_a_trace_of_its_own_keeps_it(spans: InMemorySpanExporter) ->
 
 def test_a_trace_never_makes_metadata_too_large(spans: InMemorySpanExporter) -> None:
     task = spec(metadata={"large": "x" * (METADATA_BYTES_MAX - 20)})
-    with submitting((task,)) as sent:
+    with submit_span((task,)) as sent:
         pass
 
     assert sent[0] is task
@@ -150,9 +150,9 @@ def test_a_trace_never_makes_metadata_too_large(spans: InMemorySpanExporter) -> 
 def test_with_the_api_alone_the_callers_context_is_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", trace.NoOpTracerProvider())
     remote = NonRecordingSpan(SpanContext(TRACE_ID, SPAN_ID, is_remote=True, trace_flags=TraceFlags(1)))
-    with trace.use_span(remote), submitting((spec(),)) as sent:
+    with trace.use_span(remote), submit_span((spec(),)) as sent:
         pass
-    with submitting((spec(),)) as untraced:
+    with submit_span((spec(),)) as untraced:
         pass
 
     assert sent[0].metadata == {"traceparent": PARENT}
@@ -164,7 +164,7 @@ def test_with_the_api_alone_the_callers_context_is_passed_on(monkeypatch: pytest
 
 def test_an_attempt_is_a_consumer_span_under_the_one_that_submitted_it(spans: InMemorySpanExporter) -> None:
     task = delivery({"traceparent": PARENT, "tracestate": "a=1"})
-    with running(task) as ended:
+    with run_span(task) as ended:
         with trace.get_tracer("test").start_as_current_span("inside"):
             pass
         ended(int(Cause.DONE))
@@ -192,7 +192,7 @@ def test_an_attempt_is_a_consumer_span_under_the_one_that_submitted_it(spans: In
 def test_a_task_without_a_good_trace_begins_one(
     spans: InMemorySpanExporter, metadata: dict[str, str]
 ) -> None:
-    with trace.get_tracer("test").start_as_current_span("around"), running(delivery(metadata)):
+    with trace.get_tracer("test").start_as_current_span("around"), run_span(delivery(metadata)):
         pass
 
     assert spans.get_finished_spans()[0].parent is None
@@ -206,8 +206,8 @@ def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpanExport
         def mail() -> None:
             raise ValueError(SECRET)
 
-        async with bench(app) as it:
-            ending = await it.broker.ending(it.broker.submit("mail", NO_ARGUMENTS))
+        async with running_worker(app) as it:
+            ending = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
             assert ending.cause == Cause.ERROR
 
     run(scenario())
@@ -219,7 +219,7 @@ def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpanExport
 
 
 def test_what_passes_through_leaves_no_text_either(spans: InMemorySpanExporter) -> None:
-    with pytest.raises(ValueError, match=SECRET), running(delivery({})):
+    with pytest.raises(ValueError, match=SECRET), run_span(delivery({})):
         raise ValueError(SECRET)
 
     assert only(spans).name == "tq.run"
@@ -245,9 +245,9 @@ def test_a_tracer_that_fails_costs_no_slot(monkeypatch: pytest.MonkeyPatch) -> N
         @app.task(name="mail")
         async def mail() -> None: ...
 
-        async with bench(app, WorkerOptions(concurrency=1)) as it:
+        async with running_worker(app, WorkerOptions(concurrency=1)) as it:
             for _ in range(2):
-                ending = await it.broker.ending(it.broker.submit("mail", NO_ARGUMENTS))
+                ending = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
                 assert "a tracer that fails" in ending.error
 
     run(scenario())
@@ -268,7 +268,7 @@ def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
         return payload
 
     async def scenario(address: str) -> None:
-        worker = Worker(app, WorkerOptions(), Dialing(parse_addresses(address), "", None))
+        worker = Worker(app, WorkerOptions(), ConnectOptions(parse_addresses(address), "", None))
         async with AsyncClient(address) as client:
             working = asyncio.create_task(worker.run())
             with trace.get_tracer("test").start_as_current_span("request"):

@@ -180,13 +180,13 @@ def test_replies_find_their_requests_in_any_order() -> None:
     pair = open_pair()
     stats, task = pair.peer.send_request(Ping()), pair.peer.send_request(GetTask(b"i" * 16))
     assert pair.to_broker() == [RequestReceived(stats, Ping()), RequestReceived(task, GetTask(b"i" * 16))]
-    assert pair.broker.owed_replies == 2 and pair.peer.awaited_request_ids == [stats, task]
+    assert pair.broker.pending_replies == 2 and pair.peer.awaited_request_ids == [stats, task]
 
     pair.broker.send_reply(task, SHORT_VIEW)
     pair.broker.send_reply(stats, Done())
 
     assert pair.to_peer() == [ReplyReceived(task, SHORT_VIEW), ReplyReceived(stats, Done())]
-    assert pair.broker.owed_replies == 0 and pair.peer.awaited_request_ids == []
+    assert pair.broker.pending_replies == 0 and pair.peer.awaited_request_ids == []
 
 
 def test_error_reply_keeps_class_and_advice() -> None:
@@ -250,7 +250,7 @@ def test_request_over_the_limit_of_unanswered_ones_is_refused() -> None:
     (event,) = pair.broker.receive(Encoder().request(limits.REQUESTS_MAX + 1, Ping()))
 
     assert isinstance(event, RequestRefused) and isinstance(event.error, RateLimited)
-    assert pair.broker.owed_replies == limits.REQUESTS_MAX
+    assert pair.broker.pending_replies == limits.REQUESTS_MAX
 
 
 def test_request_that_cannot_be_encoded_is_refused_before_it_is_sent() -> None:

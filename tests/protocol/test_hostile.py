@@ -14,8 +14,8 @@ from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, ReplyReceived, RequestReceived, RequestRefused
 from tq.protocol.frame_types import FrameType
 from tq.protocol.frames import frame
-from tq.protocol.strangers import recognise, recognise_server
-from tq.protocol.validate import FAULTS_SHOWN_MAX
+from tq.protocol.strangers import detect_client, detect_server
+from tq.protocol.validate import ERRORS_SHOWN_MAX
 from tq.verbs import GetStats, Stats, Watch, Watching
 
 LATIN1_TASK = b"\x92\x01\x91\x93\xc4\x10" + b"i" * 16 + b"\xa4gr\xf6n\xc4\x00"
@@ -96,7 +96,7 @@ def test_stranger_is_recognised_however_the_greeting_is_cut() -> None:
 def test_greeting_of_a_stranger_is_no_length_of_a_frame() -> None:
     """Or else they would be waited for instead of answered."""
     for first in (b"GET ", b"*1\r\n", b"PING", b"\x16\x03\x01\x00", b"HTTP", b"-ERR", b"\x15\x03\x01\x00"):
-        assert recognise(first) or recognise_server(first)
+        assert detect_client(first) or detect_server(first)
         assert int.from_bytes(first, "big") > limits.PEER_FRAME_BYTES_MAX
 
 
@@ -250,7 +250,7 @@ def test_a_frame_with_thousands_of_wrong_fields_is_told_the_first_ones() -> None
 
     text = refusal_of(open_pair(), FrameType.SUBMIT_TASK, msgpack.packb([1, rows]))
 
-    assert text.count("tasks[") == FAULTS_SHOWN_MAX and "tasks[24].task_type" in text
+    assert text.count("tasks[") == ERRORS_SHOWN_MAX and "tasks[24].task_type" in text
 
 
 def test_what_may_be_nothing_is_no_fault_among_faults() -> None:

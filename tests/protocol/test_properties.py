@@ -22,7 +22,7 @@ from tests.protocol.strategies import (
 )
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, PushReceived, ReplyReceived, RequestReceived
-from tq.protocol.fields import Fault
+from tq.protocol.fields import FieldError
 from tq.protocol.frame_types import FrameType
 from tq.protocol.frames import frame
 from tq.protocol.requests import TASK
@@ -168,5 +168,5 @@ def test_long_batch_is_judged_as_its_rows_are(some: list[Any], size: int) -> Non
 def task_or_fault(batch: Sequence[Any]) -> list[Any] | None:
     try:
         return list(TASK.read_column(batch))
-    except Fault:
+    except FieldError:
         return None

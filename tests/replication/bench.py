@@ -11,13 +11,13 @@ from tq.broker.replication.membership import Configuration
 from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.messages import Append, Message, PreVote, PreVoteRequest, Vote
 from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import Link
+from tq.broker.replication.records import EntryId
 
 THREE = Configuration.of({"a": "", "b": "", "c": ""}, {"watcher": ""})
 STEPS_MAX = 1_000
 
 
-class Bench:
+class SingleCore:
     """One core, its time moved by hand, its messages caught."""
 
     def __init__(self, entries: Iterable[tuple[int, bytes]] = (), commit: int = 0) -> None:
@@ -51,7 +51,7 @@ class Bench:
     def on_commit(self, index: int, data: bytes) -> None:
         self.committed.append(data)
 
-    def on_installed(self, link: Link) -> None:
+    def on_installed(self, link: EntryId) -> None:
         """Not looked at."""
 
     def on_role(self, role: str, leader: str, term: int) -> None:
@@ -85,7 +85,11 @@ class Bench:
         prev_term: int | None = None,
     ) -> list[tuple[str, Message]]:
         """As the leader of term, b, would send it if it had what is here up to previous."""
-        link = self.journal.link(previous) if previous <= self.journal.last.index else Link(previous, term, 0)
+        link = (
+            self.journal.entry_id(previous)
+            if previous <= self.journal.last.index
+            else EntryId(previous, term, 0)
+        )
         message = Append(
             term, 7, previous, link.term if prev_term is None else prev_term, link.crc, commit, tuple(entries)
         )

@@ -14,17 +14,17 @@ from lab.ports import ReservedPort
 from tq.broker.replication.journal import Journal
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.messages import Message
-from tq.broker.replication.peer_book import PeerBook
+from tq.broker.replication.peer_book import PeerDisks
 from tq.broker.replication.peer_security import PeerSecurity
-from tq.broker.replication.ports import RaftTimes, SnapshotInfo
-from tq.broker.replication.raft import Identity, RaftLog
-from tq.broker.replication.records import Link
+from tq.broker.replication.ports import RaftTimeouts, SnapshotInfo
+from tq.broker.replication.raft import NodeIdentity, RaftLog
+from tq.broker.replication.records import EntryId
 from tq.broker.replication.transport import PeerTransport
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
 
 SECRET = "not a secret but long enough to be one"
-TIMES = RaftTimes(election_min=0.3, election_max=0.6, heartbeat=0.05, proposal=3.0)
+TIMES = RaftTimeouts(election_min=0.3, election_max=0.6, heartbeat=0.05, proposal=3.0)
 
 
 STEP_SECONDS = 0.1
@@ -128,7 +128,7 @@ class LiveNode:
         )
         self.committed = []
         self.log = middle.log = RaftLog(
-            Identity(self.name, self.configuration),
+            NodeIdentity(self.name, self.configuration),
             self.journal,
             self.disk,
             middle,
@@ -146,7 +146,7 @@ class LiveNode:
         self.is_up = True
 
     def _check_disk(self, node: str, disk: str) -> bool:
-        PeerBook(self.directory).check(node, disk)
+        PeerDisks(self.directory).check(node, disk)
         return True
 
     def _note(self, index: int, data: bytes) -> None:
@@ -176,12 +176,12 @@ class LiveNode:
         assert not self.errors
 
 
-def lonely_raft(
+def single_node_raft(
     journal: Journal, disk: DiskThread, on_fatal: Callable[[BaseException], None], directory: str = ""
 ) -> RaftLog:
     """A cluster of one: consensus with itself. directory: what it proves to be, uuid and generation."""
     return RaftLog(
-        Identity("alone", Configuration.of({"alone": ""}, {}), directory),
+        NodeIdentity("alone", Configuration.of({"alone": ""}, {}), directory),
         journal,
         disk,
         Latecomer(),
@@ -269,5 +269,5 @@ async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
         await tick
 
 
-def _unexpected(link: Link) -> None:
+def _unexpected(link: EntryId) -> None:
     raise AssertionError("a snapshot was installed")

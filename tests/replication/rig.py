@@ -12,11 +12,11 @@ from tq.broker.replication.core import RaftCore
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.messages import Message, pack_message, unpack_message
-from tq.broker.replication.ports import RaftTimes, SnapshotInfo
-from tq.broker.replication.records import Link
+from tq.broker.replication.ports import RaftTimeouts, SnapshotInfo
+from tq.broker.replication.records import EntryId
 from tq.errors import TqError
 
-TIMES = RaftTimes()
+TIMES = RaftTimeouts()
 DELAY = 0.001
 SYNC = 0.0005
 
@@ -48,7 +48,7 @@ class Snapshots:
         node = self._node
         index = node.applied
         data = b"".join(i.to_bytes(8, "big") + len(d).to_bytes(4, "big") + d for i, d in node.commands)
-        link = node.journal.link(index)
+        link = node.journal.entry_id(index)
         info = SnapshotInfo(link, len(data), hashlib.sha256(data).digest(), node.core.members_as_of(index))
 
         def described() -> None:
@@ -91,7 +91,7 @@ class Snapshots:
                 return
             is_whole = hashlib.sha256(data).digest() == info.digest
             if is_whole:
-                node.restore(info.link, data)
+                node.restore(info.entry_id, data)
             done(is_whole)
             node.poke()
 
@@ -99,13 +99,15 @@ class Snapshots:
 
 
 class Node:
-    def __init__(self, rig: Rig, name: str, configuration: Configuration, trailing_entries: int) -> None:
+    def __init__(
+        self, rig: VirtualCluster, name: str, configuration: Configuration, trailing_entries: int
+    ) -> None:
         self.rig = rig
         self.name = name
         self.configuration = configuration
         self.journal = MemoryJournal(trailing_entries=trailing_entries)
         self.snapshots = Snapshots(self)
-        self.installed: Link | None = None
+        self.installed: EntryId | None = None
         self.stored: list[tuple[int, bytes]] = []
         self.commands: list[tuple[int, bytes]] = []
         self.roles: list[tuple[str, str, int]] = []
@@ -155,7 +157,7 @@ class Node:
         self.rig.check(self, index, data)
         self.commands.append((index, data))
 
-    def on_installed(self, link: Link) -> None:
+    def on_installed(self, link: EntryId) -> None:
         self.installed = link
 
     def on_role(self, role: str, leader: str, term: int) -> None:
@@ -163,7 +165,7 @@ class Node:
         if role == "leader":
             assert self.rig.leaders.setdefault(term, self.name) == self.name, f"two leaders in term {term}"
 
-    def restore(self, link: Link, data: bytes) -> None:
+    def restore(self, link: EntryId, data: bytes) -> None:
         found, at = [], 0
         while at < len(data):
             size = int.from_bytes(data[at + 8 : at + 12], "big")
@@ -195,7 +197,7 @@ class Node:
     def _beat(self, incarnation: int) -> None:
         """As `raft.RaftLog` does while it syncs."""
         if incarnation == self.incarnation and self._is_syncing and not self.is_paused:
-            due = self.core.beat()
+            due = self.core.send_heartbeats()
             if due != float("inf"):
                 self.rig.at(due, lambda: self._beat(incarnation))
 
@@ -219,7 +221,7 @@ class Node:
         self.rig.at(due, ring)
 
 
-class Rig:
+class VirtualCluster:
     def __init__(
         self, size: int = 3, *, seed: int = 1, trailing_entries: int = 20_000, spares: int = 0
     ) -> None:

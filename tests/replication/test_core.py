@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.replication.rig import TIMES, Rig
+from tests.replication.rig import TIMES, VirtualCluster
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_cluster_elects_a_leader_and_applies_everything_on_every_node_in_order(size: int) -> None:
-    rig = Rig(size)
+    rig = VirtualCluster(size)
     entries = [b"entry %d" % number for number in range(20)]
     indexes = [rig.commit(data) for data in entries]
     rig.settle()
@@ -21,7 +21,7 @@ def test_cluster_elects_a_leader_and_applies_everything_on_every_node_in_order(s
 
 def test_same_seed_gives_the_same_run_to_the_byte() -> None:
     def run() -> list[object]:
-        rig = Rig(3, seed=7)
+        rig = VirtualCluster(3, seed=7)
         for number in range(5):
             rig.commit(b"%d" % number)
         rig.elect().crash()
@@ -32,7 +32,7 @@ def test_same_seed_gives_the_same_run_to_the_byte() -> None:
 
 
 def test_proposing_node_is_given_the_very_object_it_proposed() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     data = bytes(bytearray(b"mine"))
     leader = rig.elect()
     rig.commit(data)
@@ -41,7 +41,7 @@ def test_proposing_node_is_given_the_very_object_it_proposed() -> None:
 
 @pytest.mark.parametrize("size", [3, 5])
 def test_no_acknowledged_entry_is_lost_when_leaders_crash_again_and_again(size: int) -> None:
-    rig = Rig(size, seed=3)
+    rig = VirtualCluster(size, seed=3)
     acknowledged = []
     for number in range(12):
         acknowledged.append((rig.commit(b"entry %d" % number), b"entry %d" % number))
@@ -55,7 +55,7 @@ def test_no_acknowledged_entry_is_lost_when_leaders_crash_again_and_again(size: 
 
 
 def test_crash_of_all_nodes_loses_nothing_that_was_acknowledged() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     indexes = [rig.commit(b"%d" % number) for number in range(10)]
     for node in rig.nodes.values():
         node.crash()
@@ -67,7 +67,7 @@ def test_crash_of_all_nodes_loses_nothing_that_was_acknowledged() -> None:
 
 
 def test_nothing_is_acknowledged_without_a_majority_and_the_outcome_is_unknown_in_time() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.isolate(leader.name)
     outcome = rig.propose(b"alone", leader)
@@ -78,7 +78,7 @@ def test_nothing_is_acknowledged_without_a_majority_and_the_outcome_is_unknown_i
 
 
 def test_entry_of_a_cut_off_leader_that_gave_way_is_reported_as_not_applied() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"before")
     rig.isolate(leader.name)
@@ -93,7 +93,7 @@ def test_entry_of_a_cut_off_leader_that_gave_way_is_reported_as_not_applied() ->
 
 
 def test_followers_refuse_proposals_and_name_the_leader() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"x")
     rig.run(0.3)
@@ -105,7 +105,7 @@ def test_followers_refuse_proposals_and_name_the_leader() -> None:
 
 
 def test_follower_that_is_cut_off_again_and_again_deposes_nobody() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     victim = next(name for name in rig.nodes if name != leader.name)
     term = leader.core.status.term
@@ -119,7 +119,7 @@ def test_follower_that_is_cut_off_again_and_again_deposes_nobody() -> None:
 
 
 def test_leader_that_hears_no_majority_steps_down_within_the_longest_timeout() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.isolate(leader.name)
     rig.run(TIMES.election_max + 2 * TIMES.heartbeat)
@@ -127,7 +127,7 @@ def test_leader_that_hears_no_majority_steps_down_within_the_longest_timeout() -
 
 
 def test_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     old = rig.elect()
     old.is_paused = True
     rig.run_until(
@@ -145,7 +145,7 @@ def test_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
 
 
 def test_divergent_tail_of_hundreds_of_entries_gives_way_at_once() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     old = rig.elect()
     rig.commit(b"common")
     rig.isolate(old.name)
@@ -164,7 +164,7 @@ def test_divergent_tail_of_hundreds_of_entries_gives_way_at_once() -> None:
 
 
 def test_vote_and_acknowledgement_leave_only_after_the_sync_that_covers_them() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.run(0.3)
     for node in rig.nodes.values():
@@ -177,7 +177,7 @@ def test_vote_and_acknowledgement_leave_only_after_the_sync_that_covers_them() -
 
 
 def test_read_index_waits_for_a_majority_and_is_refused_by_a_leader_that_was_replaced() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     index = rig.commit(b"seen")
     answers: list[object] = []
@@ -195,7 +195,7 @@ def test_read_index_waits_for_a_majority_and_is_refused_by_a_leader_that_was_rep
 
 
 def test_transfer_moves_the_leadership_without_an_election_timeout() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"x")
     target = next(name for name in rig.nodes if name != leader.name)
@@ -212,7 +212,7 @@ def test_transfer_moves_the_leadership_without_an_election_timeout() -> None:
 
 def test_leader_that_is_silent_for_long_is_none_that_others_are_sent_to() -> None:
     """A node that is left alone wins no pre-vote, so its term, and the leader it followed in it, stay as they are."""
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"x")
     rig.settle()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tq.broker.replication.cluster import configuration_of
+from tq.broker.replication.cluster import initial_configuration
 from tq.config import BrokerConfig, ConfigProblems, WorkerConfig, flags_of, load_broker
 
 ROOT = Path(__file__).parents[2]
@@ -45,7 +45,7 @@ def test_composed_brokers_read_the_sample_and_agree_on_the_cluster() -> None:
         assert "../../config/cluster.yaml:/etc/tq/cluster.yaml:ro" in broker["volumes"]
         raft = load_broker(str(SAMPLE), environment, {}).raft
         assert broker["hostname"] == (raft.advertise or "").partition(":")[0]
-        found.append(configuration_of(raft))
+        found.append(initial_configuration(raft))
     assert len(found) == 3
     assert len(set(found)) == 1
     assert found[0].voters == ("node1", "node2", "node3")

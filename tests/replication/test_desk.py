@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tq.broker.backend import Answer
-from tq.broker.clustering.desk import Desk
+from tq.broker.clustering.desk import ClusterAdmin
 from tq.errors import TqError
 from tq.verbs import Cluster, GetCluster, Member, Reply
 
@@ -51,7 +51,7 @@ def test_who_votes_is_the_leaders_word_even_where_a_node_asks_itself() -> None:
     async def ask() -> Cluster:
         answered: asyncio.Future[Reply | TqError] = asyncio.get_running_loop().create_future()
         answer: Answer = answered.set_result
-        Desk(Around(), Around()).show(GetCluster(), answer)  # type: ignore[arg-type]
+        ClusterAdmin(Around(), Around()).show(GetCluster(), answer)  # type: ignore[arg-type]
         cluster = await answered
         assert isinstance(cluster, Cluster)
         return cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.replication import rig
-from tests.replication.bench import Bench
+from tests.replication.bench import SingleCore
 from tests.replication.rig import TIMES
 from tests.replication.test_guard import ONES
 from tq.broker.replication.messages import Message, PreVote, PreVoteRequest, Vote, VoteRequest
@@ -26,7 +26,7 @@ def test_survivors_of_a_leader_elect_the_next_one_in_one_term_on_slow_links(
     monkeypatch.setattr(rig, "DELAY", SLOW_SECONDS)
     terms = []
     for seed in range(SEEDS):
-        cluster = rig.Rig(size, seed=seed)
+        cluster = rig.VirtualCluster(size, seed=seed)
         leader = cluster.elect()
         cluster.run(1.0)
         leader.crash()
@@ -36,7 +36,7 @@ def test_survivors_of_a_leader_elect_the_next_one_in_one_term_on_slow_links(
 
 
 def test_leader_whose_disk_is_slow_now_and_then_stays_leader() -> None:
-    cluster = rig.Rig(3)
+    cluster = rig.VirtualCluster(3)
     leader = cluster.elect()
     term = leader.core.status.term
     leader.sync_seconds = 0.9 * TIMES.election_max
@@ -48,7 +48,7 @@ def test_leader_whose_disk_is_slow_now_and_then_stays_leader() -> None:
 
 def test_of_two_that_ask_each_other_the_one_whose_log_holds_less_gives_way() -> None:
     for last_index, stands in ((5, True), (6, False)):
-        bench = Bench(ONES)
+        bench = SingleCore(ONES)
         question = bench.ask()
         bench.hear("b", PreVoteRequest(1, 7, last_index, 1))
 
@@ -58,7 +58,7 @@ def test_of_two_that_ask_each_other_the_one_whose_log_holds_less_gives_way() -> 
 
 
 def test_a_peer_that_asks_again_and_again_and_is_never_elected_holds_nobody_up() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.hear("b", PreVoteRequest(1, 7, 6, 1))
     due = bench.core.next_due
     bench.now = due - 0.01
@@ -70,7 +70,7 @@ def test_a_peer_that_asks_again_and_again_and_is_never_elected_holds_nobody_up()
 
 def test_what_was_answered_before_this_node_voted_lets_it_not_stand_against_that_vote() -> None:
     """It stood as soon as its time was up, against a leader that had just been elected and was still to be heard."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     question = bench.ask()
     assert ("c", Vote(2)) in bench.hear("c", VoteRequest(2, 5, 1, False))
     bench.hear("b", PreVote(1, question.round, True))
@@ -84,7 +84,7 @@ def test_what_was_answered_before_this_node_voted_lets_it_not_stand_against_that
 
 def test_answer_to_the_first_question_of_a_round_counts_after_the_second_was_asked() -> None:
     """Where an answer took longer than the time to the next question, none ever counted, and nobody was elected."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     question = bench.ask()
     bench.now = bench.core.next_due
     assert asked(bench.turn()) == ["b", "c"]

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
-from tests.engine.harness import FakePeer, begun
+from tests.engine.harness import FakePeer, start_request
 from tests.replication.live import until
 from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.clustering.forwarding import Forwarding
-from tq.broker.clustering.links import Links
+from tq.broker.clustering.forwarding import ForwardingBackend
+from tq.broker.clustering.links import PeerClients
 from tq.errors import (
     BrokerUnavailable,
     NotLeader,
@@ -123,7 +123,7 @@ class Seat:
 
     def __init__(self) -> None:
         self.leader = "a"
-        self.leads = False
+        self.is_leader = False
         self.leaders = {"a": Leader(), "b": Leader()}
         self.peers = ["a", "b"]
         self.times_asked = 0
@@ -135,7 +135,7 @@ class Seat:
     async def read_index(self) -> int:
         return 1
 
-    async def visit(self, node: str, visitor: asyncio.Protocol) -> None:
+    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
         leader = self.leaders.get(node)
         if leader is None:
             raise BrokerUnavailable(f"{node} cannot be reached")
@@ -179,9 +179,9 @@ class Own:
 class Bench:
     def __init__(self) -> None:
         self.seat, self.own = Seat(), Own()
-        self.links = Links(self.seat)
+        self.links = PeerClients(self.seat)
         loop = asyncio.get_running_loop()
-        self.backend = Forwarding(self.own, self.seat, self.links, loop, patience_s=PATIENCE_S)
+        self.backend = ForwardingBackend(self.own, self.seat, self.links, loop, timeout_s=PATIENCE_S)
         self.peer = FakePeer()
 
     @property
@@ -196,7 +196,7 @@ class Bench:
         return await asyncio.wait_for(self.begin(request), 60)
 
     def begin(self, request: Request) -> asyncio.Future[Reply]:
-        return begun(self.backend, self.peer, request)
+        return start_request(self.backend, self.peer, request)
 
 
 def on_bench(test: Callable[[Bench], Awaitable[None]]) -> None:
@@ -217,7 +217,7 @@ def test_request_goes_to_the_leader_and_what_is_about_this_node_stays() -> None:
         assert await bench.ask(GetHealth()) == HEALTH
         assert await bench.ask(GetTask(new_id(), consistency=0)) == Done()
         assert (len(bench.a.asked), len(bench.own.asked)) == (1, 2)
-        bench.seat.leads, bench.seat.leader = True, "here"
+        bench.seat.is_leader, bench.seat.leader = True, "here"
         assert await bench.ask(SUBMIT) == Done()
         assert len(bench.a.asked) == 1
 
@@ -315,9 +315,9 @@ def test_leader_that_hangs_is_left_for_the_next_one() -> None:
 
         async def hang(node: str, visitor: asyncio.Protocol) -> None:
             if node == "b":
-                await Seat.visit(bench.seat, node, visitor)
+                await Seat.open_tunnel(bench.seat, node, visitor)
 
-        bench.seat.visit = hang  # type: ignore[method-assign]
+        bench.seat.open_tunnel = hang  # type: ignore[method-assign]
         waiting = bench.begin(SUBMIT)
         bench.seat.leader = "b"
         bench.backend.leader_changed("b")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.replication.bench import THREE, Bench
+from tests.replication.bench import THREE, SingleCore
 from tests.replication.rig import TIMES
 from tq.broker.replication.guard import BrokenCluster
-from tq.broker.replication.membership import Configuration, Node, pack_configuration
+from tq.broker.replication.membership import Configuration, MemberSpec, pack_configuration
 from tq.broker.replication.messages import (
     Ack,
     Append,
-    Beat,
+    LeaderHeartbeat,
     Message,
     PreVote,
     PreVoteRequest,
@@ -20,10 +20,10 @@ from tq.broker.replication.messages import (
     VoteRequest,
     Voucher,
 )
-from tq.broker.replication.trust import Shown
+from tq.broker.replication.trust import PeerIdentity
 
-B_ANEW = Configuration.made(
-    THREE.known() | {"b": Node("", votes=False, is_joining=True, disk="b's second/1")}
+B_ANEW = Configuration.from_specs(
+    THREE.specs() | {"b": MemberSpec("", votes=False, is_joining=True, disk="b's second/1")}
 )
 
 
@@ -36,26 +36,26 @@ def acks(sent: list[tuple[str, Message]]) -> list[Ack]:
 
 def test_repeated_or_older_append_cuts_nothing_off() -> None:
     """The library cut off all behind it, though it had acknowledged them (reproduction t1)."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     assert acks(bench.append(1, ONES[1:3], term=1)) == [Ack(1, 7, 4, is_match=True, is_reject=False)]
     assert acks(bench.append(2, [], term=1)) == [Ack(1, 7, 3, is_match=True, is_reject=False)]
     assert bench.log == ONES
 
 
 def test_append_cuts_off_exactly_from_the_first_entry_of_another_term() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     answer = acks(bench.append(1, [ONES[1], (2, b"new"), (2, b"newer")], term=2))
     assert answer == [Ack(2, 7, 5, is_match=True, is_reject=False)]
     assert bench.log == [*ONES[:2], (2, b"new"), (2, b"newer")]
 
 
 def test_gap_is_refused_with_the_place_to_go_on() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     assert acks(bench.append(9, [(1, b"x")], term=1)) == [Ack(1, 7, 6, is_match=False, is_reject=True)]
 
 
 def test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round() -> None:
-    bench = Bench([(1, b"a"), (2, b"b"), (2, b"c"), (2, b"d")])
+    bench = SingleCore([(1, b"a"), (2, b"b"), (2, b"c"), (2, b"d")])
     sent = bench.append(4, [(3, b"x")], term=3, prev_term=3)
     assert acks(sent) == [Ack(3, 7, 2, is_match=False, is_reject=True)]
     assert len(bench.log) == 4
@@ -69,7 +69,7 @@ def test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round() ->
 def test_leader_that_contradicts_a_committed_entry_stops_the_node(
     previous: int, entries: list[tuple[int, bytes]], prev_term: int | None
 ) -> None:
-    bench = Bench(ONES, commit=4)
+    bench = SingleCore(ONES, commit=4)
     with pytest.raises(BrokenCluster):
         bench.append(previous, entries, term=2, prev_term=prev_term)
 
@@ -77,47 +77,51 @@ def test_leader_that_contradicts_a_committed_entry_stops_the_node(
 def test_entries_whose_terms_go_back_or_ahead_of_the_leaders_stop_the_node() -> None:
     for entries in ([(2, b"x"), (1, b"y")], [(3, b"x")]):
         with pytest.raises(BrokenCluster):
-            Bench(ONES).append(5, entries, term=2)
+            SingleCore(ONES).append(5, entries, term=2)
 
 
 def test_same_term_and_another_content_stops_the_node() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     with pytest.raises(BrokenCluster, match="checksum"):
         bench.hear("b", Append(1, 1, 5, 1, bench.journal.last.crc ^ 1, 0, ()))
 
 
 def test_two_leaders_of_one_term_stop_the_node() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.append(5, [], term=2)
     with pytest.raises(BrokenCluster, match="both lead"):
-        bench.hear("c", Beat(2, 1, 0))
-    bench = Bench(ONES)
+        bench.hear("c", LeaderHeartbeat(2, 1, 0))
+    bench = SingleCore(ONES)
     term = bench.lead()
     with pytest.raises(BrokenCluster, match="both lead"):
-        bench.hear("c", Beat(term, 1, 0))
+        bench.hear("c", LeaderHeartbeat(term, 1, 0))
 
 
 def test_commit_index_counts_only_as_far_as_this_leaders_log_was_compared() -> None:
     """The library took it from messages that compare nothing (reproduction t22)."""
-    bench = Bench(ONES)
-    bench.hear("b", Beat(2, 1, 5))
+    bench = SingleCore(ONES)
+    bench.hear("b", LeaderHeartbeat(2, 1, 5))
     assert bench.committed == []
     bench.append(2, [ONES[2]], term=2, commit=5)
     assert bench.committed == [b"1", b"2", b"3"]
-    bench.hear("b", Beat(2, 9, 5))
+    bench.hear("b", LeaderHeartbeat(2, 9, 5))
     assert bench.committed == [b"1", b"2", b"3"]
 
 
 def test_older_term_is_told_so_and_changes_nothing() -> None:
-    bench = Bench([(1, b"a"), (4, b"b")])
-    for message in (Beat(3, 1, 2), Append(3, 1, 1, 1, 0, 2, ((3, b"x"),)), VoteRequest(3, 9, 9, False)):
+    bench = SingleCore([(1, b"a"), (4, b"b")])
+    for message in (
+        LeaderHeartbeat(3, 1, 2),
+        Append(3, 1, 1, 1, 0, 2, ((3, b"x"),)),
+        VoteRequest(3, 9, 9, False),
+    ):
         assert bench.hear("b", message) == [("b", TermNotice(4))]
     assert bench.log == [(1, b"a"), (4, b"b")]
 
 
 def test_answer_from_another_term_or_connection_commits_nothing() -> None:
     """A stale answer, of an earlier term or out of a replaced socket, committed what nobody held (reproduction t2)."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     term = bench.lead()
     before = bench.core.status.commit_index
     bench.hear("b", Ack(term - 1, 1, 7, is_match=True, is_reject=False))
@@ -131,7 +135,7 @@ def test_answer_from_another_term_or_connection_commits_nothing() -> None:
 
 def test_vote_of_one_node_counts_once_and_that_of_an_observer_never() -> None:
     """The library counts answers (reproduction t14)."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     asked = bench.ask()
     bench.hear("watcher", PreVote(asked.term, asked.round, True))
     assert bench.core.status.role == "follower"
@@ -148,7 +152,7 @@ def test_vote_of_one_node_counts_once_and_that_of_an_observer_never() -> None:
 def test_higher_term_in_any_answer_makes_a_leader_step_down() -> None:
     """The library ignored it and led on for half a minute (reproduction t18)."""
     for message in (Ack(99, 1, 1, False, False), TermNotice(99)):
-        bench = Bench(ONES)
+        bench = SingleCore(ONES)
         bench.lead()
         bench.hear("b", message)
         assert (bench.core.status.role, bench.core.status.term) == ("follower", 99)
@@ -157,7 +161,7 @@ def test_higher_term_in_any_answer_makes_a_leader_step_down() -> None:
 
 def test_observer_neither_deposes_a_leader_nor_is_voted_for() -> None:
     """A read-only peer deposed the leader and fed an entry that was applied (reproduction t15)."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.append(5, [], term=1)
     assert bench.hear("watcher", Append(10**9, 1, 5, 1, bench.journal.last.crc, 6, ((2, b"x"),))) == []
     assert bench.hear("watcher", VoteRequest(10**9, 99, 99, True)) == []
@@ -169,7 +173,7 @@ def test_candidate_that_does_not_vote_by_an_older_configuration_is_voted_for_whe
     candidate: str,
 ) -> None:
     """The leader made it a voter and died; of the two that are left, one has not read that yet."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.core.connected("newcomer", 3)
     epoch = {"watcher": 2, "newcomer": 3}[candidate]
     asked = PreVoteRequest(1, 5, 6, 1)
@@ -180,7 +184,7 @@ def test_candidate_that_does_not_vote_by_an_older_configuration_is_voted_for_whe
 
 def test_leader_that_observes_by_an_older_configuration_is_heard_where_no_other_speaks() -> None:
     """It came back with another disk, caught up and was elected; who reads of that an entry at a time must go on."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     last = bench.journal.last
     sent = bench.hear("watcher", Append(2, 1, last.index, last.term, last.crc, 0, ((2, b"x"),)))
     assert sent == [("watcher", Ack(2, 1, last.index + 2, is_match=True, is_reject=False))]
@@ -189,8 +193,8 @@ def test_leader_that_observes_by_an_older_configuration_is_heard_where_no_other_
 
 def test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_count() -> None:
     """Who learns the log anew reads of disks that are gone; its leader may be on its third (see `trust`)."""
-    bench = Bench(ONES)
-    bench.core.connected("b", 10, Shown("b's third/1", is_familiar=False))
+    bench = SingleCore(ONES)
+    bench.core.connected("b", 10, PeerIdentity("b's third/1", is_familiar=False))
     assert bench.hear("b", VoteRequest(9, 9, 9, True), epoch=10) == []
     assert bench.hear("b", PreVoteRequest(9, 1, 9, 9), epoch=10) == []
     assert bench.hear("b", TermNotice(9), epoch=10) == []
@@ -202,7 +206,7 @@ def test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_
 
 def test_follower_vouches_for_the_leader_it_hears_with_the_disk_that_is_committed() -> None:
     """Who asks was away while that leader got another disk, and refuses it; an entry that may be cut off says nothing."""
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.append(5, [(2, pack_configuration(B_ANEW))], term=2)
     question = PreVoteRequest(1, 5, 5, 1)
     assert bench.hear("c", question) == [("c", PreVote(2, 5, False))]
@@ -218,8 +222,8 @@ def test_voter_without_a_leader_vouches_for_all_nodes_to_one_that_lacks_what_is_
     votes: bool,
 ) -> None:
     """One that observes by what is committed here may vote by now, and be the only one that can lead."""
-    bench = Bench(ONES)
-    again = Configuration.made(THREE.known() | {"b": Node("", votes, disk="b's second/1")})
+    bench = SingleCore(ONES)
+    again = Configuration.from_specs(THREE.specs() | {"b": MemberSpec("", votes, disk="b's second/1")})
     bench.append(5, [(2, pack_configuration(again))], term=2, commit=6)
     bench.now += 10 * TIMES.election_max
     assert bench.hear("c", PreVoteRequest(2, 5, 5, 1))[:2] == [
@@ -233,15 +237,15 @@ def test_candidate_that_a_voter_vouches_for_is_elected_with_that_disk_alone() ->
     """Of five nodes one was away while another was rebuilt. Then two were lost: the rebuilt one held everything, and had
     no majority without the one that took it for a stranger."""
     for disk, answer in (("b's second/1", [("b", Vote(9))]), ("b's third/1", [])):
-        bench = Bench(ONES)
-        bench.core.connected("b", 10, Shown(disk, is_familiar=False))
+        bench = SingleCore(ONES)
+        bench.core.connected("b", 10, PeerIdentity(disk, is_familiar=False))
         assert bench.hear("b", VoteRequest(9, 9, 9, False), epoch=10) == []
         bench.hear("c", Voucher(2, "b", "b's second/1"))
         assert bench.hear("b", VoteRequest(9, 9, 9, False), epoch=10) == answer
 
 
 def test_leader_that_a_voter_vouches_for_is_let_in_with_that_disk_alone() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.hear("c", Voucher(2, "b", "b's second/1"))
     assert bench.core.trust.is_vouched_for("b", "b's second/1")
     assert not bench.core.trust.is_vouched_for("b", "b's third/1")
@@ -249,8 +253,8 @@ def test_leader_that_a_voter_vouches_for_is_let_in_with_that_disk_alone() -> Non
 
 
 def test_voucher_of_a_peer_that_is_not_believed_lets_nobody_in() -> None:
-    bench = Bench(ONES)
-    bench.core.connected("c", 10, Shown("c's second/1", is_familiar=False))
+    bench = SingleCore(ONES)
+    bench.core.connected("c", 10, PeerIdentity("c's second/1", is_familiar=False))
     bench.hear("c", Voucher(2, "b", "b's second/1"), epoch=10)
     bench.hear("watcher", Voucher(2, "b", "b's second/1"))
     assert not bench.core.trust.is_vouched_for("b", "b's second/1")
@@ -258,8 +262,8 @@ def test_voucher_of_a_peer_that_is_not_believed_lets_nobody_in() -> None:
 
 def test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another() -> None:
     """Its answers were under way when the leader took the node in under its new disk."""
-    bench = Bench(ONES)
-    bench.core.connected("b", 10, Shown("b's first/1"))
+    bench = SingleCore(ONES)
+    bench.core.connected("b", 10, PeerIdentity("b's first/1"))
     bench.turn()
     term = bench.lead(epoch=10)
     bench.hear("c", Ack(term, 1, 7, is_match=True, is_reject=False))
@@ -267,13 +271,13 @@ def test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another() ->
     bench.turn()
     bench.hear("b", Ack(term, 1, 8, is_match=True, is_reject=False), epoch=10)
     assert bench.core.status.match["b"] == 0
-    bench.core.connected("b", 11, Shown("b's second/1", is_familiar=False))
+    bench.core.connected("b", 11, PeerIdentity("b's second/1", is_familiar=False))
     bench.hear("b", Ack(term, 1, 3, is_match=True, is_reject=False), epoch=11)
     assert bench.core.status.match["b"] == 2
 
 
 def test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_over() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.append(5, [], term=2)
     assert bench.hear("c", VoteRequest(3, 9, 2, False)) == []
     assert bench.hear("c", PreVoteRequest(2, 5, 9, 2)) == [("c", PreVote(2, 5, False))]
@@ -281,7 +285,7 @@ def test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_ov
 
 
 def test_follower_that_lost_what_it_acknowledged_is_sent_no_more_and_still_counts_as_it_did() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     term = bench.lead()
     bench.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False))
     bench.core.propose(b"more", lambda _: None)
@@ -294,7 +298,7 @@ def test_follower_that_lost_what_it_acknowledged_is_sent_no_more_and_still_count
 
 
 def test_answer_that_claims_more_than_the_log_holds_stops_the_node() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     term = bench.lead()
     with pytest.raises(AssertionError, match="claims entry"):
         bench.hear("b", Ack(term, 1, 50, is_match=True, is_reject=False))

@@ -10,12 +10,12 @@ import pytest
 from tq.broker.replication.journal import Journal
 from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.ports import RaftJournal
-from tq.broker.replication.records import BEGINNING, CONTROL, Link
+from tq.broker.replication.records import CONTROL, LOG_START, EntryId
 
 
 def seen(journal: RaftJournal) -> tuple[object, ...]:
     entries = [journal.entry(index) for index in range(journal.base.index + 1, journal.last.index + 1)]
-    links = [journal.link(entry.index) for entry in entries]
+    links = [journal.entry_id(entry.index) for entry in entries]
     return (
         *(journal.base, journal.last, journal.term, journal.voted_for, journal.commit_index, journal.members),
         entries,
@@ -35,7 +35,7 @@ def change(journal: RaftJournal, rng: Random, term: int) -> None:
     elif kind == 3:
         journal.set_members(rng.randbytes(5))
     elif kind == 4 and rng.random() < 0.2:
-        journal.reset(Link(journal.last.index + rng.randrange(1, 5), term, rng.randrange(2**32)))
+        journal.reset(EntryId(journal.last.index + rng.randrange(1, 5), term, rng.randrange(2**32)))
     else:
         journal.append(term, rng.choice([b"", CONTROL, b"x"]) + rng.randbytes(rng.randrange(20)))
 
@@ -58,7 +58,7 @@ def test_both_show_the_same_after_any_changes_and_after_opening_again(tmp_path: 
             memory.crash()
             journal = Journal.open(str(tmp_path / "journal"), create=False)
             assert seen(journal) == seen(memory), f"seed {seed}, opened after change {round_}"
-            assert journal.controls() == memory.controls()
+            assert journal.control_entries() == memory.control_entries()
     journal.close()
 
 
@@ -78,4 +78,4 @@ def test_crash_leaves_what_was_synced_and_a_failed_sync_stays_failed() -> None:
     assert seen(journal) == kept
     journal.truncate_from(1)
     journal.crash()
-    assert (journal.last.index, MemoryJournal().last) == (1, BEGINNING)
+    assert (journal.last.index, MemoryJournal().last) == (1, LOG_START)

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.replication.live import LiveCluster, lonely_raft, until
+from tests.replication.live import LiveCluster, single_node_raft, until
 from tq.broker.replication.journal import Journal
-from tq.broker.replication.membership import Configuration, Node
+from tq.broker.replication.membership import Configuration, MemberSpec
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 
@@ -199,12 +199,12 @@ def test_last_node_whose_data_was_put_back_under_another_identity_starts_and_lea
             journal = Journal.open(str(tmp_path / "journal"), create=leads)
             disk = DiskThread(asyncio.get_running_loop(), errors.append)
             disk.start()
-            log = lonely_raft(journal, disk, errors.append, directory)
+            log = single_node_raft(journal, disk, errors.append, directory)
             committed: list[bytes] = []
             await log.start(0, lambda _, data, told=committed: told.append(data))
             assert log.is_leader is leads
             if leads:
-                await log.change_members(Configuration.made({"alone": Node("", disk=directory)}))
+                await log.change_members(Configuration.from_specs({"alone": MemberSpec("", disk=directory)}))
                 await log.propose(b"kept")
             assert committed == [b"kept"]
             await log.close()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.replication.rig import Node as RigNode
-from tests.replication.rig import Rig
-from tq.broker.replication.membership import Configuration, Node
+from tests.replication.rig import VirtualCluster
+from tq.broker.replication.membership import Configuration, MemberSpec
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 
 
@@ -16,7 +16,7 @@ def configuration(voters: str, observers: str = "") -> Configuration:
     )
 
 
-def change(rig: Rig, wanted: Configuration, node: RigNode | None = None) -> list[int | TqError]:
+def change(rig: VirtualCluster, wanted: Configuration, node: RigNode | None = None) -> list[int | TqError]:
     outcome: list[int | TqError] = []
     node = node or rig.elect()
     node.core.change_members(wanted, outcome.append)
@@ -24,14 +24,14 @@ def change(rig: Rig, wanted: Configuration, node: RigNode | None = None) -> list
     return outcome
 
 
-def changed(rig: Rig, wanted: Configuration) -> None:
+def changed(rig: VirtualCluster, wanted: Configuration) -> None:
     outcome = change(rig, wanted)
     rig.run_until(lambda: bool(outcome))
     assert isinstance(outcome[0], int), outcome
 
 
 def test_new_node_learns_everything_as_an_observer_and_then_votes() -> None:
-    rig = Rig(3, spares=1)
+    rig = VirtualCluster(3, spares=1)
     for number in range(20):
         rig.commit(b"%d" % number)
     spare = rig.nodes["n4"]
@@ -49,7 +49,7 @@ def test_new_node_learns_everything_as_an_observer_and_then_votes() -> None:
 
 
 def test_node_votes_only_after_it_was_an_observer_that_caught_up() -> None:
-    rig = Rig(3, spares=1)
+    rig = VirtualCluster(3, spares=1)
     rig.commit(b"x")
     assert isinstance(change(rig, configuration("n1 n2 n3 n4"))[0], BadRequest)
     rig.nodes["n4"].crash()
@@ -58,7 +58,7 @@ def test_node_votes_only_after_it_was_an_observer_that_caught_up() -> None:
 
 
 def test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_entry() -> None:
-    rig = Rig(3, spares=1, trailing_entries=3)
+    rig = VirtualCluster(3, spares=1, trailing_entries=3)
     changed(rig, configuration("n1 n2 n3", "n4"))
     rig.settle()
     changed(rig, configuration("n1 n2 n3 n4"))
@@ -70,7 +70,7 @@ def test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_e
     rig.commit(b"takes the trimming with it")
     rig.settle()
     rig.run(0.3)
-    assert all(node.journal.controls() == [] for node in rig.nodes.values())
+    assert all(node.journal.control_entries() == [] for node in rig.nodes.values())
     for node in rig.nodes.values():
         node.crash()
     for node in rig.nodes.values():
@@ -80,7 +80,7 @@ def test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_e
 
 def test_second_change_is_refused_until_the_first_is_committed() -> None:
     """The library admitted both, and a leader cut off from all shrank the cluster to itself (reproduction t3)."""
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"x")
     others = [name for name in rig.nodes if name != leader.name]
@@ -95,7 +95,7 @@ def test_second_change_is_refused_until_the_first_is_committed() -> None:
 
 
 def test_two_voters_cannot_be_changed_at_once_and_a_leader_does_not_remove_itself() -> None:
-    rig = Rig(5)
+    rig = VirtualCluster(5)
     rig.commit(b"x")
     leader = rig.elect()
     rest = " ".join(name for name in rig.nodes if name != leader.name)
@@ -105,7 +105,7 @@ def test_two_voters_cannot_be_changed_at_once_and_a_leader_does_not_remove_itsel
 
 @pytest.mark.parametrize("keeps_its_connections", [False, True])
 def test_voter_is_not_removed_when_those_that_are_left_are_no_majority(keeps_its_connections: bool) -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     rig.commit(b"x")
     leader = rig.elect()
     dead, alive = (name for name in rig.nodes if name != leader.name)
@@ -122,7 +122,7 @@ def test_voter_is_not_removed_when_those_that_are_left_are_no_majority(keeps_its
 
 def test_answer_that_waited_while_the_leader_hung_does_not_count() -> None:
     """Who gave it may be gone since."""
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     rig.commit(b"x")
     leader = rig.elect()
     dead, _ = (name for name in rig.nodes if name != leader.name)
@@ -142,7 +142,7 @@ def test_answer_that_waited_while_the_leader_hung_does_not_count() -> None:
 
 
 def test_removed_node_disturbs_nobody() -> None:
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     rig.commit(b"x")
     leader = rig.elect()
     gone = next(name for name in rig.nodes if name != leader.name)
@@ -158,7 +158,7 @@ def test_removed_node_disturbs_nobody() -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_change_that_gives_way_to_another_leader_is_undone(seed: int) -> None:
-    rig = Rig(3, seed=seed)
+    rig = VirtualCluster(3, seed=seed)
     leader = rig.elect()
     rig.commit(b"x")
     others = [name for name in rig.nodes if name != leader.name]
@@ -175,17 +175,17 @@ def test_change_that_gives_way_to_another_leader_is_undone(seed: int) -> None:
 
 def test_what_a_node_acknowledged_on_another_disk_counts_no_more() -> None:
     """It was counted, once: the node came back empty, was taken for caught up, and voted on what it had lost."""
-    rig = Rig(3)
+    rig = VirtualCluster(3)
     for number in range(20):
         rig.commit(b"%d" % number)
     leader = rig.elect()
     wiped = next(name for name in rig.nodes if name != leader.name)
     assert leader.core.status.match[wiped] > 0
     rig.nodes[wiped].crash()
-    known = leader.core.configuration.known()
-    known[wiped] = Node(f"{wiped}:1", votes=False, is_joining=True, disk="another/1")
-    changed(rig, Configuration.made(known))
+    known = leader.core.configuration.specs()
+    known[wiped] = MemberSpec(f"{wiped}:1", votes=False, is_joining=True, disk="another/1")
+    changed(rig, Configuration.from_specs(known))
     assert leader.core.status.match[wiped] == 0
     assert not leader.core.has_caught_up(wiped)
     known[wiped] = known[wiped]._replace(votes=True, is_joining=False)
-    assert isinstance(change(rig, Configuration.made(known))[0], BadRequest)
+    assert isinstance(change(rig, Configuration.from_specs(known))[0], BadRequest)

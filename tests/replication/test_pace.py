@@ -6,15 +6,15 @@ import copy
 
 import pytest
 
-from tests.replication.rig import TIMES, Node, Rig
-from tq.broker.replication.messages import APPEND_ENTRIES_MAX, Ack, Append, Beat, Message
-from tq.broker.replication.pace import PACED_ENTRIES, REST_SECONDS_MAX
+from tests.replication.rig import TIMES, Node, VirtualCluster
+from tq.broker.replication.messages import APPEND_ENTRIES_MAX, Ack, Append, LeaderHeartbeat, Message
+from tq.broker.replication.pace import PAUSE_SECONDS_MAX, THROTTLED_ENTRIES_MIN
 
 MISSED = 1_000
 LARGE = b"x" * 600_000
 
 
-class Watched(Rig):
+class Watched(VirtualCluster):
     """A cluster whose messages are kept with the time they were sent at."""
 
     def __init__(self) -> None:
@@ -52,15 +52,15 @@ def _lack(leader: Node, far: Node) -> int:
 def test_follower_that_is_behind_gets_few_entries_at_once_and_rests_while_others_commit() -> None:
     rig = Watched()
     leader, far, _ = rig.fall_behind()
-    while _lack(leader, far) > APPEND_ENTRIES_MAX + 4 * PACED_ENTRIES:
+    while _lack(leader, far) > APPEND_ENTRIES_MAX + 4 * THROTTLED_ENTRIES_MIN:
         rig.commit_on(leader, b"load")
     paced = rig.appends(far)
     assert len(paced) > 10
-    assert max(len(message.entries) for _, message in paced) <= 2 * PACED_ENTRIES
+    assert max(len(message.entries) for _, message in paced) <= 2 * THROTTLED_ENTRIES_MIN
     answers = [at for at, source, _, message in rig.log if source == far.name and isinstance(message, Ack)]
     for (before, _), (after, message) in zip(paced, paced[1:], strict=False):
         answered = min(at for at in answers if at > before)
-        assert after - answered >= min(answered - before, REST_SECONDS_MAX), f"no rest before {message.seq}"
+        assert after - answered >= min(answered - before, PAUSE_SECONDS_MAX), f"no rest before {message.seq}"
 
 
 def test_follower_that_is_behind_gets_all_it_can_take_when_nothing_is_committed() -> None:
@@ -91,7 +91,7 @@ def test_follower_that_is_behind_catches_up_however_fast_the_log_grows() -> None
         rig.after(0.001, load)
 
     load()
-    rig.run_until(lambda: _lack(leader, far) <= 3 * PACED_ENTRIES, 5.0)
+    rig.run_until(lambda: _lack(leader, far) <= 3 * THROTTLED_ENTRIES_MIN, 5.0)
     assert len(leader.commands) > MISSED + 100, "the log did not grow"
 
 
@@ -115,7 +115,7 @@ def test_rest_is_over_in_time_although_nothing_else_happens() -> None:
     rig.run(TIMES.heartbeat * 0.9)
     times = [at for at, _ in rig.appends(far)]
     assert len(times) > 5
-    assert max(after - before for before, after in zip(times, times[1:], strict=False)) < REST_SECONDS_MAX
+    assert max(after - before for before, after in zip(times, times[1:], strict=False)) < PAUSE_SECONDS_MAX
 
 
 def test_reads_are_confirmed_in_a_rest() -> None:
@@ -128,7 +128,7 @@ def test_reads_are_confirmed_in_a_rest() -> None:
     leader.core.read_index(lambda _: None)
     leader.poke()
     assert (start, far.name, True) in [
-        (at, target, isinstance(message, Beat)) for at, _, target, message in rig.log
+        (at, target, isinstance(message, LeaderHeartbeat)) for at, _, target, message in rig.log
     ]
 
 
@@ -177,4 +177,4 @@ def test_follower_that_is_behind_and_slow_to_answer_gets_more_at_once() -> None:
     far.sync_seconds = 0.05
     while len(rig.appends(far)) < 4:
         rig.commit_on(leader, b"load")
-    assert len(rig.appends(far)[-1][1].entries) >= 3 * PACED_ENTRIES
+    assert len(rig.appends(far)[-1][1].entries) >= 3 * THROTTLED_ENTRIES_MIN

@@ -6,23 +6,23 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 from tests.metrics.logged import Logged, logged
-from tests.replication.bench import Bench
+from tests.replication.bench import SingleCore
 from tests.replication.live import until
-from tests.replication.wires import Ears, frame, run, transport
-from tq.broker.replication.handshake import NONCE_BYTES, Hello, pack_hello
+from tests.replication.wires import RecordingCallbacks, frame, run, transport
+from tq.broker.replication.handshake import NONCE_BYTES, PeerHello, pack_hello
 from tq.broker.replication.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
-from tq.broker.replication.peer_book import other_disk
+from tq.broker.replication.peer_book import disk_mismatch_error
 
 ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
 
 def test_node_that_a_peer_refuses_is_told_why_and_tells_it_once() -> None:
     def refuse(node: str, disk: str) -> bool:
-        raise other_disk(node)
+        raise disk_mismatch_error(node)
 
     async def test(log: Logged) -> None:
-        ears = Ears()
-        a, b = transport("a", ears), transport("b", Ears())
+        ears = RecordingCallbacks()
+        a, b = transport("a", ears), transport("b", RecordingCallbacks())
         b._check_disk = refuse
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
@@ -40,9 +40,9 @@ def test_node_that_a_peer_refuses_is_told_why_and_tells_it_once() -> None:
 
 def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> None:
     async def test() -> None:
-        ears = Ears()
+        ears = RecordingCallbacks()
         async with AsyncExitStack() as stack:
-            a, b = transport("a", ears), transport("b", Ears())
+            a, b = transport("a", ears), transport("b", RecordingCallbacks())
             for each in (a, b):
                 stack.push_async_callback(each.close)
             host, port = await b.open("127.0.0.1", 0)
@@ -60,10 +60,10 @@ def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> 
 
 def test_stranger_is_not_told_why_it_is_refused() -> None:
     async def test() -> None:
-        b = transport("b", Ears())
+        b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(host, port)
-        hello = pack_hello(Hello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))
+        hello = pack_hello(PeerHello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))
         writer.write(frame(hello) + frame(b"\0" * 32))
         said = b""
         with suppress(ConnectionError):
@@ -76,7 +76,7 @@ def test_stranger_is_not_told_why_it_is_refused() -> None:
 
 
 def test_empty_node_that_a_peer_refuses_has_no_part_in_elections_until_a_leader_teaches_it() -> None:
-    bench = Bench()
+    bench = SingleCore()
     bench.hear("b", Refusal(0, "a came with another data directory than before"))
     bench.now += 100
     assert bench.turn() == []
@@ -87,13 +87,13 @@ def test_empty_node_that_a_peer_refuses_has_no_part_in_elections_until_a_leader_
 
 
 def test_empty_node_stands_when_the_peer_that_refused_it_speaks_to_it_after_all() -> None:
-    bench = Bench()
+    bench = SingleCore()
     bench.hear("b", Refusal(0, "no"))
     bench.hear("b", PreVote(0, 1, is_granted=False))
     assert bench.ask().last_index == 0
 
 
 def test_node_that_holds_something_votes_whoever_refuses_it() -> None:
-    bench = Bench(ONES)
+    bench = SingleCore(ONES)
     bench.hear("b", Refusal(0, "no"))
     assert bench.ask().last_index == len(ONES)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 
-from lab.slow_line import SlowLines
+from lab.slow_line import SlowProxies
 from tests.replication.brokers import Brokers
 from tq import Client
 
 
 def test_large_payload_over_a_slow_link_costs_no_leader(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        lines = stack.enter_context(SlowLines(2_500_000))
+        lines = stack.enter_context(SlowProxies(2_500_000))
         brokers = Brokers(tmp_path, stack, line=lines.to)
         client = stack.enter_context(Client(brokers.addresses))
         client.submit_task("small")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.replication.rig import Node, Rig
+from tests.replication.rig import Node, VirtualCluster
 from tq.broker.replication import transfers
 from tq.broker.replication.messages import SnapshotAck, SnapshotChunk
 
 
-def leave_behind(rig: Rig, entries: int = 60) -> Node:
+def leave_behind(rig: VirtualCluster, entries: int = 60) -> Node:
     """Cut a follower off, commit, and let the others forget what it lacks."""
     leader = rig.elect()
     rig.commit(b"first")
@@ -29,7 +29,7 @@ def leave_behind(rig: Rig, entries: int = 60) -> Node:
 
 
 def test_node_behind_the_log_is_brought_up_by_a_snapshot_and_goes_on_from_the_log() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
     rig.run_until(lambda: lagging.installed is not None)
@@ -40,7 +40,7 @@ def test_node_behind_the_log_is_brought_up_by_a_snapshot_and_goes_on_from_the_lo
 
 
 def test_transfer_goes_on_where_the_connection_was_cut() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
     rig.run_until(
@@ -61,7 +61,7 @@ def test_transfer_goes_on_where_the_connection_was_cut() -> None:
 
 
 def test_snapshot_that_does_not_match_its_digest_changes_nothing_and_is_sent_again() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     before = list(lagging.commands)
     lagging.snapshots.spoil = True
@@ -74,7 +74,7 @@ def test_snapshot_that_does_not_match_its_digest_changes_nothing_and_is_sent_aga
 
 
 def test_damaged_snapshot_is_not_sent_for_ever_but_made_anew() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     leader = rig.elect()
     leader.snapshots.make()
@@ -89,7 +89,7 @@ def test_damaged_snapshot_is_not_sent_for_ever_but_made_anew() -> None:
 
 
 def test_node_without_room_for_a_snapshot_goes_on_and_is_given_one_when_there_is() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     lagging.snapshots.has_room = False
     before = list(lagging.commands)
@@ -108,7 +108,7 @@ def test_node_without_room_for_a_snapshot_goes_on_and_is_given_one_when_there_is
 
 @pytest.mark.parametrize("is_reset_synced", [False, True])
 def test_crash_around_an_installation_leaves_a_node_that_comes_up_and_agrees(is_reset_synced: bool) -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     lagging.snapshots.delay = 0.01
     if not is_reset_synced:
@@ -127,7 +127,7 @@ def test_crash_around_an_installation_leaves_a_node_that_comes_up_and_agrees(is_
 
 def test_deposed_leader_with_a_divergent_tail_does_not_acknowledge_it_when_a_snapshot_begins() -> None:
     """The library applied and acknowledged them on the first piece (reproduction t22)."""
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     old = rig.elect()
     rig.commit(b"common")
     rig.isolate(old.name)
@@ -150,7 +150,7 @@ def test_deposed_leader_with_a_divergent_tail_does_not_acknowledge_it_when_a_sna
 
 def test_snapshot_that_takes_longer_to_make_than_the_kept_log_lasts_is_the_only_one() -> None:
     """Each was out of date when it was ready, and the node stayed behind for ever."""
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     leader = rig.elect()
     leader.snapshots.digest_seconds = 1.0
@@ -162,7 +162,7 @@ def test_snapshot_that_takes_longer_to_make_than_the_kept_log_lasts_is_the_only_
 
 
 def test_log_is_trimmed_again_once_the_node_has_caught_up() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
     rig.run_until(lambda: lagging.installed is not None)
@@ -176,7 +176,7 @@ def test_log_is_trimmed_again_once_the_node_has_caught_up() -> None:
 
 def test_log_is_not_kept_for_ever_for_a_node_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfers, "KEPT_SECONDS", 5.0)
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
     leader = rig.elect()
@@ -189,7 +189,7 @@ def test_log_is_not_kept_for_ever_for_a_node_that_is_gone(monkeypatch: pytest.Mo
     assert leader.journal.last.index - leader.journal.base.index < 20
 
 
-def write_more(rig: Rig, entries: int) -> None:
+def write_more(rig: VirtualCluster, entries: int) -> None:
     """Commit so many, and let every running node forget what it can."""
     for number in range(entries):
         rig.commit(b"more %d" % number)
@@ -200,7 +200,7 @@ def write_more(rig: Rig, entries: int) -> None:
 
 
 def test_log_is_not_trimmed_behind_a_snapshot_that_is_on_its_way() -> None:
-    rig = Rig(3, trailing_entries=5)
+    rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
     leader = rig.elect()
@@ -211,7 +211,7 @@ def test_log_is_not_trimmed_behind_a_snapshot_that_is_on_its_way() -> None:
         rig.commit_on(leader, b"more %d" % number)
         leader.save()
         if lagging.installed is None:
-            assert leader.journal.base.index <= info.link.index
+            assert leader.journal.base.index <= info.entry_id.index
     rig.run_until(lambda: lagging.installed is not None)
-    assert lagging.installed == info.link
+    assert lagging.installed == info.entry_id
     rig.settle()

@@ -10,7 +10,7 @@ import pytest
 
 from tests.metrics.logged import Logged, logged
 from tq.broker.replication.membership import Configuration
-from tq.broker.replication.steward import Steward
+from tq.broker.replication.steward import Reconfigurator
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 
 
@@ -43,9 +43,9 @@ def of(voters: str) -> Configuration:
     return Configuration.of({name: f"{name}:1" for name in voters.split()}, {})
 
 
-def steward_of(log: Log) -> Steward:
+def steward_of(log: Log) -> Reconfigurator:
     """Of n1. n4 is not connected."""
-    return Steward(
+    return Reconfigurator(
         "n1",
         log,  # type: ignore[arg-type]
         asyncio.get_running_loop(),
@@ -59,7 +59,7 @@ async def nobody_there(node: str, address: str) -> str:
     return "nobody answers"
 
 
-def asked(log: Log, ask: Callable[[Steward], Awaitable[None]]) -> TqError | None:
+def asked(log: Log, ask: Callable[[Reconfigurator], Awaitable[None]]) -> TqError | None:
     """What n1 says; None = it does it."""
 
     async def answer() -> TqError | None:
@@ -160,8 +160,8 @@ def test_node_is_not_sent_where_nobody_of_its_name_answers() -> None:
 
 def test_log_names_the_node_that_is_there_and_takes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """n2 lacks nothing, n4 is not connected, n5 gets on, and one is frozen."""
-    monkeypatch.setattr("tq.broker.replication.steward.LOOK_SECONDS", 0.001)
-    monkeypatch.setattr("tq.broker.replication.steward.STILL_SECONDS", 0.5)
+    monkeypatch.setattr("tq.broker.replication.steward.POLL_SECONDS", 0.001)
+    monkeypatch.setattr("tq.broker.replication.steward.STALL_SECONDS", 0.5)
     rig = Log(of("n1 n2 n3 n4 n5 frozen"))
     match = {"n2": 2_000, "n3": 1_000, "n4": 1_000, "n5": 1, "frozen": 1_000}
     rig.status = SimpleNamespace(match=match, last_index=2_000)

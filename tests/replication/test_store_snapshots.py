@@ -12,13 +12,13 @@ import pytest
 from tests.metrics.logged import logged
 from tests.replication.live import until
 from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import Link
-from tq.broker.replication.snapshot import StoreSnapshots, awaits_install, finish_install
+from tq.broker.replication.records import EntryId
+from tq.broker.replication.snapshot import StoreSnapshots, finish_install, has_pending_install
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
 
-LINK = Link(7, 2, 99)
+LINK = EntryId(7, 2, 99)
 ROWS = [(Table.META, b"key %d" % number, b"value" * 100) for number in range(500)]
 
 
@@ -105,9 +105,9 @@ def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path: Path)
         source.close()
         target.close()
         assert rows(b.directory) == [(b"old", b"state")]
-        assert awaits_install(b.directory)
+        assert has_pending_install(b.directory)
         assert finish_install(b.directory) == (LINK, b"members")
-        assert not awaits_install(b.directory)
+        assert not has_pending_install(b.directory)
         assert rows(b.directory) == sorted((key, value) for _, key, value in ROWS)
         assert finish_install(b.directory) == (LINK, b"members")
 
@@ -240,9 +240,9 @@ def test_snapshot_is_refused_while_there_is_no_room_for_it(tmp_path: Path) -> No
         assert [line["free_bytes"] for line in log.lines("snapshot_without_room")] == [info.size]
         target.install(info, outcome.append)
         assert (outcome, b.restarts, b.errors) == ([False], 0, [])
-        assert target.is_resting
+        assert target.is_backing_off
         b.free_bytes = 2**40
-        assert not target.is_resting
+        assert not target.is_backing_off
         copy(source, target, info)
         target.install(info, outcome.append)
         await until(lambda: b.restarts == 1)

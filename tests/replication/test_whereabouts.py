@@ -9,24 +9,24 @@ from lab.ports import ReservedPort
 from tests.metrics.logged import Logged, logged
 from tests.replication.brokers import Brokers
 from tests.replication.live import until
-from tests.replication.wires import Ears, run, transport
+from tests.replication.wires import RecordingCallbacks, run, transport
 from tq import Client
-from tq.broker.replication.cluster import configuration_of
+from tq.broker.replication.cluster import initial_configuration
 from tq.broker.replication.membership import Configuration
-from tq.broker.replication.whereabouts import Whereabouts
+from tq.broker.replication.whereabouts import ConfiguredAddresses
 from tq.config import Peer
 from tq.config.models import RaftSection
 
 NOWHERE = "127.0.0.1:1"
-FILE = configuration_of(
+FILE = initial_configuration(
     RaftSection(node_id="n1", bind="h1:1", peers=(Peer("n2", "h2:2"), Peer("n3", "h3:1")))
 )
 
 
 def test_peer_is_found_where_the_file_says_when_it_is_not_where_the_log_says() -> None:
     async def test() -> None:
-        ears = Ears()
-        b = transport("b", Ears())
+        ears = RecordingCallbacks()
+        b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
         a = transport("a", ears, by_file={"b": f"{host}:{port}"})
         a.set_peers([("b", NOWHERE)])
@@ -39,7 +39,7 @@ def test_peer_is_found_where_the_file_says_when_it_is_not_where_the_log_says() -
 
 def test_only_who_proves_to_be_the_node_is_found_at_an_address() -> None:
     async def test() -> None:
-        a, b = transport("a", Ears()), transport("b", Ears())
+        a, b = transport("a", RecordingCallbacks()), transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
         assert await a.missing_at("b", f"{host}:{port}") == ""
         assert "b answered" in await a.missing_at("c", f"{host}:{port}")
@@ -56,7 +56,7 @@ def test_difference_between_file_and_cluster_is_told_once_with_its_remedy() -> N
 
     agreed = Configuration.of({"n1": "h1:1", "n2": "h2:1", "n3": "h3:1", "n4": "h4:1"}, {})
     with logged() as log:
-        whereabouts = Whereabouts(FILE)
+        whereabouts = ConfiguredAddresses(FILE)
         for _ in range(2):
             whereabouts.compare(agreed)
         assert len(lines(log)) == 1

@@ -15,29 +15,29 @@ from hypothesis import strategies as st
 
 from tests.metrics.logged import Logged, logged
 from tests.replication.live import SECRET, until
-from tests.replication.wires import Ears, frame, run, transport
+from tests.replication.wires import RecordingCallbacks, frame, run, transport
 from tq.broker.replication import messages as m
-from tq.broker.replication.cluster import configuration_of, name_of
+from tq.broker.replication.cluster import configured_node_id, initial_configuration
 from tq.broker.replication.handshake import (
     NONCE_BYTES,
-    Hello,
+    PeerHello,
     check_proof,
     pack_hello,
     prove,
     unpack_hello,
 )
 from tq.broker.replication.membership import Configuration
-from tq.broker.replication.peer_book import PeerBook
-from tq.broker.replication.peer_news import LINES_MAX, TOPICS_MAX, WINDOW_SECONDS, PeerNews
-from tq.broker.replication.peer_security import PeerSecurity, security_of
-from tq.broker.replication.transport import STREAMS_MAX
+from tq.broker.replication.peer_book import PeerDisks
+from tq.broker.replication.peer_news import LINES_MAX, TOPICS_MAX, WINDOW_SECONDS, PeerLogLimiter
+from tq.broker.replication.peer_security import PeerSecurity, load_peer_security
+from tq.broker.replication.transport import UNAUTHENTICATED_MAX
 from tq.config import Peer
 from tq.config.models import RaftSection
 from tq.errors import AuthenticationFailed, ProtocolError, StoreDamaged, Unsupported
 
 EXAMPLES: list[m.Message] = [
     m.Append(1, 2, 3, 1, 7, 3, ((1, b"x"), (2, b""))),
-    m.Beat(1, 2, 3),
+    m.LeaderHeartbeat(1, 2, 3),
     m.Ack(1, 2, 3, is_match=True, is_reject=False),
     m.VoteRequest(1, 2, 3, is_transfer=True),
     m.Vote(1),
@@ -145,8 +145,8 @@ def test_any_bytes_are_a_hello_or_a_protocol_error(frame: bytes) -> None:
 
 
 def test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart(tmp_path: Path) -> None:
-    PeerBook(tmp_path).check("n2", "disk/1")
-    book = PeerBook(tmp_path)
+    PeerDisks(tmp_path).check("n2", "disk/1")
+    book = PeerDisks(tmp_path)
     book.check("n2", "disk/1")
     with pytest.raises(AuthenticationFailed, match="own is lost.* start it with its own.* two nodes"):
         book.check("n2", "disk/2")
@@ -155,19 +155,19 @@ def test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart(t
 
 
 def test_damaged_peer_book_is_begun_anew_only_where_the_log_has_it_all(tmp_path: Path) -> None:
-    PeerBook(tmp_path).check("n2", "disk/1")
+    PeerDisks(tmp_path).check("n2", "disk/1")
     file = tmp_path / "peers.json"
     file.write_bytes(file.read_bytes().replace(b"disk/1", b"disk/9"))
     with pytest.raises(StoreDamaged):
-        PeerBook(tmp_path)
-    PeerBook(tmp_path, is_spare=True).check("n2", "disk/3")
-    assert PeerBook(tmp_path).knows("n2", "disk/3")
+        PeerDisks(tmp_path)
+    PeerDisks(tmp_path, is_spare=True).check("n2", "disk/3")
+    assert PeerDisks(tmp_path).knows("n2", "disk/3")
 
 
 def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() -> None:
     async def test() -> None:
-        ears_a, ears_b = Ears(), Ears()
-        a, b, again = transport("a", ears_a), transport("b", ears_b), transport("a", Ears())
+        ears_a, ears_b = RecordingCallbacks(), RecordingCallbacks()
+        a, b, again = transport("a", ears_a), transport("b", ears_b), transport("a", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
         await until(lambda: bool(ears_a.peers) and bool(ears_b.peers))
@@ -192,18 +192,18 @@ def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() ->
         [b"GET / HTTP/1.1\r\n\r\n"],
         [b"\xff\xff\xff\xff"],
         [frame(pickle.dumps("hello"))],
-        [frame(pack_hello(Hello("a", "uuid", 1, "somebody else", "", b"n" * NONCE_BYTES))), frame(b"")],
-        [frame(pack_hello(Hello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))), frame(b"\0" * 32)],
+        [frame(pack_hello(PeerHello("a", "uuid", 1, "somebody else", "", b"n" * NONCE_BYTES))), frame(b"")],
+        [frame(pack_hello(PeerHello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))), frame(b"\0" * 32)],
         [
-            frame(pack_hello(Hello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))),
-            frame(m.pack_message(m.Beat(9, 1, 1))),
+            frame(pack_hello(PeerHello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))),
+            frame(m.pack_message(m.LeaderHeartbeat(9, 1, 1))),
         ],
     ],
     ids=["http", "endless frame", "pickle", "for another node", "wrong proof", "message instead of a proof"],
 )
 def test_stranger_is_cut_and_never_heard(words: list[bytes]) -> None:
     async def test() -> None:
-        ears = Ears()
+        ears = RecordingCallbacks()
         b = transport("b", ears)
         host, port = await b.open("127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(host, port)
@@ -227,7 +227,7 @@ def security_by(authority: trustme.CA, trusted: trustme.CA, directory: Path) -> 
     issued.private_key_pem.write_to_path(files[0])
     issued.cert_chain_pems[0].write_to_path(files[1])
     trusted.cert_pem.write_to_path(files[2])
-    return security_of(
+    return load_peer_security(
         RaftSection(peers=(Peer("b", "127.0.0.1:1"),), tls_key=files[0], tls_cert=files[1], tls_ca=files[2])
     )
 
@@ -236,7 +236,7 @@ def test_mutual_tls_lets_in_who_has_a_certificate_of_our_authority_and_nobody_el
     ours, theirs = trustme.CA(), trustme.CA()
 
     async def test() -> None:
-        ears_a, ears_b, ears_c = Ears(), Ears(), Ears()
+        ears_a, ears_b, ears_c = RecordingCallbacks(), RecordingCallbacks(), RecordingCallbacks()
         a, b, c = transport("a", ears_a), transport("b", ears_b), transport("0", ears_c)
         a.security = b.security = security_by(ours, ours, tmp_path)
         c.security = security_by(theirs, ours, tmp_path)
@@ -256,19 +256,19 @@ def test_mutual_tls_lets_in_who_has_a_certificate_of_our_authority_and_nobody_el
 
 def test_peers_find_each_other_whoever_crowds_their_ports() -> None:
     async def test() -> None:
-        ears_a, ears_b = Ears(), Ears()
+        ears_a, ears_b = RecordingCallbacks(), RecordingCallbacks()
         a, b = transport("a", ears_a), transport("b", ears_b)
         ports = [await each.open("127.0.0.1", 0) for each in (a, b)]
         other = await asyncio.open_connection(*ports[1])
         crowd = [
             await asyncio.open_connection(*port, local_addr=("127.0.0.2", 0))
             for port in ports
-            for _ in range(STREAMS_MAX + 10)
+            for _ in range(UNAUTHENTICATED_MAX + 10)
         ]
         a.set_peers([("b", f"127.0.0.1:{ports[1][1]}")])
         await until(lambda: bool(ears_a.peers) and bool(ears_b.peers))
         # It is the crowd that gives way, and nobody else.
-        assert await crowd[-1 - STREAMS_MAX][0].read(1) == b""
+        assert await crowd[-1 - UNAUTHENTICATED_MAX][0].read(1) == b""
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(other[0].read(1), 0.05)
         for each in (a, b):
@@ -280,11 +280,11 @@ def test_peers_find_each_other_whoever_crowds_their_ports() -> None:
 
 
 def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tq.broker.replication.transport.MISSED_SECONDS", 0.0)
+    monkeypatch.setattr("tq.broker.replication.transport.UNREACHABLE_SECONDS", 0.0)
     ours, theirs = trustme.CA(), trustme.CA()
 
     async def test(log: Logged) -> None:
-        a, b = transport("b", Ears()), transport("c", Ears())
+        a, b = transport("b", RecordingCallbacks()), transport("c", RecordingCallbacks())
         a.security, b.security = security_by(ours, ours, tmp_path), security_by(theirs, ours, tmp_path)
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("c", f"{host}:{port}"), ("d", "no..host:1"), ("e", "127.0.0.1:1")])
@@ -302,7 +302,7 @@ def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pyte
 
 def test_stranger_who_comes_again_and_again_is_told_of_a_few_times_and_counted() -> None:
     async def test(log: Logged) -> None:
-        b = transport("b", Ears())
+        b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
         for _ in range(LINES_MAX + 5):
             reader, writer = await asyncio.open_connection(host, port)
@@ -321,7 +321,7 @@ def test_stranger_who_comes_again_and_again_is_told_of_a_few_times_and_counted()
 
 def test_lines_that_were_withheld_are_counted_in_the_next_of_the_same_peer() -> None:
     now = 0.0
-    news = PeerNews(lambda: now)
+    news = PeerLogLimiter(lambda: now)
     with logged() as log:
         for _ in range(LINES_MAX + 3):
             news.warn("peer_refused", "n2", "n2: no")
@@ -334,7 +334,7 @@ def test_lines_that_were_withheld_are_counted_in_the_next_of_the_same_peer() -> 
 
 def test_peers_without_number_take_bounded_memory() -> None:
     now = 0.0
-    news = PeerNews(lambda: now)
+    news = PeerLogLimiter(lambda: now)
     with logged() as log:
         for number in range(TOPICS_MAX + 100):
             news.warn("peer_refused", f"stranger {number}", "no")
@@ -346,16 +346,16 @@ def test_peers_without_number_take_bounded_memory() -> None:
 
 def test_nodes_that_could_not_tell_each_other_from_strangers_do_not_start() -> None:
     with pytest.raises(Unsupported, match=r"raft\.secret"):
-        security_of(RaftSection(peers=(Peer("b", "h:1"),)))
+        load_peer_security(RaftSection(peers=(Peer("b", "h:1"),)))
 
 
 def test_nodes_that_are_given_as_a_list_go_by_their_addresses() -> None:
     raft = RaftSection(
         node_id="n1", advertise="h1:1", peers=(Peer("h2:1", "h2:1"), Peer("h1:1", "h1:1")), secret=SECRET
     )
-    assert name_of(raft) == "h1:1"
-    assert configuration_of(raft) == Configuration.of({"h1:1": "h1:1", "h2:1": "h2:1"}, {})
-    joining = configuration_of(raft, begins_as_observer=True)
+    assert configured_node_id(raft) == "h1:1"
+    assert initial_configuration(raft) == Configuration.of({"h1:1": "h1:1", "h2:1": "h2:1"}, {})
+    joining = initial_configuration(raft, begins_as_observer=True)
     assert (joining.voters, joining.observers) == (("h2:1",), ("h1:1",))
 
 
@@ -368,7 +368,10 @@ def test_closing_in_the_moment_in_which_a_dial_succeeds_comes_to_an_end() -> Non
             closing.append(asyncio.ensure_future(a.close()))
             return "a:6379"
 
-        a, b = transport("a", Ears(), client_address=greeted), transport("b", Ears())
+        a, b = (
+            transport("a", RecordingCallbacks(), client_address=greeted),
+            transport("b", RecordingCallbacks()),
+        )
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
         await until(lambda: bool(closing))

@@ -13,7 +13,7 @@ from tq.broker.replication.peer_security import PeerSecurity
 from tq.broker.replication.transport import PeerTransport
 
 
-class Ears:
+class RecordingCallbacks:
     def __init__(self) -> None:
         self.heard: list[tuple[str, int, object]] = []
         self.peers: list[tuple[str, int]] = []
@@ -31,7 +31,7 @@ class Ears:
 
 def transport(
     name: str,
-    ears: Ears,
+    ears: RecordingCallbacks,
     secret: str = SECRET,
     by_file: Mapping[str, str] | None = None,
     client_address: Callable[[], str] | None = None,

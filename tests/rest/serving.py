@@ -15,9 +15,9 @@ from tests.doors.serving import WAIT_S, Dialler
 from tests.doors.serving import run as run  # noqa: PLC0414  scenarios here run alike
 from tq.broker.access import Access, OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.rest.app import Parts
-from tq.broker.api.rest.bodies import Bodies
-from tq.broker.api.rest.door import RestDoor
+from tq.broker.api.rest.app import RestContext
+from tq.broker.api.rest.bodies import BodyReader
+from tq.broker.api.rest.door import RestServer
 from tq.broker.backend import Answer, Capabilities, Peer
 from tq.broker.feed import Feed
 from tq.broker.lifecycle import Fatal
@@ -88,7 +88,7 @@ TASKS = "/api/v1/tasks"
 
 
 @dataclass
-class Running:
+class RunningBroker:
     """A whole broker in this process."""
 
     node: Node
@@ -125,7 +125,7 @@ class Running:
 
 
 @asynccontextmanager
-async def running(path: Path, more: str = "") -> AsyncIterator[Running]:
+async def running(path: Path, more: str = "") -> AsyncIterator[RunningBroker]:
     """more: further lines of the configuration file."""
 
     def die(code: int) -> None:
@@ -140,7 +140,7 @@ async def running(path: Path, more: str = "") -> AsyncIterator[Running]:
         async with httpx.AsyncClient(
             base_url=f"http://{addresses['rest']}", timeout=WAIT_S, verify=False
         ) as http:
-            broker = Running(node, addresses, http)
+            broker = RunningBroker(node, addresses, http)
             yield broker
             for peer in broker.dialled:
                 peer.writer.transport.abort()
@@ -155,7 +155,7 @@ class ScriptedBackend:
     depth = 0
 
     def __init__(self) -> None:
-        self.replies: dict[type[Request], Reply | TqError] = dict(USUAL)
+        self.replies: dict[type[Request], Reply | TqError] = dict(DEFAULT_REPLIES)
         self.held: list[tuple[Peer, Answer]] = []
         self.hold = False
         self.seen: list[Request] = []
@@ -189,7 +189,7 @@ class ScriptedBackend:
 REF = TaskRef(bytes(16), 3)
 STATS = Stats(*[0] * 17, queues=())
 SERIES = Series(60_000, 60_000, *[(-1,)] * 6, Latency(300_000))
-USUAL: dict[type[Request], Reply | TqError] = {
+DEFAULT_REPLIES: dict[type[Request], Reply | TqError] = {
     Submit: Submitted(1_700_000_000_000, bytes([3])),
     GetTask: REF,  # replaced by tests that look
     Watch: Watching(),
@@ -220,13 +220,13 @@ USUAL: dict[type[Request], Reply | TqError] = {
 
 
 @dataclass
-class Scripted:
+class ScriptedServer:
     """A door over a ScriptedBackend, and plain sockets to it."""
 
-    door: RestDoor
+    door: RestServer
     backend: ScriptedBackend
     feed: Feed
-    parts: Parts
+    parts: RestContext
     observer: Observer
     host: str
     port: int
@@ -252,10 +252,10 @@ async def scripted(
     access: Access | None = None,
     rates: Rates | None = None,
     feed: Feed | None = None,
-    bodies: Bodies | None = None,
+    bodies: BodyReader | None = None,
     call_s_max: float = WAIT_S,
     check_s: float = WAIT_S,
-) -> AsyncIterator[Scripted]:
+) -> AsyncIterator[ScriptedServer]:
     """Fails when anything raised where nothing may: a peer must not be able to cause that."""
     backend, observer = ScriptedBackend(), Observer()
     admission = Admission(limits or Limits())
@@ -263,22 +263,22 @@ async def scripted(
     asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
     service = Service(backend, access or OpenAccess(), admission, observer, defects.append, rates)
     feed = feed or Feed()
-    parts = Parts(
+    parts = RestContext(
         service,
         observer,
         feed,
         SystemClock(),
         new_id,
         lambda accept: ("text/plain", b"up 1\n"),
-        bodies=bodies or Bodies(),
+        bodies=bodies or BodyReader(),
         call_s_max=call_s_max,
         check_s=check_s,
     )
-    door = RestDoor(parts, admission)
+    door = RestServer(parts, admission)
     host, port = await door.open("127.0.0.1", 0)
     try:
         async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=WAIT_S, verify=False) as http:
-            here = Scripted(door, backend, feed, parts, observer, host, port, http)
+            here = ScriptedServer(door, backend, feed, parts, observer, host, port, http)
             yield here
     finally:
         for writer in here.dialled:
@@ -290,7 +290,7 @@ async def scripted(
 
 
 @dataclass
-class Answered:
+class RawResponse:
     """One response, read off a plain socket."""
 
     status: int
@@ -302,14 +302,14 @@ class Answered:
         return str(json.loads(self.body)["code"])
 
 
-async def read_answer(reader: asyncio.StreamReader) -> Answered:
+async def read_response(reader: asyncio.StreamReader) -> RawResponse:
     async with asyncio.timeout(WAIT_S):
         head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
         headers = {
             name.lower(): value.strip() for name, _, value in (line.partition(":") for line in head[1:-2])
         }
         body = await reader.readexactly(int(headers.get("content-length", "0")))
-    return Answered(int(head[0].split()[1]), headers, body)
+    return RawResponse(int(head[0].split()[1]), headers, body)
 
 
 async def read_to_end(reader: asyncio.StreamReader) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tq.broker.api.rest.event_texts import EventTexts
+from tq.broker.api.rest.event_texts import EventEncoder
 from tq.broker.feed import FeedEvent
 
 
@@ -13,11 +13,11 @@ def event(seq: int, **fields: object) -> FeedEvent:
 
 
 def test_an_event_is_written_once_however_many_listen() -> None:
-    texts = EventTexts()
+    texts = EventEncoder()
     first, second = event(1), event(2)
 
     # As two listeners take them who each take both.
-    told = [[texts.of(first), texts.of(second)] for _ in range(2)]
+    told = [[texts.encode(first), texts.encode(second)] for _ in range(2)]
 
     assert told[0][0] is told[1][0]
     assert told[0][1] is told[1][1]
@@ -30,19 +30,19 @@ def test_an_event_is_written_once_however_many_listen() -> None:
 
 
 def test_messages_are_kept_up_to_a_bound_the_oldest_go_first() -> None:
-    one = len(EventTexts().of(event(1)))
-    texts = EventTexts(chars_max=2 * one)
-    told = [texts.of(event(seq)) for seq in (1, 2, 3)]
+    one = len(EventEncoder().encode(event(1)))
+    texts = EventEncoder(chars_max=2 * one)
+    told = [texts.encode(event(seq)) for seq in (1, 2, 3)]
 
-    assert texts.of(event(3)) is told[2]
-    assert texts.of(event(2)) is told[1]
-    again = texts.of(event(1))
+    assert texts.encode(event(3)) is told[2]
+    assert texts.encode(event(2)) is told[1]
+    again = texts.encode(event(1))
     assert again == told[0]
     assert again is not told[0]
 
 
 def test_a_message_above_the_bound_is_sent_and_not_kept() -> None:
-    texts = EventTexts(chars_max=10)
+    texts = EventEncoder(chars_max=10)
 
-    assert json.loads(texts.of(event(1, queues=["ü" * 50])))["queues"] == ["ü" * 50]
-    assert texts.of(event(1)) is not texts.of(event(1))
+    assert json.loads(texts.encode(event(1, queues=["ü" * 50])))["queues"] == ["ü" * 50]
+    assert texts.encode(event(1)) is not texts.encode(event(1))

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from starlette.routing import BaseRoute
 
-from tests.rest.serving import JSON, Scripted, run, scripted
+from tests.rest.serving import JSON, ScriptedServer, run, scripted
 from tests.rest.test_rest_reads import VIEW
 from tq.broker.access import PERMISSION_OF, Permission, Principal, Verdict, principal
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
@@ -45,7 +45,7 @@ class Keys:
         return who.name in self.known
 
 
-async def status_of(door: Scripted, method: str, path: str, authorization: str | None) -> int:
+async def status_of(door: ScriptedServer, method: str, path: str, authorization: str | None) -> int:
     address = (
         path.replace("{task_id}", to_text(new_id())).replace("{queue}", "mail").replace("{worker}", "w1")
     )
@@ -54,7 +54,7 @@ async def status_of(door: Scripted, method: str, path: str, authorization: str |
     return answer.status_code
 
 
-async def calls(door: Scripted) -> list[tuple[str, str, str | None]]:
+async def calls(door: ScriptedServer) -> list[tuple[str, str, str | None]]:
     """(method, path, permission) of every call that OpenAPI has."""
     document = (await door.http.get("/openapi.json")).json()
     return [

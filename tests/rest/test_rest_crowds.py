@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from websockets.asyncio.client import connect
 
-from tests.rest.serving import TASKS, Scripted, read_answer, read_to_end, request_bytes, run, scripted
+from tests.rest.serving import TASKS, ScriptedServer, read_response, read_to_end, request_bytes, run, scripted
 from tests.rest.test_rest_events import address, next_of, tell
 from tq.broker.admission import Limits
 from tq.broker.api.rest import door as rest_door
@@ -23,7 +23,7 @@ def _give_way_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rest_door, "EVICTABLE_MS", 0)
 
 
-async def crowd(door: Scripted, count: int, said: bytes = b"") -> list[Dialled]:
+async def crowd(door: ScriptedServer, count: int, said: bytes = b"") -> list[Dialled]:
     """So many connections, each of which has said this and no more."""
     made = []
     for _ in range(count):
@@ -35,7 +35,7 @@ async def crowd(door: Scripted, count: int, said: bytes = b"") -> list[Dialled]:
 
 async def asked(dialled: Dialled) -> int:
     dialled[1].write(STATS)
-    return (await read_answer(dialled[0])).status
+    return (await read_response(dialled[0])).status
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_a_body_that_keeps_coming_keeps_its_place() -> None:
                 assert await asked(await door.dial()) == 200
             writer.write(b'"}')
 
-            assert (await read_answer(reader)).status == 201
+            assert (await read_response(reader)).status == 201
 
     run(scenario())
 
@@ -119,7 +119,7 @@ def test_a_door_full_of_busy_connections_answers_probes_and_tells_the_others() -
             door.backend.hold = False
             told = await door.dial()
             told[1].write(STATS)
-            answer = await read_answer(told[0])
+            answer = await read_response(told[0])
             assert (answer.status, answer.code) == (503, "BROKER_UNAVAILABLE")
             assert answer.headers["retry-after"] == "5"
             for method in ("GET", "HEAD"):
@@ -130,7 +130,7 @@ def test_a_door_full_of_busy_connections_answers_probes_and_tells_the_others() -
 
             for _, answer_held in door.backend.held:
                 answer_held(door.backend.replies[GetStats])
-            assert [(await read_answer(reader)).status for reader, _ in busy] == [200, 200]
+            assert [(await read_response(reader)).status for reader, _ in busy] == [200, 200]
 
     run(scenario())
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.doors.serving import WAIT_S
 from tests.metrics.logged import logged
-from tests.rest.serving import TASKS, Answered, Scripted, read_answer, request_bytes, run, scripted
+from tests.rest.serving import TASKS, RawResponse, ScriptedServer, read_response, request_bytes, run, scripted
 from tests.rest.test_rest_access import Keys
 from tests.rest.test_rest_reads import VIEW
 from tq.broker.api.rest.http_connection import HEAD_BYTES_MAX
@@ -39,13 +39,13 @@ def lines(log: StringIO) -> list[dict[str, object]]:
     return [json.loads(line) for line in log.getvalue().splitlines()]
 
 
-async def handshake(door: Scripted, target: str, **changed: str) -> Answered:
+async def handshake(door: ScriptedServer, target: str, **changed: str) -> RawResponse:
     """The answer to a WebSocket handshake, with some of its headers changed, or left out when empty."""
     headers = HANDSHAKE | {name.replace("_", "-"): value for name, value in changed.items()}
     said = [f"{name}: {value}" for name, value in headers.items() if value]
     reader, writer = await door.dial()
     writer.write(request_bytes("GET", target, b"", *said))
-    return await read_answer(reader)
+    return await read_response(reader)
 
 
 # ---------------------------------------------------------------- heads
@@ -69,7 +69,7 @@ def test_a_head_may_be_as_large_as_the_limit_and_not_a_byte_larger(
                 writer.write(said[start : start + step])
                 await asyncio.sleep(0)
 
-            assert (await read_answer(reader)).status == status
+            assert (await read_response(reader)).status == status
 
     run(scenario())
 
@@ -80,7 +80,7 @@ def test_the_head_of_a_request_sent_ahead_has_the_same_limit() -> None:
             reader, writer = await door.dial()
             writer.write(head_of(HEAD_BYTES_MAX) + head_of(HEAD_BYTES_MAX + 1))
 
-            assert [(await read_answer(reader)).status for _ in range(2)] == [200, 400]
+            assert [(await read_response(reader)).status for _ in range(2)] == [200, 400]
 
     run(scenario())
 

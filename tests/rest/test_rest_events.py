@@ -14,7 +14,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from tests.doors.serving import WAIT_S
-from tests.rest.serving import Scripted, run, running, scripted
+from tests.rest.serving import ScriptedServer, run, running, scripted
 from tests.rest.test_rest_access import Keys
 from tq.broker.access import Permission
 from tq.broker.admission import Limits
@@ -24,7 +24,7 @@ from tq.broker.feed import Feed
 EVENTS = "/api/v1/events"
 
 
-def address(door: Scripted, query: str = "") -> str:
+def address(door: ScriptedServer, query: str = "") -> str:
     return f"ws://{door.host}:{door.port}{EVENTS}{query}"
 
 
@@ -171,7 +171,7 @@ def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_others_are_
             assert closed.value.rcvd.code == 4008
             assert f"since={seq}" in closed.value.rcvd.reason
 
-    def slow_is_served(door: Scripted) -> bool:
+    def slow_is_served(door: ScriptedServer) -> bool:
         return len(door.feed._of_all) == 2
 
     run(scenario())

@@ -10,8 +10,8 @@ import pytest
 from tests.doors.serving import WAIT_S
 from tests.rest.serving import (
     TASKS,
-    Scripted,
-    read_answer,
+    ScriptedServer,
+    read_response,
     read_to_end,
     request_bytes,
     run,
@@ -19,7 +19,7 @@ from tests.rest.serving import (
 )
 from tests.rest.test_rest_reads import VIEW
 from tq.broker.admission import Limits
-from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, Bodies
+from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader
 from tq.broker.api.rest.http_connection import HttpConnection, Phase
 from tq.broker.api.rest.lean import Incomplete, PlainRequest, plain_request
 from tq.task import PAYLOAD_BYTES_MAX
@@ -47,7 +47,7 @@ def test_a_body_announced_too_large_is_refused_unread(path: str, bytes_max: int)
         async with scripted() as door:
             reader, writer = await door.dial()
             writer.write(request_bytes("POST", path, length=bytes_max + 1))
-            answer = await read_answer(reader)
+            answer = await read_response(reader)
 
         assert (answer.status, answer.code) == (413, "PAYLOAD_TOO_LARGE")
 
@@ -60,7 +60,7 @@ def test_a_body_without_end_is_refused_where_the_limit_is_and_then_cut() -> None
             reader, writer = await door.dial()
             writer.write(request_bytes("POST", f"{TASKS}/purge", b"", *CHUNKED))
             sent = 0
-            answering = asyncio.ensure_future(read_answer(reader))
+            answering = asyncio.ensure_future(read_response(reader))
             while not answering.done():
                 writer.write(chunk(b" " * 16_384))
                 sent += 16_384
@@ -92,7 +92,7 @@ def test_the_largest_payload_passes_and_one_byte_more_does_not() -> None:
 
 def test_all_bodies_together_are_bounded() -> None:
     async def scenario() -> None:
-        async with scripted(bodies=Bodies(total_bytes_max=100_000)) as door:
+        async with scripted(bodies=BodyReader(total_bytes_max=100_000)) as door:
             reader, writer = await door.dial()
             writer.write(request_bytes("POST", TASKS, b" " * 90_000, length=1_000_000))
             await door.until(lambda: door.parts.bodies.held_bytes == 90_000)
@@ -113,7 +113,7 @@ def test_a_head_without_end_is_refused() -> None:
         async with scripted() as door:
             reader, writer = await door.dial()
             writer.write(b"GET / HTTP/1.1\r\n" + b"X-Filler: y\r\n" * 10_000)
-            answer = await read_answer(reader)
+            answer = await read_response(reader)
 
             assert (answer.status, answer.code) == (400, "BAD_REQUEST")
             writer.close()
@@ -139,7 +139,7 @@ def test_a_request_that_does_not_arrive_is_told_so_and_ended(said: bytes) -> Non
         async with scripted(limits=SHORT) as door:
             reader, writer = await door.dial()
             writer.write(said)
-            answer = await read_answer(reader)
+            answer = await read_response(reader)
 
             assert (answer.status, answer.code) == (408, "REQUEST_TIMEOUT")
             assert await read_to_end(reader) == b""
@@ -177,7 +177,7 @@ def test_one_byte_at_a_time_is_not_enough_to_stay() -> None:
     async def scenario() -> None:
         async with scripted(limits=SHORT) as door:
             reader, writer = await door.dial()
-            answering = asyncio.ensure_future(read_answer(reader))
+            answering = asyncio.ensure_future(read_response(reader))
             for byte in request_bytes("GET", "/livez", b"", "X-Filler: " + "y" * 10_000):
                 if answering.done():
                     break
@@ -220,10 +220,10 @@ def test_a_peer_that_takes_no_answers_is_cut() -> None:
 # ---------------------------------------------------------------- one request after the other
 
 
-async def answers_to(door: Scripted, said: bytes, count: int) -> list[tuple[int, bytes]]:
+async def answers_to(door: ScriptedServer, said: bytes, count: int) -> list[tuple[int, bytes]]:
     reader, writer = await door.dial()
     writer.write(said)
-    found = [await read_answer(reader) for _ in range(count)]
+    found = [await read_response(reader) for _ in range(count)]
     return [(answer.status, answer.body) for answer in found]
 
 
@@ -249,7 +249,7 @@ def test_what_comes_while_a_request_is_answered_is_answered_after_it() -> None:
             await writer.drain()
             door.backend.release()
 
-            assert [(await read_answer(reader)).status for _ in range(3)] == [200, 404, 200]
+            assert [(await read_response(reader)).status for _ in range(3)] == [200, 404, 200]
 
     run(scenario())
 
@@ -276,7 +276,7 @@ def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str) -> N
     assert isinstance(plain_request(said), PlainRequest) == (name != "head")
     assert isinstance(plain_request(said[:body_at]), Incomplete) == (body_at < len(said))
 
-    async def ask(door: Scripted, *pieces: bytes) -> tuple[list[bytes], list[Request]]:
+    async def ask(door: ScriptedServer, *pieces: bytes) -> tuple[list[bytes], list[Request]]:
         reader, writer = await door.dial()
         for piece in pieces:
             writer.write(piece)
@@ -322,7 +322,7 @@ def test_a_request_that_two_readers_would_read_differently_is_refused(name: str)
             smuggled = request_bytes("POST", "/api/v1/queues/q/pause")
             reader, writer = await door.dial()
             writer.write("\r\n".join([*head, "", ""]).encode() + TASK + smuggled)
-            answer = await read_answer(reader)
+            answer = await read_response(reader)
 
             assert (400 <= answer.status < 500) or answer.status == 501
             assert await read_to_end(reader) == b""
@@ -376,7 +376,7 @@ def test_a_body_in_a_million_pieces_is_refused_after_some_thousand() -> None:
         async with scripted() as door:
             reader, writer = await door.dial()
             writer.write(request_bytes("POST", TASKS, b"", *CHUNKED) + chunk(b" ") * 100_000)
-            answer = await read_answer(reader)
+            answer = await read_response(reader)
             assert answer.status == 400
             assert b"chunks of 1 bytes; send larger ones" in answer.body
 

@@ -8,13 +8,13 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.rest.serving import TASKS, Running, run, running
+from tests.rest.serving import TASKS, RunningBroker, run, running
 from tq.ids import new_id, to_text
 from tq.task import Cause
 from tq.verbs import Deliver, Drain, Register, Registered, Settle, SettleItem
 
 
-async def failed(broker: Running, error: str, count: int = 1) -> list[str]:
+async def failed(broker: RunningBroker, error: str, count: int = 1) -> list[str]:
     """Tasks that failed for good with this error."""
     ids = [await broker.submit(queue="failing") for _ in range(count)]
     worker = await broker.dial()
@@ -31,7 +31,7 @@ async def failed(broker: Running, error: str, count: int = 1) -> list[str]:
     return ids
 
 
-async def get(broker: Running, path: str) -> Any:
+async def get(broker: RunningBroker, path: str) -> Any:
     answer = await broker.http.get(f"/api/v1{path}")
     assert answer.status_code == 200, answer.text
     return answer.json()
@@ -42,7 +42,7 @@ def known(minutes: list[int | None]) -> int:
     return sum(minute or 0 for minute in minutes[-3:])
 
 
-async def post(broker: Running, path: str, body: object = None) -> Any:
+async def post(broker: RunningBroker, path: str, body: object = None) -> Any:
     answer = await broker.http.post(f"/api/v1{path}", json=body)
     assert answer.status_code == 200, answer.text
     return answer.json()

@@ -11,8 +11,8 @@ from starlette.datastructures import Headers
 
 from tests.rest.serving import run, scripted
 from tests.rest.test_rest_access import Keys
-from tq.broker.api.rest.site import MEDIA_TYPES, PAGES, POLICY, File, Site, read_site
-from tq.broker.api.rest.site_modules import modules_of
+from tq.broker.api.rest.site import MEDIA_TYPES, PAGES, POLICY, DashboardFiles, StaticFile, load_dashboard
+from tq.broker.api.rest.site_modules import transitive_imports
 
 HTML = {"accept": "text/html,*/*"}
 API = ("/api/v1/stats", "/health", "/livez", "/readyz", "/docs", "/openapi.json")
@@ -66,10 +66,10 @@ def test_the_shell_names_files_at_addresses_that_may_be_kept_for_good() -> None:
 def test_the_hash_in_front_changes_with_any_file() -> None:
     def shell(module: bytes) -> bytes:
         files = {
-            "index.html": File(b'<link href="/assets/a.css" /><!-- modules -->', "text/html", '"1"'),
-            "app/main.js": File(module, "text/javascript", f'"{module.hex()}"'),
+            "index.html": StaticFile(b'<link href="/assets/a.css" /><!-- modules -->', "text/html", '"1"'),
+            "app/main.js": StaticFile(module, "text/javascript", f'"{module.hex()}"'),
         }
-        answer = Site(files).answer("/", Headers({}))
+        answer = DashboardFiles(files).respond("/", Headers({}))
         assert answer is not None
         return bytes(answer.body)
 
@@ -87,7 +87,7 @@ def test_a_page_stands_on_what_it_imports_directly_or_not() -> None:
         "app/types.js": b"",
     }
 
-    assert modules_of(files, "app/main.js", "pages/one.js", "pages/none.js") == [
+    assert transitive_imports(files, "app/main.js", "pages/one.js", "pages/none.js") == [
         "app/main.js",
         "pages/one.js",
         "app/a.js",
@@ -160,9 +160,9 @@ def test_what_was_there_before_is_not_shadowed_even_for_a_browser(path: str) -> 
 def test_what_is_not_there_is_the_page_that_says_so_or_an_error(
     path: str, headers: dict[str, str], status: int
 ) -> None:
-    site = Site({"index.html": File(b"shell", "text/html", '"1"')})
+    site = DashboardFiles({"index.html": StaticFile(b"shell", "text/html", '"1"')})
 
-    answer = site.answer(path, Headers(headers))
+    answer = site.respond(path, Headers(headers))
 
     assert (answer is not None) == (status == 200)
 
@@ -178,10 +178,10 @@ def test_a_page_is_only_read() -> None:
 
 
 def test_all_files_are_read_but_those_that_are_for_the_developers() -> None:
-    site = read_site()
+    site = load_dashboard()
 
-    assert site.answer("/assets/app/main.js", Headers({})) is not None
-    assert site.answer("/assets/tsconfig.json", Headers({})) is None
+    assert site.respond("/assets/app/main.js", Headers({})) is not None
+    assert site.respond("/assets/tsconfig.json", Headers({})) is None
 
 
 def test_all_that_is_served_is_packed_into_the_wheel() -> None:

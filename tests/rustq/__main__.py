@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ALONE, Process, broker_address, start_broker, stop_on_signals
+from lab.processes import TCP_ONLY, Process, broker_address, start_broker, stop_on_signals
 from lab.servers import RabbitServer, RedisServer
 from tests.rustq.faults import History, Victim, run
 from tests.rustq.places import Place
@@ -30,14 +30,14 @@ class Broker:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._port = ReservedPort()
-        self._process: Process = start_broker(directory, *TCP_ALONE, port=self._port.number)
+        self._process: Process = start_broker(directory, *TCP_ONLY, port=self._port.number)
         self.address = broker_address(self._process)
 
     def kill(self) -> None:
         self._process.kill()
 
     def start(self) -> None:
-        self._process = start_broker(self._directory, *TCP_ALONE, port=self._port.number)
+        self._process = start_broker(self._directory, *TCP_ONLY, port=self._port.number)
         broker_address(self._process)
 
     def pause(self) -> None:

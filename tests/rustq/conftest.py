@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from lab.processes import TCP_ALONE, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address, start_broker
 from lab.servers import RabbitServer, RedisServer
 from tests.rustq.places import Deployment, Place
 
@@ -27,7 +27,7 @@ def rabbit_server() -> Iterator[RabbitServer]:
 @pytest.fixture(scope="session")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a tq broker."""
-    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ALONE) as process:
+    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ONLY) as process:
         yield broker_address(process)
 
 

@@ -10,7 +10,7 @@ from tq.errors import BY_CODE
 Facts = Mapping[str, object]
 
 
-class Said(NamedTuple):
+class ApiResponse(NamedTuple):
     """code, outcome: of the error, empty when there was none. has_advice: it says when to try again."""
 
     code: str = ""
@@ -36,6 +36,6 @@ class Fields(NamedTuple):
     metadata: tuple[tuple[str, str], ...] = ()
 
 
-def refused(code: str, *, has_advice: bool = False) -> Said:
+def refused(code: str, *, has_advice: bool = False) -> ApiResponse:
     """The answer that an error of this code stands for."""
-    return Said(code, str(BY_CODE[code].outcome), has_advice)
+    return ApiResponse(code, str(BY_CODE[code].outcome), has_advice)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from tests.scenarios.said import Fields, Said, refused
+from tests.scenarios.said import ApiResponse, Fields, refused
 from tq.task import DEPENDENCIES_MAX, METADATA_BYTES_MAX, PAYLOAD_BYTES_MAX, RETRIES_MAX, TIMEOUT_MS_MAX
 
 A, B, C, UNKNOWN = (f"0197{number:04x}-0000-7000-8000-000000000000" for number in range(4))
@@ -27,16 +27,16 @@ class Step(NamedTuple):
     do: str
     arguments: tuple[Any, ...] = ()
     named: dict[str, Any] = {}  # noqa: RUF012  never written to
-    says: Said = Said()
+    says: ApiResponse = ApiResponse()
     key: str = "ops"
 
 
-def step(do: str, *arguments: Any, says: Said | None = None, key: str = "ops", **named: Any) -> Step:
-    return Step(do, arguments, named, says or Said(), key)
+def step(do: str, *arguments: Any, says: ApiResponse | None = None, key: str = "ops", **named: Any) -> Step:
+    return Step(do, arguments, named, says or ApiResponse(), key)
 
 
-def facts(**found: object) -> Said:
-    return Said(facts=found)
+def facts(**found: object) -> ApiResponse:
+    return ApiResponse(facts=found)
 
 
 def bad(**wrong: Any) -> Step:

@@ -12,8 +12,8 @@ import pytest
 
 from tests.access.keyring import hash_of
 from tests.doors.serving import Dialler, run
-from tests.scenarios.said import Said
-from tests.scenarios.speakers import LACKS, SPEAKERS, Speaker
+from tests.scenarios.said import ApiResponse
+from tests.scenarios.speakers import LACKS, SPEAKERS, ApiDriver
 from tests.scenarios.table import KEYS, QUEUE_DEPTH_MAX, SCENARIOS, Step
 from tq.broker.lifecycle import Fatal
 from tq.broker.node import Node
@@ -41,7 +41,7 @@ def test_every_door_answers_the_same(name: str, door: str, tmp_path: Path) -> No
         async with started(tmp_path) as addresses, AsyncExitStack() as stack:
             worker = Worker(addresses["tcp"])
             stack.push_async_callback(worker.leave)
-            speakers: dict[str, Speaker] = {}
+            speakers: dict[str, ApiDriver] = {}
             for number, step in enumerate(SCENARIOS[name], 1):
                 if step.do in LACKS.get(door, ()):
                     return
@@ -58,12 +58,12 @@ def test_every_door_answers_the_same(name: str, door: str, tmp_path: Path) -> No
 
 
 def test_every_method_of_a_speaker_is_in_a_scenario() -> None:
-    methods = {name for name in vars(Speaker) if not name.startswith("_")}
+    methods = {name for name in vars(ApiDriver) if not name.startswith("_")}
 
     assert methods <= {step.do for steps in SCENARIOS.values() for step in steps}
 
 
-def shown(said: Said, step: Step) -> Said:
+def shown(said: ApiResponse, step: Step) -> ApiResponse:
     """The answer with only those facts that the step names."""
     return said._replace(facts={name: said.facts.get(name) for name in step.says.facts})
 

@@ -14,16 +14,16 @@ from functools import partial
 from tests.sim.consensus import Consensus, Surroundings
 from tq.broker.backend import Answer, Peer
 from tq.broker.engine.applier import Applier
-from tq.broker.engine.attendance import Attendance
-from tq.broker.engine.deliveries import Deliveries
+from tq.broker.engine.attendance import WorkerHandlers
+from tq.broker.engine.deliveries import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.proposer import Proposer, ignore
-from tq.broker.engine.roster import Roster
-from tq.broker.engine.succession import begin_to_lead, lead_no_more
-from tq.broker.engine.timekeeper import Timekeeper
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.roster import WorkerRegistry
+from tq.broker.engine.succession import on_elected, on_step_down
+from tq.broker.engine.timekeeper import Ticker
 from tq.broker.engine.waiters import Waiters
 from tq.broker.machine.commands import Command, SubmitTasks, Tick
-from tq.broker.machine.effects import Outcome
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.heads import EndedRecord
 from tq.broker.machine.machine import Machine
 from tq.broker.storage.store import Store
@@ -74,21 +74,21 @@ class Broker:
             self._raft.log,
             stamp=self._stamp,
             apply=self._apply,
-            proposed=self._applier.hand_over,
+            proposed=self._applier.flush,
             act=self._act,
             on_fatal=around.on_fatal,
             wait_ms=0,
         )
-        self._roster = Roster(around.clock, grace_ms=GRACE_MS)
-        self._deliveries = Deliveries(
+        self._roster = WorkerRegistry(around.clock, grace_ms=GRACE_MS)
+        self._deliveries = TaskDispatcher(
             self._loop,
-            self._applier.written,
+            self._applier.buffer,
             self._roster,
             around.clock,
-            propose=partial(self._proposer.add, answer=ignore),
+            propose=partial(self._proposer.add, answer=ignore_reply),
         )
         self._waiters = Waiters()
-        self._attendance = Attendance(
+        self._attendance = WorkerHandlers(
             self._loop,
             self._proposer,
             self._roster,
@@ -99,7 +99,7 @@ class Broker:
             leads=lambda: self._leads,
             grace_ms=GRACE_MS,
         )
-        self._timekeeper = Timekeeper(
+        self._timekeeper = Ticker(
             self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick
         )
 
@@ -124,7 +124,7 @@ class Broker:
 
     async def _start(self) -> None:
         await self._raft.log.start(self._applied, self.committed)
-        self._applier.go_live()
+        self._applier.finish_replay()
         self.is_live = True
         self.lead(self._raft.is_leader)
         self._chores()
@@ -135,20 +135,20 @@ class Broker:
             return
         self._leads = leads
         if not leads:
-            lead_no_more(self._roster, self._deliveries, self._waiters)
+            on_step_down(self._roster, self._deliveries, self._waiters)
             return
         state = self.machine.state
         self._entry_clock = EntryClock(self._around.clock, state.clock_ms)
-        begin_to_lead(state, self._attendance, self._proposer, now_ms=self._stamp())
-        self._timekeeper.look()
+        on_elected(state, self._attendance, self._proposer, now_ms=self._stamp())
+        self._timekeeper.reschedule()
 
     def committed(self, index: int, data: bytes) -> None:
         """The log's on_commit."""
-        self._proposer.committed(index, data)
+        self._proposer.on_commit(index, data)
 
     def hand_over(self) -> None:
         """Give what was applied to the disk thread."""
-        self._applier.hand_over()
+        self._applier.flush()
 
     def replaced(self, store: Store) -> None:
         """A snapshot took the place of the state: begin again on it. What waited gets no answer, as after a crash."""
@@ -156,7 +156,7 @@ class Broker:
         self._timekeeper.stop()
         self._begin_on(store)
         if self.is_live:
-            self._applier.go_live()
+            self._applier.finish_replay()
 
     # ------------------------------------------------------------ what clients and workers ask
 
@@ -183,8 +183,8 @@ class Broker:
 
     def find(self, task_id: bytes) -> int | EndedRecord | None:
         """The state of a live task, the record of an ended one, or None."""
-        head = self.machine.state.heads.get(task_id)
-        return head.state if head is not None else self._applier.written.get(task_id)
+        head = self.machine.state.live_tasks.get(task_id)
+        return head.state if head is not None else self._applier.buffer.get(task_id)
 
     def _may_attend(self, answer: Answer) -> bool:
         """As `clustering.gate` has it; submits go on to the log, which has to refuse them as well."""
@@ -201,7 +201,7 @@ class Broker:
 
     # ------------------------------------------------------------ inside
 
-    def _apply(self, index: int, now_ms: int, commands: list[Command]) -> Outcome:
+    def _apply(self, index: int, now_ms: int, commands: list[Command]) -> ApplyResult:
         outcome = self._applier.apply(index, now_ms, commands)
         self._applied = index
         for head in outcome.ended:
@@ -210,16 +210,16 @@ class Broker:
             self.machine.check()
         return outcome
 
-    def _act(self, outcome: Outcome) -> None:
+    def _act(self, outcome: ApplyResult) -> None:
         if outcome.effects:
-            self._deliveries.act(outcome)
-        self._timekeeper.look()
+            self._deliveries.perform_effects(outcome)
+        self._timekeeper.reschedule()
 
     def _chores(self) -> None:
         """What is done now and then."""
         self._loop.call_later(CHORE_SECONDS, self._chores)
         if self._leads:
-            self._attendance.sweep()
+            self._attendance.close_lost_sessions()
         self._applier.sync()
 
     def _next_due_ms(self) -> int | None:

@@ -87,7 +87,9 @@ class Checker:
     def _live(self) -> int:
         leader = self._cluster.leader
         return (
-            len(leader.broker.machine.state.heads) if leader is not None and leader.broker is not None else -1
+            len(leader.broker.machine.state.live_tasks)
+            if leader is not None and leader.broker is not None
+            else -1
         )
 
     def _are_equal(self) -> bool:

@@ -10,7 +10,7 @@ from tests.sim.database import Image
 from tests.sim.disk import SimDisk
 from tests.sim.snapshots import SnapshotDrive
 from tq.broker.replication.journal import FAMILIES, STATE, STATE_KEY, Journal
-from tq.broker.replication.records import State, entry_key, unpack_note, unpack_state
+from tq.broker.replication.records import HardState, entry_key, unpack_state, unpack_sync_point
 
 
 class HardDrive:
@@ -21,14 +21,14 @@ class HardDrive:
         self.book: dict[str, str] = {}
         self.image = Image(tuple(family.name for family in FAMILIES))
         self.snapshots = SnapshotDrive(disk)
-        self._state: tuple[bytes | None, State] = (None, State())
+        self._state: tuple[bytes | None, HardState] = (None, HardState())
         disk.contents += [self.image, self.snapshots]
 
-    def state(self) -> State:
+    def state(self) -> HardState:
         """Term, vote and base as they are on the disk."""
         record = self.image.rows[STATE].get(STATE_KEY)
         if record is not self._state[0]:
-            self._state = (record, State() if record is None else unpack_state(record))
+            self._state = (record, HardState() if record is None else unpack_state(record))
         return self._state[1]
 
     def term_at(self, index: int) -> int | None:
@@ -68,7 +68,7 @@ class HardDrive:
         newest = sorted(rows)[-rng.randint(1, 5) :]
         # After a loss of power the witness may be a second old, and after a failed sync it saw less than was written. Then nobody
         # can tell: see DESIGN.md.
-        note = unpack_note(self.image.note)
+        note = unpack_sync_point(self.image.note)
         if not newest or entry_key(note.last.index) != newest[-1] or note.version != self.state().version:
             return False
         for key in newest:

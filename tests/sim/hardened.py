@@ -19,7 +19,7 @@ from tests.sim.schedule import Options
 from tests.sim.snapshots import SimSnapshots
 from tq.broker.replication import sending, tail
 from tq.broker.replication.core import RaftCore
-from tq.broker.replication.lookout import Lookout
+from tq.broker.replication.lookout import ChangeNotifier
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.messages import (
     Ack,
@@ -30,14 +30,14 @@ from tq.broker.replication.messages import (
     pack_message,
     unpack_message,
 )
-from tq.broker.replication.ports import RaftTimes
-from tq.broker.replication.records import Link
+from tq.broker.replication.ports import RaftTimeouts
+from tq.broker.replication.records import EntryId
 from tq.broker.storage.store import Store
 from tq.errors import TqError
 
 WITNESS_SECONDS = 1.0
 TURN_SECONDS = 0.0005
-TIMES = RaftTimes(election_min=0.4, election_max=1.0, heartbeat=0.1, proposal=5.0)
+TIMES = RaftTimeouts(election_min=0.4, election_max=1.0, heartbeat=0.1, proposal=5.0)
 
 
 class HardNode:
@@ -61,7 +61,7 @@ class HardNode:
         self._timer_at = self._due = 0.0
         self._replace: Callable[[Store], None] = lambda _: None
         self._hand_over: Callable[[], None] = lambda: None
-        self._lookout: Lookout | None = None
+        self._lookout: ChangeNotifier | None = None
         self._members = SimMembers(self)
         self._snapshots = SimSnapshots(
             drive.snapshots,
@@ -88,7 +88,7 @@ class HardNode:
     ) -> None:
         self._replace = replace
         self._hand_over = hand_over
-        self._lookout = Lookout(self._configuration(), on_lead=lead, on_members=None)
+        self._lookout = ChangeNotifier(self._configuration(), on_lead=lead, on_members=None)
         self._witness()
 
     def run(self, applied: int) -> None:
@@ -152,7 +152,7 @@ class HardNode:
         """As `raft.RaftLog` does while it syncs."""
         self._beats = False
         if self._is_syncing and self.core is not None and self.around.world.now < self._silent_from:
-            due = self.core.beat()
+            due = self.core.send_heartbeats()
             if due != float("inf"):
                 self._beats = True
                 self.around.loop.call_at(due, self._beat)
@@ -160,7 +160,7 @@ class HardNode:
     def _look(self, core: RaftCore) -> None:
         """As `raft.RaftLog` does when it has driven the core."""
         assert self._lookout is not None
-        self._lookout.look(leads=core.is_leader, members=core.configuration)
+        self._lookout.update(leads=core.is_leader, members=core.configuration)
 
     def _synced(self, result: object) -> None:
         self._is_syncing = False
@@ -196,7 +196,7 @@ class HardNode:
             self._set_timer()
 
     def _witness(self) -> None:
-        self.around.disk_thread.run(self.journal.sync_witness)
+        self.around.disk_thread.run(self.journal.flush_sync_marker)
         self.around.loop.call_later(WITNESS_SECONDS, self._witness)
 
     # ------------------------------------------------------------ the core's links and listener
@@ -213,7 +213,7 @@ class HardNode:
         self.around.watcher.applied(self.around.node, index, crc32(data))
         self.log.on_commit(index, data)
 
-    def on_installed(self, link: Link) -> None:
+    def on_installed(self, link: EntryId) -> None:
         self._applied = link.index
         self.around.watcher.covered("snapshots installed")
         self._replace(self.store)
@@ -221,9 +221,9 @@ class HardNode:
     def on_role(self, role: str, leader: str, term: int) -> None:
         """Nobody here waits for it: who leads is asked when it matters."""
 
-    def _position(self) -> tuple[Link, bytes]:
+    def _position(self) -> tuple[EntryId, bytes]:
         assert self.core is not None
-        return self.journal.link(self._applied), self.core.members_as_of(self._applied)
+        return self.journal.entry_id(self._applied), self.core.members_as_of(self._applied)
 
     # ------------------------------------------------------------ what the simulator looks at
 
@@ -259,7 +259,7 @@ class HardNode:
 
     def term_at(self, index: int) -> int | None:
         journal = self.journal
-        return journal.link(index).term if journal.first_index <= index <= journal.last_index else None
+        return journal.entry_id(index).term if journal.first_index <= index <= journal.last_index else None
 
     def durable_term_at(self, index: int) -> int | None:
         term: int | None = self.around.drive.term_at(index)

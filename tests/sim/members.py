@@ -11,13 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tq.broker.replication import steward
-from tq.broker.replication.membership import Configuration, Node
-from tq.broker.replication.trust import Shown, believes
+from tq.broker.replication.membership import Configuration, MemberSpec
+from tq.broker.replication.trust import PeerIdentity, believes
 
 if TYPE_CHECKING:
     from tests.sim.hardened import HardNode
 
-Edit = Callable[[dict[str, Node]], object]
+Edit = Callable[[dict[str, MemberSpec]], object]
 
 
 class SimMembers:
@@ -30,7 +30,7 @@ class SimMembers:
         self._streams: set[str] = set()
 
     def begin(self) -> None:
-        self._owner.around.loop.call_later(steward.LOOK_SECONDS, self._look)
+        self._owner.around.loop.call_later(steward.POLL_SECONDS, self._look)
 
     def admits(self, peer: str, disk: str) -> bool:
         """See `cluster.ClusterMember._check_disk`."""
@@ -45,7 +45,7 @@ class SimMembers:
         self._strange[peer] = disk
         return not core.is_leader and core.trust.lets_in(peer, disk)
 
-    def connected(self, peer: str) -> Shown:
+    def connected(self, peer: str) -> PeerIdentity:
         self._streams.add(peer)
         return self._shown_by(peer)
 
@@ -57,9 +57,9 @@ class SimMembers:
         book: dict[str, str] = self._owner.around.drive.book
         return book
 
-    def _shown_by(self, peer: str) -> Shown:
+    def _shown_by(self, peer: str) -> PeerIdentity:
         disk = self._shown[peer]
-        return Shown(disk, self._book.get(peer, disk) == disk)
+        return PeerIdentity(disk, self._book.get(peer, disk) == disk)
 
     def _believes(self, peer: str) -> bool:
         assert self._owner.core is not None
@@ -74,8 +74,8 @@ class SimMembers:
     def add(self, peer: str) -> None:
         """As an observer that is to vote once it has caught up."""
 
-        def add(known: dict[str, Node]) -> None:
-            known.setdefault(peer, Node(f"{peer}:1", votes=False, is_joining=True))
+        def add(known: dict[str, MemberSpec]) -> None:
+            known.setdefault(peer, MemberSpec(f"{peer}:1", votes=False, is_joining=True))
 
         self._change(add)
 
@@ -122,9 +122,9 @@ class SimMembers:
         owner = self._owner
         if owner.core is None or not owner.is_leader:
             return
-        known = owner.core.configuration.known()
+        known = owner.core.configuration.specs()
         edit(known)
-        wanted = Configuration.made(known)
+        wanted = Configuration.from_specs(known)
         if wanted != owner.core.configuration:
             done = partial(owner.ended, "membership changes")
             owner.ask(lambda core: core.change_members(wanted, done))

@@ -14,7 +14,7 @@ import msgpack
 
 from tests.sim.disk import SimDisk, SimDiskThread
 from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import Link
+from tq.broker.replication.records import EntryId
 from tq.broker.storage.memory import Batch, MemoryStore
 from tq.broker.tables import Table
 
@@ -49,7 +49,7 @@ class SnapshotDrive:
         self.store = SimStore(disk)
         self.newest: tuple[SnapshotInfo, bytes] | None = None
         self.partial: tuple[SnapshotInfo, bytearray] | None = None
-        self.installed: Link | None = None
+        self.installed: EntryId | None = None
         self.installed_members = b""
 
     def crash(self, rng: Random) -> None:
@@ -84,7 +84,7 @@ class SimSnapshots:
         thread: SimDiskThread,
         *,
         prepare: Callable[[], None],
-        position: Callable[[], tuple[Link, bytes]],
+        position: Callable[[], tuple[EntryId, bytes]],
         on_installed: Callable[[], None],
         on_damaged: Callable[[], None],
     ) -> None:
@@ -150,7 +150,7 @@ class SimSnapshots:
             if sha256(data).digest() != info.digest:
                 return False
             self._drive.store = _unpack(data, self._disk)
-            self._drive.installed, self._drive.installed_members = info.link, info.members
+            self._drive.installed, self._drive.installed_members = info.entry_id, info.members
             self._drive.newest = (info, data)
             return True
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from lab.processes import TCP_ALONE, broker_address, program, start_broker
+from lab.processes import TCP_ONLY, broker_address, program, start_broker
 from tests.admin.running import Admin
 from tests.stackduck import rust
 from tests.stackduck.serving import Deployment, Servers, deployed, run, until
@@ -65,7 +65,7 @@ def test_deployment_is_adopted_once_with_every_count(servers: Servers, tmp_path:
         async with deployed(servers) as here:
             ids = await deployment_of_every_kind(here)
             before = (await here.queue(), await here.running())
-            with start_broker(tmp_path, *TCP_ALONE) as native:
+            with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
                 dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
                 assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
@@ -116,7 +116,7 @@ def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_it_ende
                 " SELECT 'mail', '{}', CASE WHEN n % 3 = 0 THEN 'failed' ELSE 'completed' END, n % 2, 3, 'no', NOW()"
                 f" FROM generate_series(1, {HISTORY}) AS n"
             )
-            with start_broker(tmp_path, *TCP_ALONE) as native:
+            with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
                 stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
                 command = (program("tq-admin"), "--broker-addr", address, "stackduck", "adopt", *stores)
@@ -170,7 +170,7 @@ def test_job_that_no_task_can_be_is_left_and_named_and_the_others_are_adopted(
                 "UPDATE jobs SET scheduled_at = 'infinity', created_at = '-infinity', retry_count = -3, delay = 2147483647"
                 " WHERE job_type = 'odd'"
             )
-            with start_broker(tmp_path, *TCP_ALONE) as native:
+            with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
                 dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
                 done = await admin(here, address, "stackduck", "adopt")
@@ -193,7 +193,7 @@ def test_adoption_by_a_broker_without_room_for_a_batch_takes_what_fits_and_says_
             await here.sql(
                 "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM generate_series(1, 30)"
             )
-            with start_broker(tmp_path, *TCP_ALONE, "--queue-depth-threshold", "20") as native:
+            with start_broker(tmp_path, *TCP_ONLY, "--queue-depth-threshold", "20") as native:
                 address = await asyncio.to_thread(broker_address, native)
                 stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
                 command = (
@@ -294,7 +294,7 @@ def test_purged_jobs_are_not_adopted_as_dead_letters(servers: Servers, tmp_path:
             await broker.ask(ForgetMany(task_ids=(from_text(dead), from_text(revived))))
             letters = await here.redis.lrange("Stackduck:dlq:mail", 0, -1)
             assert [json.loads(each)["job_id"] for each in letters] == [kept]
-            with start_broker(tmp_path, *TCP_ALONE) as native:
+            with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
                 assert (await admin(here, address, "stackduck", "adopt"))["moved"] == 1
 
@@ -307,7 +307,7 @@ def test_redis_that_takes_no_writes_is_checked_and_read(servers: Servers, tmp_pa
             await deployment_of_every_kind(here)
             await here.redis.replicaof("127.0.0.1", 1)
             try:
-                with start_broker(tmp_path, *TCP_ALONE) as native:
+                with start_broker(tmp_path, *TCP_ONLY) as native:
                     address = await asyncio.to_thread(broker_address, native)
                     dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
                     assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from lab.processes import TCP_ALONE, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.stackduck import rust
 from tests.stackduck.pace import PACE
 from tests.stackduck.serving import Deployment, Servers, deployed, run, until
@@ -84,7 +84,7 @@ def test_job_that_ended_while_postgres_was_away_is_adopted_as_ended_with_its_res
                 await broker.stop()
             finally:
                 await asyncio.to_thread(servers.postgres.start)
-            with start_broker(tmp_path, *TCP_ALONE) as native:
+            with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
                 adopted = await admin(here, address, "stackduck", "adopt")
                 assert (adopted["history"], adopted["moved"]) == (1, 1)

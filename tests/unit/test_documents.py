@@ -91,7 +91,7 @@ def test_an_attempt_says_how_it_ended_or_that_it_runs() -> None:
 
 
 def test_a_cause_of_a_newer_broker_is_its_number() -> None:
-    assert documents.cause_word(99) == "99"
+    assert documents.cause_name(99) == "99"
 
 
 def test_stats_have_the_contracts_fields() -> None:
@@ -135,21 +135,21 @@ def test_a_page_names_the_next_one_only_when_there_is_one() -> None:
 
 @given(st.integers(min_value=0, max_value=2**63))
 def test_any_moment_can_be_said(ms: int) -> None:
-    text = documents.moment(ms)
+    text = documents.iso_timestamp(ms)
     assert text is None or (text.endswith("Z") and len(text) == 24)
 
 
 @given(st.integers(min_value=1, max_value=253_402_300_799_999))
 def test_a_moment_is_that_millisecond(ms: int) -> None:
-    text = documents.moment(ms)
+    text = documents.iso_timestamp(ms)
     assert text is not None
     since = datetime.fromisoformat(text) - datetime(1970, 1, 1, tzinfo=UTC)
     assert since // timedelta(milliseconds=1) == ms
 
 
 def test_years_that_iso_cannot_say_are_null() -> None:
-    assert documents.moment(253_402_300_799_999) == "9999-12-31T23:59:59.999Z"
-    assert documents.moment(253_402_300_800_000) is None
+    assert documents.iso_timestamp(253_402_300_799_999) == "9999-12-31T23:59:59.999Z"
+    assert documents.iso_timestamp(253_402_300_800_000) is None
 
 
 def test_a_policy_is_said_in_seconds() -> None:

@@ -68,11 +68,11 @@ class BrokerDouble:
         return f"{host}:{port}"
 
     async def stop(self) -> None:
-        self.hang_up()
+        self.drop_connections()
         if self._server is not None:
             self._server.close()
 
-    def hang_up(self) -> None:
+    def drop_connections(self) -> None:
         """Cut every connection, without a word."""
         for peer in list(self.peers):
             peer.transport.abort()
@@ -92,7 +92,7 @@ class BrokerDouble:
         } | fields
         delivery = Delivery(task_id, self._token, task_type, payload, timeout_ms=timeout_ms, **values)  # type: ignore[arg-type]
         self._waiting.append(delivery)
-        self.hand_out()
+        self.dispatch()
         return task_id, self._token
 
     def abort(self, key: tuple[bytes, int], reason: str = "by request") -> None:
@@ -104,7 +104,7 @@ class BrokerDouble:
         del self.leased[key]
         self._revoked.add(key)
 
-    def hand_out(self) -> None:
+    def dispatch(self) -> None:
         peer = next((peer for peer in self.peers if peer.is_registered), None)
         batch = []
         while peer and self._waiting and len(self.leased) + len(self._revoked) < self._capacity:
@@ -119,7 +119,7 @@ class BrokerDouble:
         async with asyncio.timeout(WAIT_S), self._changed:
             await self._changed.wait_for(condition)
 
-    async def ending(self, key: tuple[bytes, int]) -> SettleItem:
+    async def settlement(self, key: tuple[bytes, int]) -> SettleItem:
         """Wait for the settle of this lease."""
         await self.until(lambda: key in self.settled)
         return self.settled[key]
@@ -146,7 +146,7 @@ class BrokerDouble:
         if isinstance(request, SetCapacity):
             await self.capacity_gate.wait()
         peer.reply(request_id, self._reply(peer, request))
-        self.hand_out()
+        self.dispatch()
         await self._tell()
 
     def _reply(self, peer: _Peer, request: Request) -> Reply:

@@ -18,7 +18,7 @@ from tq.clock import Clock
 from tq.verbs import Register
 from tq.worker.app import App
 from tq.worker.runtime import Worker, WorkerOptions
-from tq.worker.uplink import Dialing
+from tq.worker.uplink import ConnectOptions
 
 T = TypeVar("T")
 LOOK_S, LOOK_S_MAX = 0.01, 0.05
@@ -36,7 +36,7 @@ def run(work: Coroutine[object, object, T]) -> T:
         return runner.run(bounded())
 
 
-class Bench:
+class RunningWorker:
     """broker: what the worker talks to. worker: the one under test. ended: its exit code, when it has one."""
 
     def __init__(self, broker: BrokerDouble, worker: Worker, ended: asyncio.Task[int]) -> None:
@@ -50,24 +50,24 @@ class Bench:
 
 
 @asynccontextmanager
-async def bench(
+async def running_worker(
     app: App,
     options: WorkerOptions | None = None,
     broker: BrokerDouble | None = None,
     clock: Clock | None = None,
-) -> AsyncIterator[Bench]:
+) -> AsyncIterator[RunningWorker]:
     """A registered worker. It is told to hand back at the end, and must end. clock: None = the machine's."""
     broker = broker or BrokerDouble()
     address = await broker.start()
-    dialing = Dialing(parse_addresses(address), "", None)
+    dialing = ConnectOptions(parse_addresses(address), "", None)
     worker = Worker(app, options or WorkerOptions(), dialing, clock=clock, rng=random.Random(7))
     ended = asyncio.get_running_loop().create_task(worker.run())
     try:
         await broker.until(lambda: bool(broker.of_type(Register)))
-        yield Bench(broker, worker, ended)
+        yield RunningWorker(broker, worker, ended)
     finally:
         broker.settle_gate.set()
-        worker.hand_back()
+        worker.stop_now()
         async with asyncio.timeout(WAIT_S):
             await ended
         await broker.stop()

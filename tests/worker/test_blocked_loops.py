@@ -7,7 +7,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.worker.harness import Bench, bench, run, until
+from tests.worker.harness import RunningWorker, run, running_worker, until
 from tq.task import Cause
 from tq.worker.app import App
 from tq.worker.arguments import pack_arguments
@@ -45,11 +45,11 @@ class Shop:
 
 
 @asynccontextmanager
-async def with_a_new_loop(shop: Shop) -> AsyncIterator[Bench]:
+async def with_a_new_loop(shop: Shop) -> AsyncIterator[RunningWorker]:
     """Its start-up hook is at work, for the second time."""
-    async with bench(shop.app, WorkerOptions(concurrency=2)) as it:
+    async with running_worker(shop.app, WorkerOptions(concurrency=2)) as it:
         blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
-        assert (await it.broker.ending(blocker)).cause == Cause.TIMEOUT
+        assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
         await until(lambda: shop.starts == 2)
         try:
             yield it
@@ -68,8 +68,8 @@ def test_what_was_cancelled_while_the_hooks_ran_does_not_begin() -> None:
             after = it.broker.submit("count", NO_ARGUMENTS)  # when it is there, the abort has been heard
             await until(lambda: it.worker.counts.running == 2)
             shop.may_open.set()
-            assert (await it.broker.ending(key)).cause == Cause.CANCELLED
-            assert (await it.broker.ending(after)).cause == Cause.DONE
+            assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
+            assert (await it.broker.settlement(after)).cause == Cause.DONE
             assert shop.runs == 1
 
     run(scenario())
@@ -79,10 +79,10 @@ def test_a_time_limit_that_ends_while_the_hooks_run_costs_nothing() -> None:
     async def scenario() -> None:
         shop = Shop(fails=False)
         async with with_a_new_loop(shop) as it:
-            ending = await it.broker.ending(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
+            ending = await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
             assert ending.cause == Cause.RELEASED
             shop.may_open.set()
-            assert (await it.broker.ending(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
             assert shop.runs == 1
 
     run(scenario())
@@ -95,10 +95,10 @@ def test_when_the_hooks_fail_what_waited_goes_back_uncharged_and_they_are_tried_
             key = it.broker.submit("count", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             shop.may_open.set()
-            ending = await it.broker.ending(key)
+            ending = await it.broker.settlement(key)
             assert (ending.cause, ending.delay_ms > 0) == (Cause.RELEASED, True)
             assert "the database does not answer" in ending.error
-            assert (await it.broker.ending(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
             assert (shop.starts, shop.runs) == (3, 1)
 
     run(scenario())
@@ -110,14 +110,16 @@ def test_what_waited_behind_a_blocker_is_not_taken_to_block_the_next_loop() -> N
     async def scenario() -> None:
         shop = Shop(fails=False)
         shop.may_open.set()
-        async with bench(shop.app, WorkerOptions(concurrency=4)) as it:
+        async with running_worker(shop.app, WorkerOptions(concurrency=4)) as it:
             try:
                 blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
                 await until(shop.is_blocked.is_set)
                 waiting = [it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100) for _ in range(3)]
-                assert [(await it.broker.ending(key)).cause for key in waiting] == 3 * [Cause.RELEASED]
-                assert (await it.broker.ending(blocker)).cause == Cause.TIMEOUT
-                assert (await it.broker.ending(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+                assert [(await it.broker.settlement(key)).cause for key in waiting] == 3 * [Cause.RELEASED]
+                assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
+                assert (
+                    await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))
+                ).cause == Cause.DONE
                 assert shop.starts == 2
             finally:
                 shop.may_end.set()

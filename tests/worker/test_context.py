@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import msgpack
 import pytest
 
-from tests.worker.harness import bench, run, until
+from tests.worker.harness import run, running_worker, until
 from tq import ids
 from tq.client.routing import Address
 from tq.task import Cause
@@ -18,7 +18,7 @@ from tq.worker.app import App
 from tq.worker.arguments import pack_arguments
 from tq.worker.context import CURRENT, TaskContext, current
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
-from tq.worker.uplink import Dialing
+from tq.worker.uplink import ConnectOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
 
@@ -53,9 +53,9 @@ def seeing() -> App:
 @pytest.mark.parametrize("lane", ["async", "thread"])
 def test_a_handler_sees_its_task(lane: str) -> None:
     async def scenario() -> None:
-        async with bench(seeing()) as it:
+        async with running_worker(seeing()) as it:
             key = it.broker.submit(lane, NO_ARGUMENTS, attempt=2, metadata={"trace": "7"})
-            ending = await it.broker.ending(key)
+            ending = await it.broker.settlement(key)
             expected = [ids.to_text(key[0]), lane, "default", 2, 3, key[1], {"trace": "7"}, False, True]
             assert msgpack.unpackb(ending.result) == expected
 
@@ -77,9 +77,9 @@ def test_what_a_handler_sets_in_its_context_ends_with_it() -> None:
             CURRENT.set(TaskContext.__new__(TaskContext))
             return is_clean
 
-        async with bench(app, WorkerOptions(concurrency=1)) as it:
+        async with running_worker(app, WorkerOptions(concurrency=1)) as it:
             for number in ("1", "2"):
-                ending = await it.broker.ending(
+                ending = await it.broker.settlement(
                     it.broker.submit("thread", NO_ARGUMENTS, metadata={"n": number})
                 )
                 assert msgpack.unpackb(ending.result) is True
@@ -99,11 +99,11 @@ def test_a_thread_handler_can_leave_by_the_cancel_flag() -> None:
             while not never.wait(0.01):
                 current().check_cancelled()
 
-        async with bench(app) as it:
+        async with running_worker(app) as it:
             key = it.broker.submit("polite", NO_ARGUMENTS)
             await until(started.is_set)
             it.broker.abort(key)
-            assert (await it.broker.ending(key)).cause == Cause.CANCELLED
+            assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
             assert it.worker.counts.abandoned == 0
 
     run(scenario())
@@ -136,11 +136,11 @@ def test_middleware_wraps_handlers_of_its_colour_the_first_outermost() -> None:
         def in_thread() -> int:
             return 2
 
-        async with bench(app) as it:
-            ending = await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+        async with running_worker(app) as it:
+            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
             assert msgpack.unpackb(ending.result) == ["outer", ["inner", 1]]
             assert order == ["outer async", "inner"]
-            ending = await it.broker.ending(it.broker.submit("thread", NO_ARGUMENTS))
+            ending = await it.broker.settlement(it.broker.submit("thread", NO_ARGUMENTS))
             assert msgpack.unpackb(ending.result) == ["plain", 2]
 
     run(scenario())
@@ -158,8 +158,8 @@ def test_what_a_middleware_raises_is_the_tasks_error() -> None:
         async def in_loop() -> int:
             return 1
 
-        async with bench(app) as it:
-            ending = await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+        async with running_worker(app) as it:
+            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
             assert ending.cause == Cause.ERROR
             assert "PermissionError: not this one" in ending.error
 
@@ -191,8 +191,8 @@ def test_hooks_and_lifespan_surround_the_tasks_on_the_handlers_own_loop() -> Non
         async def in_loop() -> None:
             events.append(("run", asyncio.get_running_loop()))
 
-        async with bench(app) as it:
-            await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+        async with running_worker(app) as it:
+            await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
         loop = events[0][1]  # type: ignore[index]
         assert events == [("up", loop), "open", ("run", loop), "close", "down"]
 
@@ -210,7 +210,7 @@ def test_a_start_up_hook_that_fails_keeps_the_worker_from_starting() -> None:
         @app.task(name="async")
         async def in_loop() -> None: ...
 
-        worker = Worker(app, WorkerOptions(), Dialing((Address("127.0.0.1", 1),), "", None))
+        worker = Worker(app, WorkerOptions(), ConnectOptions((Address("127.0.0.1", 1),), "", None))
         assert await worker.run() == EXIT_FAILED
 
     run(scenario())
@@ -228,9 +228,9 @@ def test_a_raw_handler_gets_bytes_and_returns_bytes() -> None:
         async def wrong(payload: bytes) -> object:
             return len(payload)
 
-        async with bench(app) as it:
-            assert (await it.broker.ending(it.broker.submit("reverse", b"abc"))).result == b"cba"
-            ending = await it.broker.ending(it.broker.submit("wrong", b"abc"))
+        async with running_worker(app) as it:
+            assert (await it.broker.settlement(it.broker.submit("reverse", b"abc"))).result == b"cba"
+            ending = await it.broker.settlement(it.broker.submit("wrong", b"abc"))
             assert "a raw handler returns bytes" in ending.error
 
     run(scenario())
@@ -244,8 +244,8 @@ def test_an_alias_is_served_like_the_name() -> None:
         async def moved() -> int:
             return 1
 
-        async with bench(app) as it:
-            assert (await it.broker.ending(it.broker.submit("old", NO_ARGUMENTS))).cause == Cause.DONE
+        async with running_worker(app) as it:
+            assert (await it.broker.settlement(it.broker.submit("old", NO_ARGUMENTS))).cause == Cause.DONE
 
     run(scenario())
 
@@ -259,8 +259,8 @@ def test_the_workers_kind_moves_tasks_that_left_it_open(kind: str, is_on_loop: b
         async def where() -> str:
             return threading.current_thread().name
 
-        async with bench(app, WorkerOptions(kind=kind)) as it:  # type: ignore[arg-type]
-            ending = await it.broker.ending(it.broker.submit("where", NO_ARGUMENTS))
+        async with running_worker(app, WorkerOptions(kind=kind)) as it:  # type: ignore[arg-type]
+            ending = await it.broker.settlement(it.broker.submit("where", NO_ARGUMENTS))
             assert msgpack.unpackb(ending.result) == ("tq-loop" if is_on_loop else "tq-lane")
 
     run(scenario())

@@ -7,7 +7,7 @@ import asyncio
 import msgpack
 import pytest
 
-from tests.worker.harness import bench, run, until
+from tests.worker.harness import run, running_worker, until
 from tq.errors import BadRequest, BrokerUnavailable, LeaseLost
 from tq.task import PAYLOAD_BYTES_MAX, Cause
 from tq.verbs import Settle
@@ -75,9 +75,9 @@ def test_whatever_a_handler_raises_is_its_own_end_only(
     lane: str, error: BaseException, cause: Cause, words: str, delay_ms: int
 ) -> None:
     async def scenario() -> None:
-        async with bench(raising(error)) as it:
+        async with running_worker(raising(error)) as it:
             for _ in range(2):  # twice: the worker lives
-                ending = await it.broker.ending(it.broker.submit(lane, NO_ARGUMENTS))
+                ending = await it.broker.settlement(it.broker.submit(lane, NO_ARGUMENTS))
                 assert (ending.cause, ending.delay_ms) == (cause, delay_ms)
                 assert words in ending.error
 
@@ -103,11 +103,11 @@ def test_an_exit_in_a_task_that_a_handler_started_is_that_handlers_end_only() ->
         async def leave() -> None:
             raise SystemExit(3)
 
-        async with bench(app) as it:
+        async with running_worker(app) as it:
             beside, key = (it.broker.submit(name, NO_ARGUMENTS) for name in ("neighbour", "exiting"))
-            ending = await it.broker.ending(key)
+            ending = await it.broker.settlement(key)
             assert (ending.cause, ending.error.partition("\n")[0]) == (Cause.ERROR, "SystemExit: 3")
-            assert (await it.broker.ending(beside)).cause == Cause.DONE
+            assert (await it.broker.settlement(beside)).cause == Cause.DONE
 
     run(scenario())
 
@@ -124,8 +124,8 @@ def test_an_exit_in_a_task_that_a_handler_started_is_that_handlers_end_only() ->
 )
 def test_a_result_that_cannot_travel_is_an_error_that_says_why(lane: str, value: object, words: str) -> None:
     async def scenario() -> None:
-        async with bench(returning(value)) as it:
-            ending = await it.broker.ending(it.broker.submit(lane, NO_ARGUMENTS))
+        async with running_worker(returning(value)) as it:
+            ending = await it.broker.settlement(it.broker.submit(lane, NO_ARGUMENTS))
             assert ending.cause == Cause.ERROR
             assert words in ending.error
 
@@ -134,8 +134,8 @@ def test_a_result_that_cannot_travel_is_an_error_that_says_why(lane: str, value:
 
 def test_a_traceback_begins_in_the_handlers_own_code() -> None:
     async def scenario() -> None:
-        async with bench(raising(ValueError("bad"))) as it:
-            ending = await it.broker.ending(it.broker.submit("thread", NO_ARGUMENTS))
+        async with running_worker(raising(ValueError("bad"))) as it:
+            ending = await it.broker.settlement(it.broker.submit("thread", NO_ARGUMENTS))
             first_frame = next(line for line in ending.error.splitlines() if line.startswith("  File"))
             assert "in in_thread" in first_frame
 
@@ -144,8 +144,8 @@ def test_a_traceback_begins_in_the_handlers_own_code() -> None:
 
 def test_returning_a_snooze_means_the_same_as_raising_it() -> None:
     async def scenario() -> None:
-        async with bench(returning(Snooze("1h"))) as it:
-            ending = await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+        async with running_worker(returning(Snooze("1h"))) as it:
+            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
             assert (ending.cause, ending.delay_ms) == (Cause.SNOOZED, 3_600_000)
 
     run(scenario())
@@ -153,7 +153,7 @@ def test_returning_a_snooze_means_the_same_as_raising_it() -> None:
 
 def test_all_that_ends_while_a_settle_is_under_way_goes_in_one_frame() -> None:
     async def scenario() -> None:
-        async with bench(returning(1), MANY) as it:
+        async with running_worker(returning(1), MANY) as it:
             it.broker.settle_gate.clear()
             first = it.broker.submit("async", NO_ARGUMENTS)
             await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
@@ -169,14 +169,14 @@ def test_all_that_ends_while_a_settle_is_under_way_goes_in_one_frame() -> None:
 
 def test_a_settle_answered_lease_lost_is_not_sent_again() -> None:
     async def scenario() -> None:
-        async with bench(returning(1)) as it:
+        async with running_worker(returning(1)) as it:
             it.broker.settle_gate.clear()
             lost = it.broker.submit("async", NO_ARGUMENTS)
             it.broker.lost.add(lost)
             it.broker.settle_gate.set()
             await until(lambda: it.worker.counts.lost == 1)
             assert it.worker.counts.unsettled == 0
-            await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+            await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
             assert (
                 sum(item.task_id == lost[0] for frame in it.broker.settle_frames for item in frame.items) == 1
             )
@@ -186,7 +186,7 @@ def test_a_settle_answered_lease_lost_is_not_sent_again() -> None:
 
 def test_an_ending_whose_answer_was_lost_is_not_said_to_have_come_too_late() -> None:
     async def scenario() -> None:
-        async with bench(returning(1)) as it:
+        async with running_worker(returning(1)) as it:
             it.broker.settle_gate.clear()
             key = it.broker.submit("async", NO_ARGUMENTS)
             await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
@@ -194,8 +194,8 @@ def test_an_ending_whose_answer_was_lost_is_not_said_to_have_come_too_late() -> 
             it.broker.lost.add(key)
             it.broker.refuse = lambda _: None
             it.broker.settle_gate.set()
-            it.broker.hang_up()
-            await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+            it.broker.drop_connections()
+            await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
             await until(lambda: it.worker.counts.unsettled == 0)
             assert it.worker.counts.lost == 0
 
@@ -204,10 +204,10 @@ def test_an_ending_whose_answer_was_lost_is_not_said_to_have_come_too_late() -> 
 
 def test_a_settle_that_could_not_be_taken_is_sent_again() -> None:
     async def scenario() -> None:
-        async with bench(returning(1)) as it:
+        async with running_worker(returning(1)) as it:
             refusals = iter([BrokerUnavailable("electing", retry_after_ms=10), BrokerUnavailable("electing")])
             it.broker.refuse = lambda request: next(refusals, None) if isinstance(request, Settle) else None
-            ending = await it.broker.ending(it.broker.submit("async", NO_ARGUMENTS))
+            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
             assert msgpack.unpackb(ending.result) == 1
             assert len(it.broker.settle_frames) == 3
 
@@ -223,7 +223,7 @@ def test_a_refused_result_becomes_an_error_and_spoils_no_other() -> None:
                 return BadRequest("result is odd")
             return None
 
-        async with bench(returning(1), MANY) as it:
+        async with running_worker(returning(1), MANY) as it:
             it.broker.settle_gate.clear()
             it.broker.submit("async", NO_ARGUMENTS)
             await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
@@ -232,8 +232,8 @@ def test_a_refused_result_becomes_an_error_and_spoils_no_other() -> None:
             await until(lambda: it.worker.counts.unsettled == 3)
             it.broker.refuse = refuse
             it.broker.settle_gate.set()
-            assert (await it.broker.ending(good)).cause == Cause.DONE
-            ending = await it.broker.ending(bad)
+            assert (await it.broker.settlement(good)).cause == Cause.DONE
+            ending = await it.broker.settlement(bad)
             assert ending.cause == Cause.ERROR
             assert "refused the result: result is odd" in ending.error
 
@@ -242,7 +242,7 @@ def test_a_refused_result_becomes_an_error_and_spoils_no_other() -> None:
 
 def test_a_session_that_is_gone_loses_its_leases_and_the_worker_goes_on() -> None:
     async def scenario() -> None:
-        async with bench(returning(1)) as it:
+        async with running_worker(returning(1)) as it:
             refusals = iter([LeaseLost("no such session")])
             it.broker.refuse = lambda request: next(refusals, None) if isinstance(request, Settle) else None
             it.broker.submit("async", NO_ARGUMENTS)
@@ -254,8 +254,8 @@ def test_a_session_that_is_gone_loses_its_leases_and_the_worker_goes_on() -> Non
 
 def test_a_type_that_is_not_served_goes_back_uncharged() -> None:
     async def scenario() -> None:
-        async with bench(returning(1)) as it:
-            ending = await it.broker.ending(it.broker.submit("never heard of"))
+        async with running_worker(returning(1)) as it:
+            ending = await it.broker.settlement(it.broker.submit("never heard of"))
             assert ending.cause == Cause.RELEASED
 
     run(scenario())

@@ -8,8 +8,8 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families as parse
 
-from tests.metrics.scrapes import ask, value, values
-from tests.worker.harness import bench, run
+from tests.metrics.scrapes import http_request, value, values
+from tests.worker.harness import run, running_worker
 from tq import exposition
 from tq.worker.app import App
 from tq.worker.arguments import pack_arguments
@@ -31,8 +31,8 @@ def test_what_ended_is_told_by_type_and_cause() -> None:
         @app.task(name='odd "name"')
         async def odd() -> None: ...
 
-        async with bench(app, WorkerOptions()) as it:
-            await it.broker.ending(it.broker.submit('odd "name"', NO_ARGUMENTS))
+        async with running_worker(app, WorkerOptions()) as it:
+            await it.broker.settlement(it.broker.submit('odd "name"', NO_ARGUMENTS))
             return exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
 
     found = values(parse(run(scenario())))
@@ -48,11 +48,11 @@ def test_a_worker_with_a_metrics_port_serves_them_there() -> None:
         @app.task(name="job")
         async def job() -> None: ...
 
-        async with bench(app, WorkerOptions(metrics_port=0)) as it:
-            await it.broker.ending(it.broker.submit("job", NO_ARGUMENTS))
+        async with running_worker(app, WorkerOptions(metrics_port=0)) as it:
+            await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
             door = it.worker._metrics
             assert door is not None
-            status, _, body = await ask(door.port, b"GET /metrics HTTP/1.1\r\n\r\n")
+            status, _, body = await http_request(door.port, b"GET /metrics HTTP/1.1\r\n\r\n")
             assert status == "HTTP/1.1 200 OK"
             assert b"tq_worker_connected 1.0" in body
 
@@ -66,8 +66,8 @@ def test_every_metric_is_on_the_workers_page() -> None:
         @app.task(name="job")
         async def job() -> None: ...
 
-        async with bench(app, WorkerOptions()) as it:
-            await it.broker.ending(it.broker.submit("job", NO_ARGUMENTS))
+        async with running_worker(app, WorkerOptions()) as it:
+            await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
             return exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
 
     told = {sample.name for family in parse(run(scenario())) for sample in family.samples}

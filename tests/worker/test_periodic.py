@@ -16,8 +16,8 @@ from tq.clock import ManualClock
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.app import App
 from tq.worker.runtime import EXIT_OK, Worker, WorkerOptions
-from tq.worker.timetable import RETRY_S, Timetable
-from tq.worker.uplink import Dialing
+from tq.worker.timetable import RETRY_S, PeriodicSubmitter
+from tq.worker.uplink import ConnectOptions
 
 MINUTE_MS = 60_000
 
@@ -35,8 +35,8 @@ class Shop:
         async def other() -> None: ...
 
 
-def table_of(broker: MemoryBroker, clock: ManualClock) -> Timetable:
-    return Timetable(Shop().app.definitions, lambda: AsyncClient(broker.address), clock)
+def table_of(broker: MemoryBroker, clock: ManualClock) -> PeriodicSubmitter:
+    return PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(broker.address), clock)
 
 
 async def moments_at(broker: MemoryBroker) -> list[int]:
@@ -61,7 +61,7 @@ def test_a_worker_has_the_next_run_at_the_broker_and_runs_it_at_its_moment() -> 
     async def scenario() -> None:
         shop = Shop()
         with MemoryBroker() as broker:
-            dialing = Dialing(parse_addresses(broker.address), "", None)
+            dialing = ConnectOptions(parse_addresses(broker.address), "", None)
             worker = Worker(shop.app, WorkerOptions(), dialing, clock=broker.clock, rng=random.Random(7))
             ended = asyncio.create_task(worker.run())
             async with AsyncClient(broker.address) as client:
@@ -89,7 +89,7 @@ def test_three_workers_whose_clocks_differ_submit_each_of_1000_runs_once() -> No
             rng = random.Random(11)
             for _ in range(1_000):
                 for table in rng.sample(tables, rng.randint(1, 3)):
-                    await table.look()
+                    await table.submit_due()
                 for clock in clocks:
                     clock.advance(MINUTE_MS)
             moments = await moments_at(broker)
@@ -107,10 +107,10 @@ def test_whoever_stops_right_at_a_moment_has_submitted_the_run_after_it() -> Non
             start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
             clock = ManualClock(start_ms + 1)
             table = table_of(broker, clock)
-            wait_s = await table.look()
+            wait_s = await table.submit_due()
             assert 44 < wait_s < 46
             clock.advance(round(wait_s * 1000) + 1)
-            await table.look()
+            await table.submit_due()
             assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 2 * MINUTE_MS]
 
     run(scenario())
@@ -121,15 +121,15 @@ def test_after_a_long_time_without_a_broker_the_last_run_is_made_up_for() -> Non
         with MemoryBroker() as broker:
             start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
             clock, addresses = ManualClock(start_ms + 1), [broker.address]
-            table = Timetable(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
-            await table.look()
+            table = PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
+            await table.submit_due()
             with socket() as nobody:
                 nobody.bind(("127.0.0.1", 0))
                 addresses[0] = f"127.0.0.1:{nobody.getsockname()[1]}"
                 clock.advance(60 * MINUTE_MS)
-                assert await table.look() == RETRY_S
+                assert await table.submit_due() == RETRY_S
             addresses[0] = broker.address
-            await table.look()
+            await table.submit_due()
             first, *others = await moments_at(broker)
             assert [(each - first) // MINUTE_MS for each in others] == [59, 60]
 
@@ -142,9 +142,9 @@ def test_clock_that_is_set_back_does_not_stop_the_schedule() -> None:
             start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
             clock = ManualClock(start_ms + 120 * MINUTE_MS + 1)
             table = table_of(broker, clock)
-            await table.look()
+            await table.submit_due()
             clock.step_wall(-120 * MINUTE_MS)
-            await table.look()
+            await table.submit_due()
             assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 121 * MINUTE_MS]
 
     run(scenario())

@@ -17,7 +17,7 @@ import pytest
 from lab.processes import wait_until
 from tests.worker import victim
 from tests.worker.broker_double import WAIT_S
-from tests.worker.harness import Bench, bench, run, until
+from tests.worker.harness import RunningWorker, run, running_worker, until
 from tq.client.routing import Address
 from tq.clock import ManualClock
 from tq.errors import BadRequest
@@ -27,8 +27,8 @@ from tq.worker.app import App
 from tq.worker.arguments import pack_arguments
 from tq.worker.context import current
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
-from tq.worker.settler import Key
-from tq.worker.uplink import Dialing
+from tq.worker.settler import LeaseKey
+from tq.worker.uplink import ConnectOptions
 
 ROOT = Path(__file__).parents[2]
 OPTIONS = WorkerOptions(concurrency=1, app_path=victim.PATH, heartbeat_ms=100)
@@ -51,11 +51,11 @@ def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
     handler: str, args: tuple[object, ...], words: str
 ) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
-            ending = await it.broker.ending(it.broker.submit(handler, arguments(*args)))
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            ending = await it.broker.settlement(it.broker.submit(handler, arguments(*args)))
             assert ending.cause == Cause.CRASH
             assert words in ending.error
-            after = await it.broker.ending(it.broker.submit("process.double", arguments(21)))
+            after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
             assert msgpack.unpackb(after.result) == 42
 
     run(scenario())
@@ -63,17 +63,17 @@ def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
 
 def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives() -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
-            before = await it.broker.ending(it.broker.submit("process.pid", arguments()))
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
             for payload, word in ((arguments("x", "y"), "TypeError"), (b"\xc1", "msgpack")):
-                ending = await it.broker.ending(it.broker.submit("process.double", payload))
+                ending = await it.broker.settlement(it.broker.submit("process.double", payload))
                 assert ending.cause == Cause.ERROR
                 assert word in ending.error
             for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
-                ending = await it.broker.ending(it.broker.submit(handler, arguments()))
+                ending = await it.broker.settlement(it.broker.submit(handler, arguments()))
                 assert ending.cause == Cause.ERROR
                 assert "SystemExit: 7" in ending.error
-            after = await it.broker.ending(it.broker.submit("process.pid", arguments()))
+            after = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
             assert before.result == after.result
 
     run(scenario())
@@ -81,9 +81,9 @@ def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives(
 
 def test_progress_and_extension_reach_the_broker_from_a_child() -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
             key = it.broker.submit("process.tell_and_extend", arguments())
-            ending = await it.broker.ending(key)
+            ending = await it.broker.settlement(key)
             assert msgpack.unpackb(ending.result)[1:] == [1, key[1]]
             await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
             assert it.broker.of_type(Extend)[0].items[0][:2] == key  # type: ignore[attr-defined]
@@ -95,10 +95,10 @@ def test_a_thread_that_a_task_left_in_its_child_says_nothing_of_the_next_task() 
     """The next one got the hour that was asked for, and showed the progress."""
 
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
-            await it.broker.ending(it.broker.submit("process.leave_thread", arguments()))
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            await it.broker.settlement(it.broker.submit("process.leave_thread", arguments()))
             key = it.broker.submit("process.wake_thread", arguments())
-            assert (await it.broker.ending(key)).cause == Cause.DONE
+            assert (await it.broker.settlement(key)).cause == Cause.DONE
             await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
             items = [item for asked in it.broker.of_type(Extend) for item in asked.items]  # type: ignore[attr-defined]
             assert [item[:2] for item in items] == [key]
@@ -117,7 +117,7 @@ def test_progress_travels_with_the_next_heartbeat() -> None:
             current().progress(0.25, "a quarter")
             await release.wait()
 
-        async with bench(app, OPTIONS) as it:
+        async with running_worker(app, OPTIONS) as it:
             key = it.broker.submit("slow", arguments())
             told = (key[0], 250, "a quarter")
             await it.broker.until(lambda: any(told in beat.progress for beat in it.broker.of_type(Heartbeat)))  # type: ignore[attr-defined]
@@ -139,10 +139,12 @@ def test_a_handler_that_leaves_the_directory_does_not_keep_children_from_finding
     module: Path,
 ) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")) as it:
+        async with running_worker(
+            victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
+        ) as it:
             os.chdir("/")
-            await it.broker.ending(it.broker.submit("process.exit_with", arguments(1)))
-            after = await it.broker.ending(it.broker.submit("process.double", arguments(21)))
+            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+            after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
             assert after.cause == Cause.DONE
 
     run(scenario())
@@ -150,10 +152,12 @@ def test_a_handler_that_leaves_the_directory_does_not_keep_children_from_finding
 
 def test_a_task_whose_child_cannot_load_the_app_any_more_goes_back_uncharged(module: Path) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")) as it:
+        async with running_worker(
+            victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
+        ) as it:
             await asyncio.to_thread(module.write_text, "raise RuntimeError('half a deployment')\n")
-            await it.broker.ending(it.broker.submit("process.exit_with", arguments(1)))
-            ending = await it.broker.ending(it.broker.submit("process.double", arguments(21)))
+            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+            ending = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
             assert (ending.cause, ending.delay_ms > 0) == (Cause.RELEASED, True)
             assert "it did not run" in ending.error
 
@@ -161,15 +165,17 @@ def test_a_task_whose_child_cannot_load_the_app_any_more_goes_back_uncharged(mod
 
 
 @asynccontextmanager
-async def waiting_for_a_child(module: Path, clock: ManualClock) -> AsyncIterator[tuple[Bench, Key]]:
+async def waiting_for_a_child(
+    module: Path, clock: ManualClock
+) -> AsyncIterator[tuple[RunningWorker, LeaseKey]]:
     """A task of 60 s whose only child is still importing the app, and is until somebody writes to `gate`."""
     gate = module.with_name("gate")
     os.mkfifo(gate)
     options = replace(OPTIONS, app_path=f"{module.stem}:make_app")
-    async with bench(victim.make_app(), options, clock=clock) as it:
+    async with running_worker(victim.make_app(), options, clock=clock) as it:
         text = f"open({str(gate)!r}).read()\nfrom tests.worker.victim import make_app\n"
         await asyncio.to_thread(module.write_text, text)
-        await it.broker.ending(it.broker.submit("process.exit_with", arguments(1)))
+        await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
         key = it.broker.submit("process.double", arguments(21), timeout_ms=60_000)
         await until(lambda: it.worker.counts.running == 1)
         yield it, key
@@ -180,7 +186,7 @@ def test_a_task_that_no_child_took_within_its_time_limit_goes_back_uncharged(mod
         clock = ManualClock()
         async with waiting_for_a_child(module, clock) as (it, key):
             clock.advance(60_000)
-            ending = await it.broker.ending(key)
+            ending = await it.broker.settlement(key)
             assert (ending.cause, ending.delay_ms) == (Cause.RELEASED, 0)
 
     run(scenario())
@@ -192,7 +198,7 @@ def test_a_task_that_waited_for_its_child_has_all_its_time_at_the_broker_too(mod
         async with waiting_for_a_child(module, clock) as (it, key):
             clock.advance(50_000)
             await asyncio.to_thread(module.with_name("gate").write_text, "")
-            assert (await it.broker.ending(key)).cause == Cause.DONE
+            assert (await it.broker.settlement(key)).cause == Cause.DONE
             (extend,) = it.broker.of_type(Extend)
             assert extend.items == ((*key, 71_000),)  # type: ignore[attr-defined]
 
@@ -201,8 +207,10 @@ def test_a_task_that_waited_for_its_child_has_all_its_time_at_the_broker_too(mod
 
 def test_a_child_that_is_stopped_at_its_time_limit_is_not_said_to_be_out_of_memory() -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
-            ending = await it.broker.ending(it.broker.submit("process.block", arguments(), timeout_ms=100))
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            ending = await it.broker.settlement(
+                it.broker.submit("process.block", arguments(), timeout_ms=100)
+            )
             assert ending.cause == Cause.TIMEOUT
             assert "memory" not in ending.error
 
@@ -211,7 +219,7 @@ def test_a_child_that_is_stopped_at_its_time_limit_is_not_said_to_be_out_of_memo
 
 def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
+        async with running_worker(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
             first = it.broker.submit("process.end_when_told", arguments(str(tmp_path)))
             second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
             await until(lambda: it.worker.counts.running == 2)
@@ -219,8 +227,8 @@ def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -
             (tmp_path / "end").touch()
             wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the ending was not sent")
             it.worker.on_abort(Abort(((*first, "by request"),)))
-            assert (await it.broker.ending(first)).cause == Cause.CANCELLED
-            assert (await it.broker.ending(second)).cause == Cause.DONE
+            assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
+            assert (await it.broker.settlement(second)).cause == Cause.DONE
 
     run(scenario())
 
@@ -234,10 +242,10 @@ def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch:
         return socketpair()
 
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
             monkeypatch.setattr(socket, "socketpair", scarce)
-            await it.broker.ending(it.broker.submit("process.exit_with", arguments(1)))
-            ending = await it.broker.ending(it.broker.submit("process.double", arguments(21)))
+            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+            ending = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
             assert (ending.cause, failures) == (Cause.DONE, [])
 
     run(scenario())
@@ -245,8 +253,8 @@ def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch:
 
 def test_children_end_when_their_worker_ends() -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), OPTIONS) as it:
-            ending = await it.broker.ending(it.broker.submit("process.pid", arguments()))
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            ending = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
             pid = msgpack.unpackb(ending.result)
         await until(lambda: not os.path.exists(f"/proc/{pid}"))
 
@@ -255,7 +263,7 @@ def test_children_end_when_their_worker_ends() -> None:
 
 def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:
     async def scenario() -> None:
-        dialing = Dialing((Address("127.0.0.1", 1),), "", None)
+        dialing = ConnectOptions((Address("127.0.0.1", 1),), "", None)
         worker = Worker(victim.make_app(), WorkerOptions(app_path="tests.worker.no_such_module:app"), dialing)
         assert await worker.run() == EXIT_FAILED
 
@@ -265,6 +273,6 @@ def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:
 def test_process_tasks_without_an_app_path_are_refused_in_words() -> None:
     async def scenario() -> None:
         with pytest.raises(BadRequest, match="MODULE:APP"):
-            Worker(victim.make_app(), WorkerOptions(), Dialing((Address("127.0.0.1", 1),), "", None))
+            Worker(victim.make_app(), WorkerOptions(), ConnectOptions((Address("127.0.0.1", 1),), "", None))
 
     run(scenario())

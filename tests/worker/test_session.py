@@ -10,7 +10,7 @@ import pytest
 from tests.metrics.logged import logged
 from tests.worker import victim
 from tests.worker.broker_double import BrokerDouble
-from tests.worker.harness import bench, run, until
+from tests.worker.harness import run, running_worker, until
 from tq.client.routing import parse_addresses
 from tq.errors import AuthenticationFailed, NotLeader
 from tq.task import Cause
@@ -18,8 +18,8 @@ from tq.verbs import Deliver, Deregister, Register, Request, SetCapacity
 from tq.worker.app import App
 from tq.worker.arguments import pack_arguments
 from tq.worker.context import current
-from tq.worker.runtime import EXIT_AGAIN, EXIT_OK, EXIT_REFUSED, Worker, WorkerOptions
-from tq.worker.uplink import Dialing
+from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, EXIT_RESTART, Worker, WorkerOptions
+from tq.worker.uplink import ConnectOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
 
@@ -47,7 +47,7 @@ class Gates:
 
 def test_a_worker_registers_its_types_queues_and_slots() -> None:
     async def scenario() -> None:
-        async with bench(Gates().app, WorkerOptions(concurrency=7, worker_id="w1")) as it:
+        async with running_worker(Gates().app, WorkerOptions(concurrency=7, worker_id="w1")) as it:
             (register,) = it.broker.of_type(Register)
             assert isinstance(register, Register)
             assert (register.worker_id, register.capacity) == ("w1", 7)
@@ -59,16 +59,16 @@ def test_a_worker_registers_its_types_queues_and_slots() -> None:
 def test_running_work_survives_a_lost_connection_and_settles_after_it() -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await until(lambda: gates.runs == 1)
-            it.broker.hang_up()
+            it.broker.drop_connections()
             await it.broker.until(lambda: it.broker.registrations == 2)
             first, second = it.broker.of_type(Register)
             assert first.session_id == second.session_id  # type: ignore[attr-defined]
             assert second.holds == (key,)  # type: ignore[attr-defined]
             gates.let_go()
-            assert (await it.broker.ending(key)).cause == Cause.DONE
+            assert (await it.broker.settlement(key)).cause == Cause.DONE
             assert gates.runs == 1
 
     run(scenario())
@@ -78,11 +78,11 @@ def test_an_ending_whose_settle_was_cut_off_is_sent_again_after_the_reconnect() 
     async def scenario() -> None:
         gates = Gates()
         gates.open.set()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             it.broker.settle_gate.clear()
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
-            it.broker.hang_up()
+            it.broker.drop_connections()
             await it.broker.until(lambda: it.broker.registrations == 2)
             assert it.broker.of_type(Register)[1].holds == (key,)  # type: ignore[attr-defined]
             it.broker.settle_gate.set()
@@ -96,11 +96,11 @@ def test_an_ending_whose_settle_was_cut_off_is_sent_again_after_the_reconnect() 
 def test_a_task_reported_lost_is_cancelled() -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await until(lambda: gates.runs == 1)
             it.broker.lost.add(key)
-            it.broker.hang_up()
+            it.broker.drop_connections()
             await it.broker.until(lambda: bool(it.broker.settle_frames))
             (item,) = it.broker.settle_frames[0].items
             assert ((item.task_id, item.token), item.cause) == (key, Cause.LEASE_LOST)
@@ -111,12 +111,12 @@ def test_a_task_reported_lost_is_cancelled() -> None:
 def test_a_task_that_was_delivered_again_runs_once() -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await until(lambda: gates.runs == 1)
             it.broker.peers[0].push(Deliver((it.broker.leased[key],)))
             gates.let_go()
-            await it.broker.ending(key)
+            await it.broker.settlement(key)
             assert gates.runs == 1
 
     run(scenario())
@@ -128,7 +128,7 @@ def test_the_leaders_hint_is_followed() -> None:
         leader_address = await leader.start()
         follower.refuse = lambda request: NotLeader(leader=leader_address)
         follower_address = await follower.start()
-        dialing = Dialing(parse_addresses(follower_address), "", None)
+        dialing = ConnectOptions(parse_addresses(follower_address), "", None)
         worker = Worker(Gates().app, WorkerOptions(), dialing)
         ended = asyncio.get_running_loop().create_task(worker.run())
         await leader.until(lambda: leader.registrations == 1)
@@ -144,7 +144,7 @@ def test_a_worker_the_broker_refuses_ends_and_says_so() -> None:
     async def scenario() -> None:
         broker = BrokerDouble()
         broker.refuse = lambda request: AuthenticationFailed() if isinstance(request, Register) else None
-        async with bench(Gates().app, broker=broker) as it:
+        async with running_worker(Gates().app, broker=broker) as it:
             assert await it.exit_code() == EXIT_REFUSED
 
     run(scenario())
@@ -153,7 +153,7 @@ def test_a_worker_the_broker_refuses_ends_and_says_so() -> None:
 def test_a_drain_takes_no_new_work_and_finishes_what_runs() -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await until(lambda: gates.runs == 1)
             it.worker.drain()
@@ -185,7 +185,7 @@ def test_a_task_that_comes_while_a_drain_waits_for_the_broker_is_finished() -> N
     async def scenario() -> None:
         gates = Gates()
         gates.app.task(name="quick")(lambda: None)
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             late = hand_out_as_the_drain_begins(it.broker)
             it.broker.settle_gate.clear()
             it.broker.submit("quick", NO_ARGUMENTS)
@@ -204,7 +204,7 @@ def test_a_task_that_comes_while_a_drain_waits_for_the_broker_is_finished() -> N
 def test_a_task_that_comes_after_the_goodbye_is_not_begun() -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             late = hand_out_as_the_drain_begins(it.broker)
             it.worker.drain()
             assert await it.exit_code() == EXIT_OK
@@ -219,12 +219,12 @@ def test_what_still_runs_after_the_grace_or_a_second_signal_is_handed_back_uncha
 ) -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app, WorkerOptions(grace_s=60.0 if is_hurried else 0.1)) as it:
+        async with running_worker(gates.app, WorkerOptions(grace_s=60.0 if is_hurried else 0.1)) as it:
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await until(lambda: gates.runs == 1)
             it.worker.drain()
             if is_hurried:
-                it.worker.hand_back()
+                it.worker.stop_now()
             assert await it.exit_code() == EXIT_OK
             ending = it.broker.settled[key]
             assert (ending.cause, ending.delay_ms) == (Cause.RELEASED, 0)
@@ -235,11 +235,11 @@ def test_what_still_runs_after_the_grace_or_a_second_signal_is_handed_back_uncha
 def test_a_drain_survives_a_broker_that_comes_back() -> None:
     async def scenario() -> None:
         gates = Gates()
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             key = it.broker.submit("gated", NO_ARGUMENTS)
             await until(lambda: gates.runs == 1)
             it.worker.drain()
-            it.broker.hang_up()
+            it.broker.drop_connections()
             await it.broker.until(lambda: it.broker.registrations == 2)
             assert it.broker.of_type(Register)[1].capacity == 0  # type: ignore[attr-defined]
             gates.let_go()
@@ -255,7 +255,7 @@ def test_burst_ends_when_the_queues_are_empty() -> None:
         gates.open.set()
         broker = BrokerDouble()
         keys = [broker.submit("gated", NO_ARGUMENTS) for _ in range(20)]
-        async with bench(gates.app, WorkerOptions(burst=True), broker) as it:
+        async with running_worker(gates.app, WorkerOptions(burst=True), broker) as it:
             assert await it.exit_code() == EXIT_OK
             assert broker.settled.keys() == set(keys)
 
@@ -265,7 +265,7 @@ def test_burst_ends_when_the_queues_are_empty() -> None:
 def test_a_broker_that_answers_the_goodbye_first_gives_no_warning() -> None:
     async def scenario() -> None:
         with logged("warning") as kept:
-            async with bench(Gates().app) as it:
+            async with running_worker(Gates().app) as it:
                 it.broker.capacity_gate.clear()
                 it.worker.drain()
                 assert await it.exit_code() == EXIT_OK
@@ -282,10 +282,10 @@ def test_too_many_abandoned_handlers_end_the_worker_for_a_fresh_start(
 
     async def scenario() -> None:
         options = WorkerOptions(concurrency=4, app_path=victim.PATH)
-        async with bench(victim.make_app(), options) as it:
+        async with running_worker(victim.make_app(), options) as it:
             for _ in range(2):
                 it.broker.submit("async.swallow_async", NO_ARGUMENTS, timeout_ms=100)
-            assert await it.exit_code() == EXIT_AGAIN
+            assert await it.exit_code() == EXIT_RESTART
 
     run(scenario())
 
@@ -302,14 +302,14 @@ def test_an_extension_moves_the_deadline_here_too() -> None:
             is_extended.set()
             await gates.open.wait()
 
-        async with bench(gates.app) as it:
+        async with running_worker(gates.app) as it:
             longer = it.broker.submit("extended", NO_ARGUMENTS, timeout_ms=1_000)
             await until(is_extended.is_set)
             control = it.broker.submit("gated", NO_ARGUMENTS, timeout_ms=1_000)
-            assert (await it.broker.ending(control)).cause == Cause.TIMEOUT
+            assert (await it.broker.settlement(control)).cause == Cause.TIMEOUT
             assert it.worker.counts.running == 1
             gates.let_go()
-            assert (await it.broker.ending(longer)).cause == Cause.DONE
+            assert (await it.broker.settlement(longer)).cause == Cause.DONE
 
     run(scenario())
 
@@ -325,13 +325,13 @@ def test_an_extension_of_a_lost_lease_stops_the_task_and_frees_its_slot() -> Non
             current().extend(30)
             await asyncio.Event().wait()
 
-        async with bench(gates.app, WorkerOptions(concurrency=1)) as it:
+        async with running_worker(gates.app, WorkerOptions(concurrency=1)) as it:
             key = it.broker.submit("extended", NO_ARGUMENTS)
             await until(lambda: gates.loop is not None)
             it.broker.revoke(key)
             gates.let_go()
             after = it.broker.submit("gated", NO_ARGUMENTS)
-            assert (await it.broker.ending(after)).cause == Cause.DONE
+            assert (await it.broker.settlement(after)).cause == Cause.DONE
             assert key not in it.broker.settled
 
     run(scenario())
@@ -341,7 +341,7 @@ def test_a_stop_counts_while_a_start_up_hook_hangs() -> None:
     async def scenario() -> None:
         gates = Gates()
         gates.app.on_startup(asyncio.Event().wait)  # type: ignore[arg-type]
-        worker = Worker(gates.app, WorkerOptions(), Dialing(parse_addresses("127.0.0.1:1"), "", None))
+        worker = Worker(gates.app, WorkerOptions(), ConnectOptions(parse_addresses("127.0.0.1:1"), "", None))
         worker.drain()
         assert await worker.run() == EXIT_OK
 
@@ -350,7 +350,9 @@ def test_a_stop_counts_while_a_start_up_hook_hangs() -> None:
 
 def test_a_stop_counts_while_no_broker_can_be_reached() -> None:
     async def scenario() -> None:
-        worker = Worker(Gates().app, WorkerOptions(), Dialing(parse_addresses("127.0.0.1:1"), "", None))
+        worker = Worker(
+            Gates().app, WorkerOptions(), ConnectOptions(parse_addresses("127.0.0.1:1"), "", None)
+        )
         asyncio.get_running_loop().call_later(0.3, worker.drain)
         assert await worker.run() == EXIT_OK
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import TCP_ALONE, broker_address, start_broker, start_worker
-from lab.slow_line import SlowLines
+from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
+from lab.slow_line import SlowProxies
 from tests.worker.broker_double import WAIT_S, BrokerDouble
-from tests.worker.harness import bench, run, until
+from tests.worker.harness import run, running_worker, until
 from tq import Client
 from tq.task import PAYLOAD_BYTES_MAX
 from tq.worker import runtime, uplink
@@ -22,7 +22,7 @@ BYTES_PER_S = 3_000_000
 class FarBroker(BrokerDouble):
     """Under two names, over a slow line."""
 
-    def __init__(self, lines: SlowLines) -> None:
+    def __init__(self, lines: SlowProxies) -> None:
         super().__init__()
         self._lines = lines
 
@@ -49,11 +49,11 @@ def test_large_result_gets_through_though_pings_wait_behind_it(
     monkeypatch.setattr(uplink, "PING_ANSWER_S", 0.2)
 
     async def scenario() -> None:
-        async with bench(app, broker=FarBroker(lines)) as it:
-            ending = await it.broker.ending(it.broker.submit("large"))
+        async with running_worker(app, broker=FarBroker(lines)) as it:
+            ending = await it.broker.settlement(it.broker.submit("large"))
             assert (len(ending.result), it.broker.registrations) == (RESULT_BYTES, 1)
 
-    with SlowLines(BYTES_PER_S) as lines:
+    with SlowProxies(BYTES_PER_S) as lines:
         run(scenario())
 
 
@@ -66,20 +66,20 @@ def test_a_worker_that_is_stopped_while_its_last_result_is_under_way_waits_for_i
     monkeypatch.setattr(uplink, "PING_ANSWER_S", WAIT_S)
 
     async def scenario() -> None:
-        async with bench(app, broker=FarBroker(lines)) as it:
+        async with running_worker(app, broker=FarBroker(lines)) as it:
             key = it.broker.submit("large")
             await until(lambda: it.worker.counts.unsettled == 1)
             it.worker.drain()
             assert await it.exit_code() == runtime.EXIT_OK
             assert len(it.broker.settled[key].result) == RESULT_BYTES
 
-    with SlowLines(BYTES_PER_S) as lines:
+    with SlowProxies(BYTES_PER_S) as lines:
         run(scenario())
 
 
 def test_what_takes_longer_than_heartbeats_may_stay_out_is_run_once(tmp_path: Path) -> None:
     """The worker's beats wait behind it, or at the broker, which reads nothing from who has so much to read itself."""
-    with SlowLines(2 * BYTES_PER_S) as lines, start_broker(tmp_path, *TCP_ALONE) as broker:
+    with SlowProxies(2 * BYTES_PER_S) as lines, start_broker(tmp_path, *TCP_ONLY) as broker:
         address = broker_address(broker)
         far = f"127.0.0.1:{lines.to(int(address.rpartition(':')[2]))}"
         with start_worker(tmp_path, far, "--heartbeat-interval", "0.1"), Client(address) as client:

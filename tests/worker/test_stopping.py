@@ -10,7 +10,7 @@ import pytest
 
 from tests.metrics.logged import logged
 from tests.worker import victim
-from tests.worker.harness import LOOK_S, bench, run, seconds_of, until
+from tests.worker.harness import LOOK_S, run, running_worker, seconds_of, until
 from tq.clock import SystemClock
 from tq.task import Cause
 from tq.verbs import Heartbeat
@@ -50,15 +50,15 @@ def double_in_lane_of(handler: str) -> str:
 @pytest.mark.parametrize("handler", HANDLERS)
 def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), options()) as it:
+        async with running_worker(victim.make_app(), options()) as it:
             # A first task, so that the measured one does not wait for a child process to start.
-            await it.broker.ending(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             stuck = it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS)
-            ending, seconds = await seconds_of(it.broker.ending(stuck))
+            ending, seconds = await seconds_of(it.broker.settlement(stuck))
             assert ending.cause == Cause.TIMEOUT
             assert "time limit of 0.3 s" in ending.error
             assert seconds < LIMIT_MS / 1000 + FREE_WITHIN_S
-            after = await it.broker.ending(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            after = await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             assert msgpack.unpackb(after.result) == 42
 
     run(scenario())
@@ -67,16 +67,16 @@ def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
 @pytest.mark.parametrize("handler", HANDLERS)
 def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), options()) as it:
-            await it.broker.ending(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+        async with running_worker(victim.make_app(), options()) as it:
+            await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             stuck = it.broker.submit(handler, NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             it.broker.abort(stuck, "not needed any more")
-            ending, seconds = await seconds_of(it.broker.ending(stuck))
+            ending, seconds = await seconds_of(it.broker.settlement(stuck))
             assert ending.cause == Cause.CANCELLED
             assert ending.error == "not needed any more"
             assert seconds < FREE_WITHIN_S
-            after = await it.broker.ending(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            after = await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             assert msgpack.unpackb(after.result) == 42
 
     run(scenario())
@@ -85,8 +85,8 @@ def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
 @pytest.mark.parametrize("handler", ["thread.spin", "thread.sleep_python", "async.spin_async"])
 def test_python_code_is_thrown_out_of_its_thread(handler: str) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), options()) as it:
-            await it.broker.ending(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
+        async with running_worker(victim.make_app(), options()) as it:
+            await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
             assert it.worker.counts.abandoned == 0
 
     run(scenario())
@@ -95,8 +95,8 @@ def test_python_code_is_thrown_out_of_its_thread(handler: str) -> None:
 @pytest.mark.parametrize("handler", ["thread.block", "async.swallow_async", "async.block_async"])
 def test_what_cannot_be_stopped_is_abandoned_and_counted(handler: str) -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), options()) as it:
-            await it.broker.ending(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
+        async with running_worker(victim.make_app(), options()) as it:
+            await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
             assert it.worker.counts.abandoned == 1
 
     run(scenario())
@@ -137,7 +137,7 @@ def test_a_handler_that_had_no_time_to_leave_is_not_abandoned() -> None:
             is_told.set()
             may_leave.wait()
 
-        async with bench(app, WorkerOptions(), clock=clock) as it:
+        async with running_worker(app, WorkerOptions(), clock=clock) as it:
             key = it.broker.submit("polite", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             it.broker.abort(key)
@@ -146,7 +146,7 @@ def test_a_handler_that_had_no_time_to_leave_is_not_abandoned() -> None:
             clock.ahead_ms = 10_000
             await until(lambda: clock.looks >= looks + SWEEPS)
             may_leave.set()
-            assert (await it.broker.ending(key)).cause == Cause.CANCELLED
+            assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
             assert log.lines("handler_abandoned") == []
 
     with logged("error") as log:
@@ -155,12 +155,12 @@ def test_a_handler_that_had_no_time_to_leave_is_not_abandoned() -> None:
 
 def test_tasks_on_a_blocked_loop_are_handed_back_uncharged() -> None:
     async def scenario() -> None:
-        async with bench(victim.make_app(), options(3)) as it:
+        async with running_worker(victim.make_app(), options(3)) as it:
             patient = it.broker.submit("async.sleep_async", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             blocker = it.broker.submit("async.block_async", NO_ARGUMENTS, timeout_ms=LIMIT_MS)
-            assert (await it.broker.ending(blocker)).cause == Cause.TIMEOUT
-            ending = await it.broker.ending(patient)
+            assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
+            ending = await it.broker.settlement(patient)
             assert ending.cause == Cause.RELEASED
             assert "blocked by async.block_async" in ending.error
             assert ending.delay_ms == 0
@@ -171,7 +171,7 @@ def test_tasks_on_a_blocked_loop_are_handed_back_uncharged() -> None:
 def test_heartbeats_go_on_while_a_handler_blocks_its_loop() -> None:
     async def scenario() -> None:
         beating = WorkerOptions(concurrency=2, app_path=victim.PATH, heartbeat_ms=100)
-        async with bench(victim.make_app(), beating) as it:
+        async with running_worker(victim.make_app(), beating) as it:
             it.broker.submit("async.spin_async", NO_ARGUMENTS, timeout_ms=60_000)
             before = len(it.broker.of_type(Heartbeat))
             await it.broker.until(lambda: len(it.broker.of_type(Heartbeat)) >= before + 5)
@@ -195,9 +195,9 @@ def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> None:
                 never.wait(LOOK_S)
             went_on.set()
 
-        async with bench(app, WorkerOptions(concurrency=1)) as it:
+        async with running_worker(app, WorkerOptions(concurrency=1)) as it:
             key = it.broker.submit("stuck", NO_ARGUMENTS, timeout_ms=100)
-            assert (await it.broker.ending(key)).cause == Cause.TIMEOUT
+            assert (await it.broker.settlement(key)).cause == Cause.TIMEOUT
             assert it.worker.counts.abandoned == 1
             returning.send(b"x")
             await until(lambda: it.worker.counts.abandoned == 0)

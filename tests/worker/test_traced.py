@@ -13,7 +13,7 @@ from select import select
 import pytest
 
 from tests.worker.broker_double import WAIT_S
-from tests.worker.harness import bench, run
+from tests.worker.harness import run, running_worker
 from tq import App
 from tq.task import Cause
 from tq.worker.context import current
@@ -51,8 +51,8 @@ async def scenario(lane: str) -> None:
     async def blocks_its_loop_late(payload: bytes) -> bytes:
         return blocks_late(payload)
 
-    async with bench(app) as it:
-        ending = await it.broker.ending(it.broker.submit(lane, timeout_ms=500))
+    async with running_worker(app) as it:
+        ending = await it.broker.settlement(it.broker.submit(lane, timeout_ms=500))
         assert ending.cause == Cause.TIMEOUT
         await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
         await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)

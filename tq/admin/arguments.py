@@ -17,7 +17,7 @@ SWITCHES = frozenset(
 """Options of commands that take no value; a test keeps this the truth."""
 
 
-def hoisted(arguments: Sequence[str]) -> list[str]:
+def hoist_global_options(arguments: Sequence[str]) -> list[str]:
     """The same words with the options that every command has moved to the front, where Typer wants them.
 
     People write `tq-admin stats --format json` as often as `tq-admin --format json stats`. The value of another

@@ -22,7 +22,7 @@ MANIFEST_BYTES_MAX = 64 * 1024 * 1024
 """Room for some hundred thousand files."""
 BLOCK_BYTES = 1 << 20
 
-Advance = Callable[[int], None]
+OnProgress = Callable[[int], None]
 """Told the bytes of each step."""
 
 
@@ -30,7 +30,7 @@ class NotABackup(Exception):
     """The directory is not a backup, or not one that this release can read; the text says which."""
 
 
-class File(NamedTuple):
+class BackupFile(NamedTuple):
     """One file of a backup. name: relative to it, with slashes."""
 
     name: str
@@ -43,7 +43,7 @@ class Backup(NamedTuple):
 
     path: Path
     log_index: int
-    files: tuple[File, ...]
+    files: tuple[BackupFile, ...]
 
     @property
     def size(self) -> int:
@@ -65,7 +65,8 @@ def read_backup(path: Path) -> Backup:
         if document["format"] > FORMAT:
             raise NotABackup(f"{path} was written by a newer tq; use the tq-admin of that version")
         files = tuple(
-            File(str(each["name"]), int(each["bytes"]), str(each["sha256"])) for each in document["files"]
+            BackupFile(str(each["name"]), int(each["bytes"]), str(each["sha256"]))
+            for each in document["files"]
         )
         backup = Backup(path, int(document["index"]), files)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
@@ -76,7 +77,7 @@ def read_backup(path: Path) -> Backup:
     return backup
 
 
-def damages(backup: Backup, advance: Advance) -> Iterator[str]:
+def verify_files(backup: Backup, advance: OnProgress) -> Iterator[str]:
     """One sentence for each file that is missing, differs or does not belong; every byte is read."""
     for file in backup.files:
         path = backup.path / file.name
@@ -95,7 +96,7 @@ def damages(backup: Backup, advance: Advance) -> Iterator[str]:
         yield f"{name} is not part of the backup"
 
 
-def copy(backup: Backup, target: Path, advance: Advance) -> None:
+def copy(backup: Backup, target: Path, advance: OnProgress) -> None:
     """Copy the files below target, which must be empty or absent, and sync them to disk.
 
     What was read is hashed again on the way. Raises NotABackup for a file that changed since it was verified,
@@ -117,7 +118,7 @@ def _leads_outside(name: str) -> bool:
     return path.is_absolute() or ".." in path.parts or not path.parts
 
 
-def _digest(path: Path, advance: Advance) -> tuple[str, int]:
+def _digest(path: Path, advance: OnProgress) -> tuple[str, int]:
     digest, size = sha256(), 0
     with path.open("rb") as stream:
         while block := stream.read(BLOCK_BYTES):
@@ -127,7 +128,7 @@ def _digest(path: Path, advance: Advance) -> tuple[str, int]:
     return digest.hexdigest(), size
 
 
-def _copy_file(source: Path, target: Path, advance: Advance) -> str:
+def _copy_file(source: Path, target: Path, advance: OnProgress) -> str:
     digest = sha256()
     with source.open("rb") as reader, target.open("xb") as writer:
         while block := reader.read(BLOCK_BYTES):

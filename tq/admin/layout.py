@@ -6,36 +6,36 @@ from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 
-class Word(NamedTuple):
+class Styled(NamedTuple):
     """A text in a colour (a Rich style); on terminals only."""
 
     text: str
     style: str = ""
 
 
-Cell: TypeAlias = str | Word
+Cell: TypeAlias = str | Styled
 
 
-class Facts(NamedTuple):
+class KeyValues(NamedTuple):
     """Name and value, one a line; those without a value are left out."""
 
-    facts: Sequence[tuple[str, Cell]]
+    pairs: Sequence[tuple[str, Cell]]
 
 
 class Grid(NamedTuple):
     """Rows under heads. A head that begins with `>` aligns its column to the right. The first column is never cut."""
 
-    heads: Sequence[str]
+    headers: Sequence[str]
     rows: Sequence[Sequence[Cell]]
 
 
-class Lines(NamedTuple):
+class TextBlock(NamedTuple):
     """Text as it is, under a heading when there is one."""
 
     text: str
     heading: str = ""
 
 
-Part: TypeAlias = Facts | Grid | Lines | Word
+Part: TypeAlias = KeyValues | Grid | TextBlock | Styled
 View: TypeAlias = Sequence[Part]
 """Parts from top to bottom, a blank line between them."""

@@ -11,10 +11,10 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from tq.admin.arguments import hoisted
+from tq.admin.arguments import hoist_global_options
 from tq.admin.commands import brokers, disks, keys, purging, rustq, stackduck, submitting, tasks
 from tq.admin.screen import FORMATS
-from tq.admin.session import EXIT_DONE, Options, exit_code_of, say
+from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
 from tq.errors import TqError
 from tq.version import VERSION
 
@@ -141,13 +141,13 @@ GROUPS = {
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit code."""
-    words = hoisted(sys.argv[1:] if arguments is None else arguments)
+    words = hoist_global_options(sys.argv[1:] if arguments is None else arguments)
     try:
         make_app()(args=words, prog_name="tq-admin")
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else EXIT_DONE
     except TqError as error:
-        say(f"tq-admin: {error.text} ({error.code})")
+        print_message(f"tq-admin: {error.text} ({error.code})")
         return exit_code_of(error)
     return EXIT_DONE
 
@@ -163,7 +163,7 @@ def make_app() -> typer.Typer:
         rich_markup_mode=None,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    app.callback()(shared)
+    app.callback()(global_options)
     _add(app, COMMANDS)
     for group, (summary, commands) in GROUPS.items():
         inner = typer.Typer(help=summary, no_args_is_help=True, rich_markup_mode=None)
@@ -192,7 +192,7 @@ def _say_version(asked: bool) -> None:
         raise typer.Exit(EXIT_DONE)
 
 
-def shared(
+def global_options(
     context: typer.Context,
     broker_addr: Annotated[
         str, typer.Option(envvar="TQ_BROKER_ADDR", metavar="A", help="host:port, several with commas.")

@@ -26,7 +26,7 @@ class OfflineFailed(Exception):
     """The broker's code could not do its part; the text is what it said."""
 
 
-def damages(directory: Path) -> list[str]:
+def verify_rows(directory: Path) -> list[str]:
     """One sentence for each damage in a backup, or in the data directory of a stopped broker; every row is read.
 
     Raises OfflineFailed when it cannot be looked at, because a broker uses it for example.
@@ -55,7 +55,7 @@ def damages(directory: Path) -> list[str]:
         raise OfflineFailed(_last_line(tool.stderr.read()) or "the broker's code is not installed here")
 
 
-def begin_behind(data_dir: Path, log_index: int, *, is_node: bool) -> None:
+def finish_restore(data_dir: Path, log_index: int, *, is_node: bool) -> None:
     """Make a directory that holds a restored store a data directory, with a log that goes on after log_index.
 
     The marker comes last and in one step: a broker refuses a directory with data and no marker, so a restore that

@@ -6,11 +6,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from tq.admin.layout import Cell, Facts, Grid, Part, View, Word
-from tq.admin.words import plain, plain_lines
+from tq.admin.layout import Cell, Grid, KeyValues, Part, Styled, View
+from tq.admin.words import escape_line, escape_lines
 
 
-def painted(view: View) -> RenderableType:
+def render(view: View) -> RenderableType:
     """The parts below each other, a blank line between them."""
     parts: list[RenderableType] = []
     for position, part in enumerate(view):
@@ -19,21 +19,21 @@ def painted(view: View) -> RenderableType:
 
 
 def _part(part: Part) -> RenderableType:
-    if isinstance(part, Facts):
+    if isinstance(part, KeyValues):
         return _facts(part)
     if isinstance(part, Grid):
         return _grid(part)
-    if isinstance(part, Word):
+    if isinstance(part, Styled):
         return _text(part)
-    body = Text(plain_lines(part.text), overflow="fold")
+    body = Text(escape_lines(part.text), overflow="fold")
     return Group(Text(part.heading, style="bold"), body) if part.heading else body
 
 
-def _facts(part: Facts) -> Table:
+def _facts(part: KeyValues) -> Table:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(style="dim", no_wrap=True)
     table.add_column(overflow="fold")
-    for name, value in part.facts:
+    for name, value in part.pairs:
         if value:
             table.add_row(name, _text(value))
     return table
@@ -41,7 +41,7 @@ def _facts(part: Facts) -> Table:
 
 def _grid(part: Grid) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for position, head in enumerate(part.heads):
+    for position, head in enumerate(part.headers):
         side = "right" if head.startswith(">") else "left"
         table.add_column(head.lstrip(">"), justify=side, no_wrap=position == 0)  # type: ignore[arg-type]
     for row in part.rows:
@@ -50,4 +50,8 @@ def _grid(part: Grid) -> Table:
 
 
 def _text(cell: Cell) -> Text:
-    return Text(plain(cell.text), style=cell.style) if isinstance(cell, Word) else Text(plain(cell))
+    return (
+        Text(escape_line(cell.text), style=cell.style)
+        if isinstance(cell, Styled)
+        else Text(escape_line(cell))
+    )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import typer
 
 from tq.admin.layout import View
-from tq.admin.session import EXIT_DONE, EXIT_UNKNOWN, Options, connected, say
+from tq.admin.session import EXIT_DONE, EXIT_UNKNOWN, Options, connected, print_message
 from tq.documents import Document
 from tq.errors import BrokerUnavailable
 
@@ -32,7 +32,7 @@ class Result(NamedTuple):
 
     document: Document
     view: View
-    is_well: bool = True
+    is_healthy: bool = True
 
 
 def show(result: Result, options: Options) -> None:
@@ -45,7 +45,7 @@ def show(result: Result, options: Options) -> None:
         _print(result)
 
 
-def look(options: Options, find: Callable[[Client], Result]) -> Result:
+def run_query(options: Options, find: Callable[[Client], Result]) -> Result:
     """Ask and show, or with --watch go on asking and showing until Ctrl-C. Returns the last result.
 
     On a terminal each result is painted over the one before; elsewhere each is one more document: JSON on one
@@ -71,7 +71,7 @@ def _write(text: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if isinstance(error, BrokenPipeError):  # the reader had enough (`| head`)
             raise typer.Exit(EXIT_DONE) from error
-        say(f"tq-admin: it was done, but the answer could not be written: {error.strerror}")
+        print_message(f"tq-admin: it was done, but the answer could not be written: {error.strerror}")
         # Not "done": a script would go on with an answer that it does not have.
         raise typer.Exit(EXIT_UNKNOWN) from error
 
@@ -88,9 +88,9 @@ def _print(result: Result) -> None:
 
 def _painted(result: Result) -> RenderableType:
     # Rich takes as long to import as everything else; a program that reads JSON need not wait for it.
-    from tq.admin.paint import painted
+    from tq.admin.paint import render
 
-    return painted(result.view)
+    return render(result.view)
 
 
 def _console(page: StringIO | None = None) -> Console:
@@ -128,7 +128,7 @@ def _follow(client: Client, find: Callable[[Client], Result], options: Options) 
             try:
                 result = find(client)
             except BrokerUnavailable as error:
-                say(f"tq-admin: {error.text}; waiting for it")
+                print_message(f"tq-admin: {error.text}; waiting for it")
                 continue
             _show_in_series(result, options)
     except KeyboardInterrupt:

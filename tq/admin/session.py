@@ -26,11 +26,11 @@ EXIT_INTERRUPTED = 130
 
 _Reply = TypeVar("_Reply", bound=verbs.Reply)
 
-WAITING_SECONDS = 3.0
+NO_LEADER_HINT_SECONDS = 3.0
 """A person who has waited for so long wants to know for what."""
-REACH_SECONDS = 3.0
+CONNECT_SECONDS = 3.0
 """How long to look for a broker before saying that there is none: a person is waiting."""
-ADDRESS_SECONDS = 1.0
+CONNECT_SECONDS_PER_ADDRESS = 1.0
 """At least so much of it is for each address: one that is silent must leave time to ask the next."""
 
 
@@ -64,7 +64,7 @@ def connected(options: Options) -> Iterator[Client]:
 
     with usage_errors():
         address_count = len(parse_addresses(options.addresses))
-        reach_s = max(REACH_SECONDS, address_count * ADDRESS_SECONDS)
+        reach_s = max(CONNECT_SECONDS, address_count * CONNECT_SECONDS_PER_ADDRESS)
         client = Client(
             options.addresses,
             api_key=options.api_key,
@@ -75,7 +75,7 @@ def connected(options: Options) -> Iterator[Client]:
         )
     try:
         client.ping(call_timeout=reach_s)
-        hint = Timer(WAITING_SECONDS, _tell_what_is_waited_for, (client,))
+        hint = Timer(NO_LEADER_HINT_SECONDS, _tell_what_is_waited_for, (client,))
         hint.daemon = True
         if options.watch_s is None:
             hint.start()
@@ -88,9 +88,9 @@ def connected(options: Options) -> Iterator[Client]:
 
 
 @contextmanager
-def changing(options: Options) -> Iterator[Client]:
+def connected_for_write(options: Options) -> Iterator[Client]:
     """The same for a command that changes something: it is done once, and Ctrl-C leaves its outcome unknown."""
-    refuse_watch(options)
+    reject_watch(options)
     with connected(options) as client:
         try:
             yield client
@@ -101,18 +101,18 @@ def changing(options: Options) -> Iterator[Client]:
 def _tell_what_is_waited_for(client: Client) -> None:
     """A request is tried again until there is a leader, and meanwhile nothing would be seen of it."""
     with suppress(TqError):
-        health = client.health(call_timeout=REACH_SECONDS)
+        health = client.health(call_timeout=CONNECT_SECONDS)
         if not health.leader:
-            say(f"tq-admin: still waiting; {'; '.join(health.problems)}")
+            print_message(f"tq-admin: still waiting; {'; '.join(health.problems)}")
 
 
-def refuse_watch(options: Options) -> None:
+def reject_watch(options: Options) -> None:
     """A command that changes something is done once."""
     if options.watch_s is not None:
         raise typer.BadParameter("--watch goes with commands that only look")
 
 
-def ask(client: Client, request: verbs.Request, reply_type: type[_Reply]) -> _Reply:
+def call(client: Client, request: verbs.Request, reply_type: type[_Reply]) -> _Reply:
     """One verb and the reply that belongs to it, for what the client has no method for."""
     reply = client.call(request)
     assert isinstance(reply, reply_type), reply  # the codec decodes by this very class
@@ -121,7 +121,7 @@ def ask(client: Client, request: verbs.Request, reply_type: type[_Reply]) -> _Re
 
 def has_task(client: Client, task_id: bytes) -> bool:
     try:
-        ask(client, verbs.GetTask(task_id, with_result=False), TaskView)
+        call(client, verbs.GetTask(task_id, with_result=False), TaskView)
     except TaskNotFound:
         return False
     return True
@@ -134,7 +134,7 @@ def exit_code_of(error: TqError) -> int:
     return EXIT_UNREACHABLE if isinstance(error, BrokerUnavailable) else EXIT_REFUSED
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     """A message for people: to stderr, so that results stay clean."""
     try:
         sys.stderr.write(f"{text}\n")
@@ -144,9 +144,9 @@ def say(text: str) -> None:
         return
 
 
-def refuse(text: str) -> typer.Exit:
+def failure(text: str) -> typer.Exit:
     """To be raised when the answer is no: the message is said, the exit code is 1."""
-    say(f"tq-admin: {text}")
+    print_message(f"tq-admin: {text}")
     return typer.Exit(EXIT_REFUSED)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from tq import ids
-from tq.admin.layout import Cell, Facts, Grid, Lines, Part, View, Word
+from tq.admin.layout import Cell, Grid, KeyValues, Part, Styled, TextBlock, View
 from tq.admin.words import age, bar, data, duration, number, size
-from tq.documents import cause_word, moment
+from tq.documents import cause_name, iso_timestamp
 from tq.task import Attempt, TaskView
 from tq.verbs import BackedUp, Cluster, Health, QueueStats, Stats, TaskPage, Workers
 
@@ -32,14 +32,14 @@ STYLES = {
 
 def of_task(task: TaskView, now_ms: int) -> View:
     """One task in full: facts, attempts, error, payload and result."""
-    parts: list[Part] = [Facts([*_identity(task), *_course(task, now_ms), *_terms(task)])]
+    parts: list[Part] = [KeyValues([*_identity(task), *_course(task, now_ms), *_terms(task)])]
     if task.attempts:
         parts.append(_attempts(task.attempts, now_ms))
     if task.error:
-        parts.append(Lines(task.error, "error"))
+        parts.append(TextBlock(task.error, "error"))
     for name, content in (("payload", task.payload), ("result", task.result)):
         if content is not None:
-            parts.append(Lines(data(content), f"{name}, {size(len(content))}"))
+            parts.append(TextBlock(data(content), f"{name}, {size(len(content))}"))
     return parts
 
 
@@ -60,7 +60,7 @@ def of_page(page: TaskPage, now_ms: int) -> View:
     ]
     heads = ("TASK", "TYPE", "QUEUE", "STATUS", ">PRIO", ">AGE", ">RETRIES", "WORKER OR REASON")
     more = f"; the next page: --cursor {page.next_cursor}" if page.next_cursor else ""
-    summary = Word(f"{len(rows)} of {number(page.total)} tasks{more}", "dim")
+    summary = Styled(f"{len(rows)} of {number(page.total)} tasks{more}", "dim")
     return [Grid(heads, rows), summary] if rows else [summary]
 
 
@@ -93,12 +93,12 @@ def of_workers(workers: Workers, now_ms: int) -> View:
         ">LAST BEAT",
         ">CONNECTED",
     )
-    return [Grid(heads, rows)] if rows else [Word("no worker is connected")]
+    return [Grid(heads, rows)] if rows else [Styled("no worker is connected")]
 
 
 def of_stats(stats: Stats) -> View:
     """The whole in counts and ages, then queue by queue."""
-    facts = Facts(
+    facts = KeyValues(
         [
             ("pending", number(stats.pending_count)),
             ("in progress", number(stats.in_progress_count)),
@@ -129,7 +129,7 @@ def of_depths(stats: Stats) -> View:
     paused = {queue.queue: "paused" for queue in stats.queues if queue.paused}
     return [
         _bars("PRIORITY", tiers, {}),
-        _bars("QUEUE", queues, paused) if queues else Word("no queue has tasks"),
+        _bars("QUEUE", queues, paused) if queues else Styled("no queue has tasks"),
     ]
 
 
@@ -148,7 +148,7 @@ def of_cluster(cluster: Cluster) -> View:
         for member in cluster.members
     ]
     heads = ("NODE", "ADDRESS", "ROLE", ">TERM", ">COMMITTED", ">APPLIED", ">LAG")
-    return [Grid(heads, rows), Word("* the node that answered", "dim")]
+    return [Grid(heads, rows), Styled("* the node that answered", "dim")]
 
 
 def of_health(health: Health) -> View:
@@ -161,13 +161,13 @@ def of_health(health: Health) -> View:
         ("pending", number(health.pending_tasks)),
         ("durability", health.durability),
     ]
-    return [Facts([*facts, *(("problem", problem) for problem in health.problems)])]
+    return [KeyValues([*facts, *(("problem", problem) for problem in health.problems)])]
 
 
 def of_backup(backup: BackedUp) -> View:
     """What was written where."""
     return [
-        Facts(
+        KeyValues(
             [
                 ("directory", f"{backup.directory} (on the broker's disk)"),
                 ("log index", number(backup.at_index)),
@@ -178,9 +178,9 @@ def of_backup(backup: BackedUp) -> View:
     ]
 
 
-def status(text: str) -> Word:
+def status(text: str) -> Styled:
     """A status in its colour."""
-    return Word(text, STYLES.get(text, ""))
+    return Styled(text, STYLES.get(text, ""))
 
 
 REFUSED_SHOWN_MAX = 100
@@ -190,7 +190,7 @@ REFUSED_SHOWN_MAX = 100
 def refused_jobs(reasons: Mapping[str, str]) -> list[Part]:
     """reasons: job id -> why no task can be it."""
     text = "\n".join(f"{job_id}: {reason}" for job_id, reason in reasons.items())
-    return [Lines(text, "refused")] if text else []
+    return [TextBlock(text, "refused")] if text else []
 
 
 def _identity(task: TaskView) -> list[tuple[str, Cell]]:
@@ -234,9 +234,9 @@ def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:
         (
             str(attempt.number),
             attempt.worker_id,
-            moment(attempt.started_ms) or "-",
+            iso_timestamp(attempt.started_ms) or "-",
             duration((attempt.ended_ms or now_ms) - attempt.started_ms),
-            cause_word(attempt.cause) if attempt.ended_ms else "runs",
+            cause_name(attempt.cause) if attempt.ended_ms else "runs",
             attempt.error.strip().splitlines()[-1] if attempt.error.strip() else "",
         )
         for attempt in attempts
@@ -275,7 +275,7 @@ def _note(queue: QueueStats) -> str:
 def _bars(head: str, counts: Sequence[tuple[str, int]], notes: dict[str, str]) -> Grid:
     most = max((count for _, count in counts), default=0)
     rows = [
-        (name, number(count), Word(bar(count, most), "cyan"), notes.get(name, "")) for name, count in counts
+        (name, number(count), Styled(bar(count, most), "cyan"), notes.get(name, "")) for name, count in counts
     ]
     return Grid((head, ">PENDING", "", ""), rows)
 
@@ -285,4 +285,4 @@ def _when(then_ms: int, now_ms: int) -> str:
     if not then_ms:
         return ""
     ago = age(then_ms, now_ms)
-    return f"{moment(then_ms)} ({ago if ago.startswith('in ') else f'{ago} ago'})"
+    return f"{iso_timestamp(then_ms)} ({ago if ago.startswith('in ') else f'{ago} ago'})"

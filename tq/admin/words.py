@@ -46,14 +46,14 @@ def number(count: int) -> str:
     return f"{count:,}"
 
 
-def plain(text: str) -> str:
+def escape_line(text: str) -> str:
     """The text on one line, without control characters: a task's name must not move the reader's cursor."""
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
 
 
-def plain_lines(text: str) -> str:
+def escape_lines(text: str) -> str:
     """The same for text of several lines, such as a traceback."""
-    return "\n".join(plain(line.expandtabs()) for line in text.splitlines())
+    return "\n".join(escape_line(line.expandtabs()) for line in text.splitlines())
 
 
 def data(content: bytes) -> str:
@@ -67,7 +67,7 @@ def data(content: bytes) -> str:
         return _hexadecimal(shown) + tail
     if any(not (letter.isprintable() or letter in "\n\r\t") for letter in text):
         return _hexadecimal(shown) + tail
-    return plain_lines(text if tail else _laid_out(text)) + tail
+    return escape_lines(text if tail else _laid_out(text)) + tail
 
 
 def bar(part: int, whole: int) -> str:

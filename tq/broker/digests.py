@@ -11,7 +11,7 @@ from rocksdict import Cache
 from tq.broker.engine.entries import unpack_row
 from tq.broker.machine.machine import MACHINE_KEY
 from tq.broker.rocksdb import rows
-from tq.broker.rocksdb.inspection import inspected
+from tq.broker.rocksdb.inspection import open_verified
 from tq.broker.storage import data_dir, rocks
 from tq.broker.storage.keys import name_key
 from tq.broker.tables import Table
@@ -36,7 +36,7 @@ def digest_directory(path: str | Path) -> Digest:
     directory = Path(path).absolute()
     with data_dir.locked(directory):
         store = str(directory / data_dir.STORE_NAME)
-        with inspected(store, rocks.FAMILIES, Cache(CACHE_BYTES)) as rdict:
+        with open_verified(store, rocks.FAMILIES, Cache(CACHE_BYTES)) as rdict:
             tables, index = {}, 0
             for table in Table:
                 family = rdict.get_column_family(table.value)

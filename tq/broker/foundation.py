@@ -16,25 +16,25 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from tq.broker.backend import Backend
-from tq.broker.clustering.desk import Desk
-from tq.broker.clustering.forwarding import Forwarding
-from tq.broker.clustering.gate import LeaderGate
-from tq.broker.clustering.links import Links
-from tq.broker.clustering.pulse import Pulse
-from tq.broker.engine.applier import rest
+from tq.broker.clustering.desk import ClusterAdmin
+from tq.broker.clustering.forwarding import ForwardingBackend
+from tq.broker.clustering.gate import LeaderCheck
+from tq.broker.clustering.links import PeerClients
+from tq.broker.clustering.pulse import StatsRelay
+from tq.broker.engine.applier import yield_cpu
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.feed import Feed
 from tq.broker.lifecycle import EXIT_UNAVAILABLE, CannotStart, Fatal, opening
 from tq.broker.measures import LogMeasures, Measures, StoreMeasures
-from tq.broker.replication.cluster import ClusterMember, Hooks, Place
+from tq.broker.replication.cluster import ClusterMember, MemberHooks, NodeStorage
 from tq.broker.replication.journal import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.replication.raft import RaftLog
-from tq.broker.replication.records import Link
-from tq.broker.replication.snapshot import awaits_install, finish_install
+from tq.broker.replication.records import EntryId
+from tq.broker.replication.snapshot import finish_install, has_pending_install
 from tq.broker.storage.data_dir import DataDir, locked
 from tq.broker.storage.disk import DiskThread
-from tq.broker.storage.rebuild import set_aside
+from tq.broker.storage.rebuild import quarantine
 from tq.broker.storage.rocks import RocksStore
 from tq.clock import Clock
 from tq.config import BrokerConfig
@@ -109,13 +109,13 @@ async def lay(base: Base, stack: AsyncExitStack) -> Foundation:
     is_clustered = base.config.raft.enabled
     with opening(f"the data directory {path}"):
         if is_clustered:
-            base = base._replace(rest_s=REBUILT_REST_SECONDS if awaits_install(path) else REST_SECONDS)
+            base = base._replace(rest_s=REBUILT_REST_SECONDS if has_pending_install(path) else REST_SECONDS)
         installed = _finish_install(path) if is_clustered else None
         directory = DataDir.open(path, base.clock)
     stack.callback(directory.close)
 
     def on_verified(_family: str, _rows_read: int) -> None:
-        rest(base.rest_s)
+        yield_cpu(base.rest_s)
 
     with opening(f"the store in {path}"):
         store = RocksStore.open(directory.store_path, create=directory.is_new, on_verified=on_verified)
@@ -170,22 +170,22 @@ def _in_cluster(
     base: Base,
     stack: AsyncExitStack,
     directory: DataDir,
-    installed: tuple[Link, bytes] | None,
+    installed: tuple[EntryId, bytes] | None,
     journal: Journal,
     disk: DiskThread,
     store: RocksStore,
 ) -> Foundation:
     """The node takes part once its member has been opened."""
     loop = asyncio.get_running_loop()
-    place = Place(
+    place = NodeStorage(
         directory.path,
         (directory.node_uuid, directory.disk_generation),
         installed,
         begins_as_observer=directory.disk_generation > 1,
     )
-    hooks = Hooks(
+    hooks = MemberHooks(
         checkpoint=lambda copy, done: native.checkpoint(copy, done),
-        on_lead=lambda leads: native.lead(leads),
+        on_lead=lambda leads: native.on_leadership_change(leads),
         on_leader=lambda leader: anywhere.leader_changed(leader),
         client_address=base.client_address,
         restart=start_again,
@@ -199,13 +199,13 @@ def _in_cluster(
     stack.push_async_callback(member.log.close)
     native = _native(base, store, member.log, disk, member.clock)
     native.standing.leader = lambda: member.leader
-    native.standing.plight = lambda: member.plight
+    native.standing.plight = lambda: member.no_leader_reasons
     native.standing.clock_problem = lambda: member.clock.problem
-    links = Links(member)
-    gate = LeaderGate(native, member, Desk(member, links))
-    patience_s = PATIENCE_ELECTIONS * raft.election_timeout_ms / 1000
-    anywhere = Forwarding(gate, member, links, loop, patience_s=patience_s)
-    pulse = Pulse(base.feed, member, links, loop, now_ms=base.clock.now_ms)
+    links = PeerClients(member)
+    gate = LeaderCheck(native, member, ClusterAdmin(member, links))
+    timeout_s = PATIENCE_ELECTIONS * raft.election_timeout_ms / 1000
+    anywhere = ForwardingBackend(gate, member, links, loop, timeout_s=timeout_s)
+    pulse = StatsRelay(base.feed, member, links, loop, now_ms=base.clock.now_ms)
     stack.callback(pulse.stop)
     return Foundation(native, gate, anywhere, member.log, member)
 
@@ -214,7 +214,7 @@ def _native(
     base: Base, store: RocksStore, log: LocalLog | RaftLog, disk: DiskThread, clock: Clock
 ) -> NativeBackend:
     loop = asyncio.get_running_loop()
-    settings = settings_of(base.config)._replace(rest_s=base.rest_s)
+    settings = settings_of(base.config)._replace(recovery_pause_s=base.rest_s)
     return NativeBackend(store, log, disk, clock, loop, settings, base.fatal, base.feed)
 
 
@@ -225,7 +225,7 @@ def rebuild_if_damaged(config: BrokerConfig, clock: Clock, error: CannotStart) -
         return
     path = Path(config.persistence.data_dir)
     with opening(f"the data directory {path}"), locked(path):
-        aside = set_aside(path, clock)
+        aside = quarantine(path, clock)
     if aside is None:
         return
     _log.error(
@@ -236,7 +236,7 @@ def rebuild_if_damaged(config: BrokerConfig, clock: Clock, error: CannotStart) -
     start_again()
 
 
-def _finish_install(path: Path) -> tuple[Link, bytes] | None:
+def _finish_install(path: Path) -> tuple[EntryId, bytes] | None:
     """A snapshot that was received before this start takes the place of the store."""
     if not path.exists():
         return None

@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 from tq.broker.access import OpenAccess
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.scrapes import ScrapeGate
-from tq.broker.api.tcp import TcpDoor
+from tq.broker.api.tcp import TcpServer
 from tq.broker.backend import Backend
 from tq.broker.feed import EVENTS_MAX, Feed
 from tq.broker.foundation import Base, Foundation, lay, rebuild_if_damaged
@@ -33,7 +33,7 @@ from tq.broker.tls import TlsContext
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem
 from tq.errors import BrokerUnavailable
-from tq.exposition import MetricsDoor
+from tq.exposition import MetricsServer
 from tq.ids import new_id
 from tq.logs import get_logger
 from tq.verbs import Draining, Push
@@ -61,7 +61,7 @@ class Door(Protocol):
 
     def stop_accepting(self) -> None: ...
 
-    def announce(self, push: Push) -> None: ...
+    def broadcast(self, push: Push) -> None: ...
 
     async def close(self, grace_ms: int) -> None:
         """Answer what is under way within grace_ms, cut the rest. Called twice, and without `open`, too."""
@@ -86,7 +86,7 @@ class Node:
         self._security = Security(config, clock, tls)
         self._stack = AsyncExitStack()
         self._hurry = asyncio.Event()
-        self._door: TcpDoor | None = None
+        self._door: TcpServer | None = None
         self._others: list[Opening] = []
         self._services_open: list[Service] = []
         self._member: ClusterMember | None = None
@@ -119,7 +119,7 @@ class Node:
             security = self._security
             stack.callback(security.close)
             service, elsewhere = self._services(foundation, admission, observer)
-            door = TcpDoor(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
+            door = TcpServer(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
             stack.push_async_callback(self._close_doors, door)
             self._others = self._make_others(elsewhere, admission, observer, exporter)
             services = [service, elsewhere, *self._make_visits(stack, foundation)]
@@ -134,7 +134,7 @@ class Node:
             addresses = {"tcp": await self._open_door(door)}
             for other in self._others:
                 addresses[other.name] = await self._open_other(other)
-            metrics = MetricsDoor(exporter.registry, ScrapeGate(service, observer))
+            metrics = MetricsServer(exporter.registry, ScrapeGate(service, observer))
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
             self._door, self._services_open = door, services
@@ -181,22 +181,22 @@ class Node:
         self._hurry = hurry
         overdue = asyncio.get_running_loop().call_later(STOP_S_MAX, self._fatal, _overdue())
         if self._member is not None:
-            await self._unless_hurried(self._member.hand_over())
-        doors: list[TcpDoor | Door] = [self._door, *(other.door for other in self._others)]
+            await self._unless_hurried(self._member.resign_leadership())
+        doors: list[TcpServer | Door] = [self._door, *(other.door for other in self._others)]
         for door in doors:
             door.stop_accepting()
         for service in self._services_open:
             service.drain()
         for door in doors:
-            door.announce(Draining(STOPPING_RETRY_MS, "the broker is stopping"))
+            door.broadcast(Draining(STOPPING_RETRY_MS, "the broker is stopping"))
         await self._unless_hurried(self._door.answered(DRAIN_MS))
         await self._stack.aclose()
         overdue.cancel()
 
-    async def _close_doors(self, door: TcpDoor) -> None:
+    async def _close_doors(self, door: TcpServer) -> None:
         """Runs after the backend has stopped, or after a start that failed."""
-        door.say_goodbye(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
-        await self._unless_hurried(door.emptied(GOODBYE_MS))
+        door.close_connections(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
+        await self._unless_hurried(door.wait_disconnected(GOODBYE_MS))
         await door.cut()
 
     async def _close_other(self, door: Door) -> None:
@@ -233,9 +233,9 @@ class Node:
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
         admission, observer = Admission(limits), Observer()
         service = Service(foundation.backend, OpenAccess(), admission, observer, self._fatal)
-        door = TcpDoor(service, admission, observer, self._clock, node_id=member.node_id)
+        door = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_doors, door)
-        member.transport.on_visit = lambda peer: door.join()
+        member.transport.on_tunnel = lambda peer: door.create_protocol()
         return [service]
 
     async def _open_raft(self, addresses: dict[str, str]) -> None:
@@ -247,11 +247,11 @@ class Node:
         self._client_address = f"{host}:{addresses['tcp'].rpartition(':')[2]}"
         # Damaged is only what it knows of its peers here, and rebuilding its data would not mend that.
         with opening("this node's part in the cluster", is_rebuildable=False):
-            member.recall_peers()
+            member.load_peer_disks()
         with opening(f"the Raft port {raft.bind}"):
             addresses["raft"] = _address(*await member.open())
 
-    async def _open_door(self, door: TcpDoor) -> str:
+    async def _open_door(self, door: TcpServer) -> str:
         host, port = self._config.broker.host, self._config.broker.port
         with opening(f"the TCP port {_address(host, port)}"):
             tls = self._security.tls
@@ -266,14 +266,14 @@ class Node:
         """
         api, found = self._config.api, list[Opening]()
         if api.rest_port is not None:
-            from tq.broker.api.rest.app import Parts
-            from tq.broker.api.rest.door import RestDoor
+            from tq.broker.api.rest.app import RestContext
+            from tq.broker.api.rest.door import RestServer
 
             node_id = self._config.raft.node_id
-            parts = Parts(
+            parts = RestContext(
                 service, observer, self._feed, self._clock, new_id, exporter.render_for, node_id=node_id
             )
-            found.append(Opening("rest", RestDoor(parts, admission), api.rest_port))
+            found.append(Opening("rest", RestServer(parts, admission), api.rest_port))
         if api.grpc_port is not None or api.stackduck_port is not None:
             from tq.broker.api.grpc.door import GrpcDoor
             from tq.broker.api.stackduck.servicer import StackDuck
@@ -292,7 +292,7 @@ class Node:
             return _address(*await other.door.open(host, other.port, self._security.tls))
 
     async def _open_metrics(
-        self, stack: AsyncExitStack, metrics: MetricsDoor, addresses: dict[str, str]
+        self, stack: AsyncExitStack, metrics: MetricsServer, addresses: dict[str, str]
     ) -> None:
         """Metrics at a port of their own, when the configuration asks for one."""
         host, port = self._config.broker.host, self._config.monitoring.prometheus_port

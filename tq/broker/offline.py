@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from tq.broker.digests import digest_directory
 from tq.broker.replication.journal import Journal
 from tq.broker.replication.local import TERM
-from tq.broker.replication.records import Link
+from tq.broker.replication.records import EntryId
 from tq.broker.storage.data_dir import DataDir
 from tq.broker.verify import verify_directory
 from tq.clock import SystemClock
@@ -40,7 +40,7 @@ def begin_behind(path: str, index: int, *, is_node: bool) -> None:
     directory = DataDir.open(path, SystemClock())
     try:
         journal = Journal.open(directory.journal_path, create=True)
-        journal.reset(Link(index, TERM, 0))
+        journal.reset(EntryId(index, TERM, 0))
         if is_node:
             # By its term a journal is known to be a cluster's (see `replica`).
             journal.set_term(TERM, "")

@@ -18,11 +18,11 @@ from tq.broker.machine.machine import MACHINE_KEY
 from tq.broker.replication import journal, records
 from tq.broker.rocksdb import rows
 from tq.broker.rocksdb.files import has_database
-from tq.broker.rocksdb.inspection import inspected
-from tq.broker.rocksdb.opening import mapped
+from tq.broker.rocksdb.inspection import open_verified
+from tq.broker.rocksdb.opening import translate_error
 from tq.broker.rocksdb.options import Family
-from tq.broker.rocksdb.room import cut_torn_write
-from tq.broker.rocksdb.witness import read_witness
+from tq.broker.rocksdb.room import truncate_torn_write
+from tq.broker.rocksdb.witness import read_sync_marker
 from tq.broker.storage import data_dir, rocks
 from tq.broker.storage.keys import name_key
 from tq.broker.tables import Table
@@ -111,15 +111,15 @@ class _Search:
             if journal.STATE_KEY not in state_rows:
                 raise StoreDamaged(f"{path} is damaged: the record of term, vote and commit index is missing")
             state = records.unpack_state(state_rows[journal.STATE_KEY])
-            note = records.unpack_note(read_witness(str(path))[1].note)
+            note = records.unpack_sync_point(read_sync_marker(str(path))[1].note)
             last = witnessed = state.base
             held = _rows(rdict, journal.ENTRIES, str(path), records.entry_key(last.index + 1))
-            for last, _ in records.walk(held, state.base):
+            for last, _ in records.verified_entries(held, state.base):
                 witnessed = last if last.index == note.last.index else witnessed
             self._journal = (state.base.index + 1, last.index)
-            records.compare(note, state, witnessed, last)
+            records.check_sync_point(note, state, witnessed, last)
 
-        cut_torn_write(str(path))
+        truncate_torn_write(str(path))
         self._read(path, journal.FAMILIES, read)
 
     def _read(self, path: Path, families: Sequence[Family], read: Callable[[Rdict], None]) -> None:
@@ -130,7 +130,7 @@ class _Search:
 
         cache = Cache(CACHE_BYTES)
         try:
-            with inspected(str(path), families, cache, on_verified=count, on_damage=self._found) as rdict:
+            with open_verified(str(path), families, cache, on_verified=count, on_damage=self._found) as rdict:
                 read(rdict)
         except StoreDamaged as error:
             self._found(error)
@@ -145,6 +145,6 @@ def _rows(rdict: Rdict, name: str, path: str, start: bytes = b"") -> list[tuple[
     try:
         return list(rows.ascending(family, start))
     except Exception as error:
-        raise mapped(error, path) from error
+        raise translate_error(error, path) from error
     finally:
         family.close()

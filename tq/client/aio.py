@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Self, TypeVar, cast
 
 from tq import ids, verbs
-from tq.client.aio_channel import Channel, ChannelOptions
-from tq.client.aio_waits import clock, home, is_gone
-from tq.client.batches import cut_short, specs_of, submits, texts_of
-from tq.client.durations import Duration, Moment, duration_ms, duration_s
+from tq.client.aio_channel import ConnectionPool, PoolOptions
+from tq.client.aio_waits import clock, current_scope, is_scope_closed
+from tq.client.batches import chunk_submits, submit_error, submitted_ids, to_specs
+from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.info import TaskInfo, TaskList, state_of
 from tq.client.link import CONNECT_SECONDS
 from tq.client.routing import parse_addresses
@@ -21,7 +21,7 @@ from tq.client.task import PriorityLike, RetryLike, Task, task_spec
 from tq.client.tls import client_context
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
-from tq.spans import is_tracing, submitting
+from tq.spans import is_tracing, submit_span
 from tq.task import (
     CANCELLED,
     DEFAULT_MAX_RETRIES,
@@ -81,7 +81,7 @@ class AsyncClient:
         Raises BadRequest naming what is wrong.
         """
         self._timeout_s = duration_s(timeout, "timeout")
-        self._options = ChannelOptions(
+        self._options = PoolOptions(
             addresses=parse_addresses(addresses),
             api_key=api_key or "",
             name=name,
@@ -92,7 +92,7 @@ class AsyncClient:
         )
         self._clock = SystemClock()
         self._rng = random.Random()
-        self._channels: dict[object, Channel] = {}
+        self._channels: dict[object, ConnectionPool] = {}
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
@@ -106,7 +106,7 @@ class AsyncClient:
     async def close(self) -> None:
         """Close the connections. A change under way ends with OutcomeUnknown. Calling it again does nothing."""
         self._is_closed = True
-        channel = self._channels.pop(home(), None)
+        channel = self._channels.pop(current_scope(), None)
         if channel is not None:
             await channel.close()
 
@@ -120,13 +120,13 @@ class AsyncClient:
         *,
         task_id: str | None = None,
         queue: str = DEFAULT_QUEUE,
-        schedule_at: Moment | None = None,
+        schedule_at: Timestamp | None = None,
         delay: Duration | None = None,
         timeout: Duration | None = None,
         max_retries: int = DEFAULT_MAX_RETRIES,
         retry: RetryLike | None = None,
         dependencies: Sequence[str] = (),
-        expires_at: Moment | None = None,
+        expires_at: Timestamp | None = None,
         unique_key: str = "",
         unique_ttl: Duration | None = None,
         metadata: Mapping[str, str] = _NO_METADATA,
@@ -165,7 +165,7 @@ class AsyncClient:
         try:
             submitted = await self._submit(submit, call_timeout)
         except TqError as error:
-            raise cut_short(error, submit, 0, 1) from error
+            raise submit_error(error, submit, 0, 1) from error
         return ids.to_text(submitted.existing[0].task_id if submitted.existing else spec.task_id)
 
     async def submit_tasks(
@@ -178,14 +178,14 @@ class AsyncClient:
         which were not and which were not sent. Give the tasks ids of their own to be able to submit the rest again.
         call_timeout: for each request. Raises as `submit_task`.
         """
-        specs = specs_of(tasks, self._clock.now_ms(), os.urandom)
+        specs = to_specs(tasks, self._clock.now_ms(), os.urandom)
         task_ids: list[str] = []
-        for submit in submits(specs):
+        for submit in chunk_submits(specs):
             try:
                 submitted = await self._submit(submit, call_timeout)
             except TqError as error:
-                raise cut_short(error, submit, len(task_ids), len(specs)) from error
-            task_ids += texts_of(submit, submitted)
+                raise submit_error(error, submit, len(task_ids), len(specs)) from error
+            task_ids += submitted_ids(submit, submitted)
         return task_ids
 
     # ------------------------------------------------------------ looking and waiting
@@ -361,14 +361,14 @@ class AsyncClient:
         return self._call(submit, verbs.Submitted, call_timeout)
 
     async def _submit_traced(self, submit: verbs.Submit, call_timeout: Duration | None) -> verbs.Submitted:
-        with submitting(submit.tasks) as traced:
+        with submit_span(submit.tasks) as traced:
             return await self._call(verbs.Submit(traced), verbs.Submitted, call_timeout)
 
     def _call(
         self, request: verbs.Request, reply_type: type[_Answer], call_timeout: Duration | None
     ) -> Awaitable[_Answer]:
         """reply_type: what this request is answered with; the codec sees to it that nothing else is."""
-        channel = self._channels.get(home()) or self._channel()
+        channel = self._channels.get(current_scope()) or self._channel()
         return cast(Awaitable[_Answer], channel.call(request, self._within_s(call_timeout)))
 
     def _within_s(self, call_timeout: Duration | None) -> float:
@@ -383,17 +383,17 @@ class AsyncClient:
         except TqError:
             return False
 
-    def _channel(self) -> Channel:
+    def _channel(self) -> ConnectionPool:
         """The connections of where this runs: an event loop, or a process, has its own."""
-        here = home()
+        here = current_scope()
         channel = self._channels.get(here)
         if channel is not None:
             return channel
         if self._is_closed:
             raise BadRequest("this client is closed; make a new one")
         # setdefault decides, in one step, between threads that come here at once.
-        channel = self._channels.setdefault(here, Channel(self._options, self._rng))
-        for elsewhere in [each for each in self._channels if is_gone(each)]:  # type: ignore[arg-type]
+        channel = self._channels.setdefault(here, ConnectionPool(self._options, self._rng))
+        for elsewhere in [each for each in self._channels if is_scope_closed(each)]:  # type: ignore[arg-type]
             gone = self._channels.pop(elsewhere, None)
             if gone is not None:
                 gone.abandon()

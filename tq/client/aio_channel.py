@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from math import inf
 
 from tq.client.aio_waits import Signal, clock, pause
-from tq.client.link import CONNECT_SECONDS, KEEPALIVE_SECONDS, Link
-from tq.client.routing import Address, Rng, Rotation, Tries, unreachable
+from tq.client.link import CONNECT_SECONDS, KEEPALIVE_SECONDS, ClientConnection
+from tq.client.routing import Address, NodeSelector, RetryState, Rng, unreachable
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, Outcome, TqError
 from tq.task import TaskView
 from tq.verbs import Reply, Request, Watch
@@ -28,7 +28,7 @@ disk is no reason to leave: brokers answer pings while it syncs."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class ChannelOptions:
+class PoolOptions:
     """How to reach the cluster. Times in seconds. keepalive_s: None = by whether there are other nodes to go to."""
 
     addresses: tuple[Address, ...]
@@ -44,10 +44,10 @@ class ChannelOptions:
             raise BadRequest(f"pool_size is {self.pool_size!r}; it is from 1 to {POOL_SIZE_MAX}")
 
 
-class Channel:
+class ConnectionPool:
     """Takes requests to whichever node can answer them."""
 
-    def __init__(self, options: ChannelOptions, rng: Rng) -> None:
+    def __init__(self, options: PoolOptions, rng: Rng) -> None:
         self._options = options
         self._keepalive_s = options.keepalive_s or (
             FAILOVER_SECONDS if len(options.addresses) > 1 else KEEPALIVE_SECONDS
@@ -55,10 +55,10 @@ class Channel:
         self._rng = rng
         self._now_s = clock()
         self._mutex = threading.Lock()
-        self._rotation = Rotation(options.addresses)
+        self._rotation = NodeSelector(options.addresses)
         self._slots = [_Slot() for _ in range(options.pool_size)]
         self._turn = 0
-        self._links: list[Link] = []
+        self._links: list[ClientConnection] = []
         self._is_closed = False
 
     async def call(self, request: Request, within_s: float) -> Reply:
@@ -68,7 +68,7 @@ class Channel:
         """
         deadline = self._now_s() + within_s
         slot = self._slots[0] if len(self._slots) == 1 else self._next_slot()
-        tries: Tries | None = None
+        tries: RetryState | None = None
         while True:
             link = slot.link
             if link is None or not link.is_usable:
@@ -76,11 +76,11 @@ class Channel:
             try:
                 return await link.call(request, deadline)
             except TqError as error:
-                tries = tries or Tries(type(request))
+                tries = tries or RetryState(type(request))
                 pause_s = tries.pause_s(error, self._rng)
                 self._look_elsewhere(slot, link, error)
             if self._now_s() + pause_s >= deadline:
-                raise tries.gave_up()
+                raise tries.timeout_error()
             await pause(pause_s)
 
     async def watch(self, task_ids: Sequence[bytes], found: dict[bytes, TaskView], within_s: float) -> None:
@@ -89,10 +89,10 @@ class Channel:
         Raises TaskNotFound, TimeoutError when the time is up.
         """
         deadline = self._now_s() + within_s
-        tries = Tries(Watch)
+        tries = RetryState(Watch)
         while missing := [task_id for task_id in task_ids if task_id not in found]:
             slot = self._slots[0]
-            link: Link | None = None
+            link: ClientConnection | None = None
             try:
                 link = await self._connected(slot, deadline, tries)
                 await link.watch(missing, found, deadline)
@@ -128,7 +128,7 @@ class Channel:
         self._turn += 1
         return self._slots[self._turn % len(self._slots)]
 
-    async def _connected(self, slot: _Slot, deadline: float, tries: Tries | None) -> Link:
+    async def _connected(self, slot: _Slot, deadline: float, tries: RetryState | None) -> ClientConnection:
         """The slot's connection. Whoever needs it first opens it; the others wait for that and share its end."""
         told: TqError | None = None
         while True:
@@ -157,7 +157,7 @@ class Channel:
                 told = error or told  # one that the deadline cut short says less than the one before
             if is_late and not (slot.link is not None and slot.link.is_usable):
                 late = unreachable(told or slot.error)
-                raise tries.gave_up(late) if tries is not None else late
+                raise tries.timeout_error(late) if tries is not None else late
 
     async def _open(self, slot: _Slot, attempt: _Attempt, deadline: float) -> None:
         """One attempt, after the pause that earlier failures asked for."""
@@ -172,7 +172,7 @@ class Channel:
                     self._rotation.leave(old.address)  # open and yet not usable: it is stopping
                 address = self._rotation.current
             try:
-                link = await Link.open(
+                link = await ClientConnection.open(
                     address,
                     token=options.api_key,
                     name=options.name,
@@ -195,10 +195,10 @@ class Channel:
                 self._rotation.redirect(address, error.leader)
         slot.not_before = self._now_s() + max(pause_s, error.retry_after_ms / 1000)
 
-    def _attach(self, slot: _Slot, link: Link) -> None:
+    def _attach(self, slot: _Slot, link: ClientConnection) -> None:
         with self._mutex:
             old, slot.link = slot.link, link
-            self._rotation.worked()
+            self._rotation.connected()
             self._links = [each for each in self._links if each.is_open] + [link]
             is_late = self._is_closed
         if old is not None:
@@ -206,7 +206,7 @@ class Channel:
         if is_late:
             link.close()
 
-    def _look_elsewhere(self, slot: _Slot, link: Link, error: TqError) -> None:
+    def _look_elsewhere(self, slot: _Slot, link: ClientConnection, error: TqError) -> None:
         """Go where the node points, or on from one that was lost or cannot serve.
 
         Other refusals are no reason to move: a full queue is as full on every node.
@@ -230,7 +230,7 @@ class _Slot:
     __slots__ = ("attempt", "error", "link", "not_before")
 
     def __init__(self) -> None:
-        self.link: Link | None = None
+        self.link: ClientConnection | None = None
         self.attempt: _Attempt | None = None
         self.not_before = -inf
         self.error: TqError = BrokerUnavailable("no connection was tried")
@@ -252,8 +252,8 @@ class _Attempt:
         self.error: TqError | None = None
 
 
-def _refused(error: TqError, tries: Tries | None) -> TqError:
-    return error if tries is None else tries.refused(error)
+def _refused(error: TqError, tries: RetryState | None) -> TqError:
+    return error if tries is None else tries.rejection_error(error)
 
 
 def _not_ended(task_ids: Sequence[bytes], found: dict[bytes, TaskView], error: TqError) -> str:

@@ -35,10 +35,10 @@ async def pause(seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
-home = asyncio.get_running_loop
+current_scope = asyncio.get_running_loop
 """What connections live and die with: the running event loop."""
 
 
-def is_gone(loop: asyncio.AbstractEventLoop) -> bool:
+def is_scope_closed(loop: asyncio.AbstractEventLoop) -> bool:
     """No connection of that home can be used any more."""
     return loop.is_closed()

@@ -20,7 +20,7 @@ class Socket(Protocol):
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
 
 
-class Backlog:
+class SendBufferProbe:
     """Looked at now and then, never for each request."""
 
     __slots__ = ("_taken", "_unsent")
@@ -28,7 +28,7 @@ class Backlog:
     def __init__(self) -> None:
         self._taken = self._unsent = 0
 
-    def moves(self, sock: Socket) -> bool:
+    def is_draining(self, sock: Socket) -> bool:
         """Whether bytes had to wait here at the last look, and the peer's machine has taken some since.
 
         A frozen process is no such case: its machine takes what little there is at once, or, once full, no more.

@@ -23,7 +23,7 @@ _FIELDS_BYTES_MAX = 256
 _DEPENDENCY_BYTES = 18
 
 
-def specs_of(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: RandomBytes) -> list[TaskSpec]:
+def to_specs(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: RandomBytes) -> list[TaskSpec]:
     """The form of the wire of each, with ids. Raises BadRequest naming the position of what is no task.
 
     now_ms: wall time, for the ids. random_bytes: such as os.urandom; asked once for the whole list.
@@ -56,7 +56,7 @@ _AS_VERSION = bytes(0x70 | (byte & 0x0F) for byte in range(256))
 _AS_VARIANT = bytes(0x80 | (byte & 0x3F) for byte in range(256))
 
 
-def submits(specs: list[TaskSpec]) -> Iterator[Submit]:
+def chunk_submits(specs: list[TaskSpec]) -> Iterator[Submit]:
     """Requests of at most BATCH_ITEMS_MAX tasks and SUBMIT_BYTES_MAX bytes, in the order given."""
     return (
         Submit(part)
@@ -77,7 +77,7 @@ def _with_few_dependencies(specs: list[TaskSpec]) -> Iterator[list[TaskSpec]]:
     yield specs[start:]
 
 
-def imports(tasks: Sequence[EndedTask]) -> Iterator[Import]:
+def chunk_imports(tasks: Sequence[EndedTask]) -> Iterator[Import]:
     """Requests of at most CHANGE_TASKS_MAX tasks and SUBMIT_BYTES_MAX bytes, in the order given."""
     return (Import(part) for part in _parts(tasks, _ended_bytes_max, CHANGE_TASKS_MAX))
 
@@ -118,7 +118,7 @@ def _extras_bytes_max(task: TaskSpec | EndedTask) -> int:
     return size + (10 * (8 + len(task.retry.delays_ms)) if task.retry else 0)
 
 
-def texts_of(submit: Submit, submitted: Submitted) -> list[str]:
+def submitted_ids(submit: Submit, submitted: Submitted) -> list[str]:
     """The ids the tasks have now, in order: a unique key that was taken gives the id of the task that holds it."""
     texts = [ids.to_text(spec.task_id) for spec in submit.tasks]
     for existing in submitted.existing:
@@ -126,7 +126,7 @@ def texts_of(submit: Submit, submitted: Submitted) -> list[str]:
     return texts
 
 
-def cut_short(error: TqError, submit: Submit, accepted_count: int, total: int) -> TqError:
+def submit_error(error: TqError, submit: Submit, accepted_count: int, total: int) -> TqError:
     """The same error, saying what became of the whole list, or of which id."""
     if total == 1:
         what = f"task {ids.to_text(submit.tasks[0].task_id)}"

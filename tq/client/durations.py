@@ -14,7 +14,7 @@ from typing import TypeAlias
 from tq.errors import BadRequest
 
 Duration: TypeAlias = timedelta | float | str
-Moment: TypeAlias = datetime | str
+Timestamp: TypeAlias = datetime | str
 
 DURATION_MS_MAX = 100 * 365 * 24 * 3600 * 1000
 """A century; more is a mistake in units."""
@@ -45,7 +45,7 @@ def duration_s(value: Duration, name: str) -> float:
     return duration_ms(value, name) / 1000
 
 
-def moment_ms(value: Moment, name: str) -> int:
+def to_epoch_ms(value: Timestamp, name: str) -> int:
     """Milliseconds since 1970 UTC. Raises BadRequest for a time without a zone: it would mean another hour elsewhere."""
     moment = value
     if isinstance(moment, str):
@@ -63,7 +63,7 @@ def moment_ms(value: Moment, name: str) -> int:
     return ms
 
 
-def moment_of(ms: int) -> datetime | None:
+def from_epoch_ms(ms: int) -> datetime | None:
     """The UTC datetime of milliseconds since 1970; None for 0, which says never."""
     return _EPOCH + ms * _MILLISECOND if ms else None
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from tq import ids
-from tq.client.gathering import Gathering
+from tq.client.gathering import SubmitBatcher
 from tq.client.waiter import Waiter
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TaskNotFound, TqError
 from tq.protocol import limits
@@ -31,7 +31,7 @@ WATCH_IDS_MAX = 1_000
 """Ids in one Watch frame: its answer may carry every result, and should stay far from the frame limit."""
 
 
-class Vigil:
+class TaskWatch:
     """One wait for the end of some tasks. found: task id -> its view, filled as they end; the caller's own."""
 
     __slots__ = ("found", "missing", "waiter")
@@ -42,7 +42,7 @@ class Vigil:
         self.waiter = waiter
 
 
-class Exchange:
+class InflightRequests:
     """Requests out, answers to their waiters, pushes to `on_push` (Draining and TaskEnded are taken note of too)."""
 
     def __init__(self, peer: str, on_push: Callable[[Push], None] | None = None) -> None:
@@ -51,16 +51,16 @@ class Exchange:
         self._on_push = on_push
         self._connection = Connection(Role.PEER)
         self._waiting: dict[int, Waiter] = {}
-        self._vigils: dict[bytes, list[Vigil]] = {}
+        self._vigils: dict[bytes, list[TaskWatch]] = {}
         self._unasked: list[bytes] = []
-        self._gathering = Gathering()
+        self._gathering = SubmitBatcher()
         self._last_id = 0
         self._handed_out_id = 0
         self.requests_max = limits.REQUESTS_MAX
         """How many may be in flight: the protocol's limit, or the broker's if that is lower."""
         self.welcomed: Welcomed | None = None
         """The broker's greeting; None before."""
-        self.end: TqError | None = None
+        self.close_reason: TqError | None = None
         """Why the connection is over; None while it lives."""
         self.draining: Draining | None = None
         """What the broker said when it began to stop."""
@@ -69,32 +69,32 @@ class Exchange:
 
     def hello(self, *, role: str, token: str, name: str) -> None:
         """Introduce this side; `welcomed` or `end` tells how it went."""
-        if self.end is None:  # a broker without room says so before anybody asks
+        if self.close_reason is None:  # a broker without room says so before anybody asks
             self._connection.start_hello(role, token, name, f"tq-python/{VERSION}")
 
-    def ask(self, request: Request, waiter: Waiter) -> None:
+    def send(self, request: Request, waiter: Waiter) -> None:
         """Queue one request. Raises what forbids sending it; the waiter is then not kept and nothing was sent.
 
         Submits of one task, asked before the next `data_to_send`, share frames; all else keeps its place.
         """
-        if self.end is not None:
-            raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.end.text}")
+        if self.close_reason is not None:
+            raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.close_reason.text}")
         if type(request) is Submit and len(request.tasks) == 1:
-            if not self._gathering.takes(request, waiter):
+            if not self._gathering.try_add(request, waiter):
                 self._send_gathered()
-                self._gathering.takes(request, waiter)
+                self._gathering.try_add(request, waiter)
             return
         if self._gathering.specs:
             self._send_gathered()
         self._ask_now(request, waiter)
 
-    def watch(self, vigil: Vigil) -> None:
+    def watch(self, vigil: TaskWatch) -> None:
         """Wait for the end of tasks. All watches begun before the next `data_to_send` share frames.
 
         Settles with Done when every view is found, with TaskNotFound when the broker does not know one of them.
         """
-        if self.end is not None:
-            raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.end.text}")
+        if self.close_reason is not None:
+            raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.close_reason.text}")
         for task_id in vigil.missing:
             vigils = self._vigils.get(task_id)
             if vigils is None:
@@ -103,7 +103,7 @@ class Exchange:
             else:
                 vigils.append(vigil)
 
-    def forget(self, vigil: Vigil) -> None:
+    def unwatch(self, vigil: TaskWatch) -> None:
         """Stop waiting; nothing is settled. The broker's later push for it is ignored."""
         for task_id in vigil.missing:
             vigils = self._vigils.get(task_id, [])
@@ -114,9 +114,9 @@ class Exchange:
 
     def close(self, error: TqError) -> None:
         """Say goodbye and end; what is unanswered is settled. The goodbye is in `data_to_send`."""
-        if self.end is None:
+        if self.close_reason is None:
             self._connection.send_close()
-            self.lost(error)
+            self.fail_all(error)
 
     def data_to_send(self) -> bytes:
         """Everything queued. From here on these requests count as sent."""
@@ -128,7 +128,7 @@ class Exchange:
         return self._connection.data_to_send()
 
     @property
-    def has_answers_to_send(self) -> bool:
+    def has_replies_to_send(self) -> bool:
         """Reading queued bytes: the broker asked whether this side lives."""
         return self._connection.pending_out_bytes > 0
 
@@ -148,15 +148,15 @@ class Exchange:
                 self.welcomed = event
                 self.requests_max = min(event.requests_max or limits.REQUESTS_MAX, limits.REQUESTS_MAX)
             elif isinstance(event, CloseReceived):
-                self.lost(event.error or BrokerUnavailable(f"{self._peer} closed the connection"))
+                self.fail_all(event.error or BrokerUnavailable(f"{self._peer} closed the connection"))
             elif isinstance(event, Failed):
-                self.lost(event.error)
+                self.fail_all(event.error)
 
-    def lost(self, cause: TqError) -> None:
+    def fail_all(self, cause: TqError) -> None:
         """The connection is gone: settle everybody. The first cause is kept; later calls do nothing."""
-        if self.end is not None:
+        if self.close_reason is not None:
             return
-        self.end = cause
+        self.close_reason = cause
         waiting, self._waiting = self._waiting, {}
         watching, self._vigils = self._vigils, {}
         self._unasked.clear()
@@ -186,7 +186,7 @@ class Exchange:
                 earliest = waiter.deadline
         for vigil in _each_once(self._vigils):
             if vigil.waiter.deadline <= now:
-                self.forget(vigil)
+                self.unwatch(vigil)
                 vigil.waiter.settle(BrokerUnavailable("the tasks did not end in time"))
             elif vigil.waiter.deadline < earliest:
                 earliest = vigil.waiter.deadline
@@ -209,7 +209,7 @@ class Exchange:
         self._waiting[request_id] = waiter
 
     def _send_gathered(self) -> None:
-        self._ask_or_settle(*self._gathering.leave(self._ask_or_settle))
+        self._ask_or_settle(*self._gathering.flush(self._ask_or_settle))
 
     def _ask_or_settle(self, request: Submit, waiter: Waiter) -> None:
         """As `ask`, at once, for a waiter that was promised an answer."""
@@ -220,7 +220,7 @@ class Exchange:
 
     def _strand_gathered(self, cause: TqError) -> None:
         if self._gathering.specs:
-            _, waiter = self._gathering.leave(self._ask_or_settle)
+            _, waiter = self._gathering.flush(self._ask_or_settle)
             waiter.settle(BrokerUnavailable(f"not sent: the connection to {self._peer} ended: {cause.text}"))
 
     # ------------------------------------------------------------ watching
@@ -239,7 +239,7 @@ class Exchange:
             chunk = tuple(task_ids[start : start + WATCH_IDS_MAX])
             asked = _Asked(self, chunk)
             try:
-                self.ask(Watch(chunk), asked)
+                self.send(Watch(chunk), asked)
             except TqError as error:
                 asked.settle(error)
 
@@ -262,7 +262,7 @@ class Exchange:
 
     def _abandon(self, task_id: bytes, error: TqError) -> None:
         for vigil in tuple(self._vigils.get(task_id, ())):
-            self.forget(vigil)
+            self.unwatch(vigil)
             # Each waiter its own: an exception raised in two places would mix their tracebacks.
             vigil.waiter.settle(
                 type(error)(error.text, retry_after_ms=error.retry_after_ms, leader=error.leader)
@@ -275,7 +275,7 @@ class _Asked:
     __slots__ = ("_exchange", "_task_ids")
     deadline = inf
 
-    def __init__(self, exchange: Exchange, task_ids: tuple[bytes, ...]) -> None:
+    def __init__(self, exchange: InflightRequests, task_ids: tuple[bytes, ...]) -> None:
         self._exchange = exchange
         self._task_ids = task_ids
 
@@ -283,5 +283,5 @@ class _Asked:
         self._exchange._watch_answered(self._task_ids, answer)
 
 
-def _each_once(vigils: dict[bytes, list[Vigil]]) -> list[Vigil]:
+def _each_once(vigils: dict[bytes, list[TaskWatch]]) -> list[TaskWatch]:
     return list({id(vigil): vigil for of_task in vigils.values() for vigil in of_task}.values())

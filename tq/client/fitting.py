@@ -8,7 +8,7 @@ from tq.task import EndedTask, TaskSpec
 from tq.verbs import Import, Submit
 
 
-def misfit(task: TaskSpec | EndedTask) -> str:
+def validation_problem(task: TaskSpec | EndedTask) -> str:
     """What is wrong with it, such as `max_retries: 1001 is out of range; 0 to 1000`; empty = nothing."""
     try:
         check_request(Submit((task,)) if isinstance(task, TaskSpec) else Import((task,)))

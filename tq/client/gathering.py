@@ -16,18 +16,18 @@ from tq.protocol.limits import BATCH_DEPENDENCIES_MAX
 from tq.task import TaskSpec
 from tq.verbs import Existing, Reply, Submit, Submitted
 
-GATHERED_TASKS_MAX = 1_000
-GATHERED_BYTES_MAX = 1024**2
+COALESCED_TASKS_MAX = 1_000
+COALESCED_BYTES_MAX = 1024**2
 """Payload bytes. Larger requests cost little less per task, and are answered later."""
-DEPENDENCY_BYTES = GATHERED_BYTES_MAX // BATCH_DEPENDENCIES_MAX + 1
+DEPENDENCY_BYTES = COALESCED_BYTES_MAX // BATCH_DEPENDENCIES_MAX + 1
 """What one counts as, so that no request comes to more of them than a broker takes."""
-DEADLINES_APART_MAX = 1.0
+DEADLINE_SPREAD_SECONDS = 1.0
 """Seconds. All of a request share its earliest deadline: nobody gives up sooner than he said by more than this."""
 
-AskAlone = Callable[[Submit, Waiter], None]
+SendAlone = Callable[[Submit, Waiter], None]
 
 
-class Gathering:
+class SubmitBatcher:
     """Submits of one task each that wait to leave together."""
 
     def __init__(self) -> None:
@@ -37,17 +37,17 @@ class Gathering:
         self._bytes = 0
         self._deadline = 0.0
 
-    def takes(self, request: Submit, waiter: Waiter) -> bool:
+    def try_add(self, request: Submit, waiter: Waiter) -> bool:
         """Whether it was taken; if not, what is held must leave first."""
         spec, deadline = request.tasks[0], waiter.deadline
         size = len(spec.payload) + DEPENDENCY_BYTES * len(spec.dependencies)
         if not self.specs:
             self._deadline = deadline
         elif (
-            len(self.specs) >= GATHERED_TASKS_MAX
-            or self._bytes + size > GATHERED_BYTES_MAX
+            len(self.specs) >= COALESCED_TASKS_MAX
+            or self._bytes + size > COALESCED_BYTES_MAX
             # Two without a deadline are no distance apart: inf - inf is no number.
-            or abs(deadline - self._deadline) > DEADLINES_APART_MAX
+            or abs(deadline - self._deadline) > DEADLINE_SPREAD_SECONDS
         ):
             return False
         elif deadline < self._deadline:
@@ -57,7 +57,7 @@ class Gathering:
         self._bytes += size
         return True
 
-    def leave(self, ask_alone: AskAlone) -> tuple[Submit, Waiter]:
+    def flush(self, ask_alone: SendAlone) -> tuple[Submit, Waiter]:
         """One request with everything held, and the waiter for its answer; nothing is held after.
 
         ask_alone: called for each of those that were refused together.
@@ -74,7 +74,7 @@ class _Company:
 
     __slots__ = ("_ask_alone", "_request", "_waiters", "deadline")
 
-    def __init__(self, request: Submit, waiters: list[Waiter], deadline: float, ask_alone: AskAlone) -> None:
+    def __init__(self, request: Submit, waiters: list[Waiter], deadline: float, ask_alone: SendAlone) -> None:
         self._request, self._waiters, self.deadline = request, waiters, deadline
         self._ask_alone = ask_alone
 

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from tq import ids
-from tq.client.durations import moment_of
+from tq.client.durations import from_epoch_ms
 from tq.errors import BadRequest, TaskFailed
 from tq.task import COMPLETED, STATE_OF_STATUS, Attempt, Cause, Counters, State, TaskView
 
@@ -115,27 +115,27 @@ class TaskInfo(NamedTuple):
 
     @property
     def created_at(self) -> datetime | None:
-        return moment_of(self.view.created_ms)
+        return from_epoch_ms(self.view.created_ms)
 
     @property
     def updated_at(self) -> datetime | None:
-        return moment_of(self.view.updated_ms)
+        return from_epoch_ms(self.view.updated_ms)
 
     @property
     def schedule_at(self) -> datetime | None:
-        return moment_of(self.view.schedule_at_ms)
+        return from_epoch_ms(self.view.schedule_at_ms)
 
     @property
     def started_at(self) -> datetime | None:
-        return moment_of(self.view.started_ms)
+        return from_epoch_ms(self.view.started_ms)
 
     @property
     def ended_at(self) -> datetime | None:
-        return moment_of(self.view.ended_ms)
+        return from_epoch_ms(self.view.ended_ms)
 
     @property
     def expires_at(self) -> datetime | None:
-        return moment_of(self.view.expires_at_ms)
+        return from_epoch_ms(self.view.expires_at_ms)
 
     def result_or_raise(self) -> bytes:
         """The result of a completed task. Raises TaskFailed, saying status, cause and error, for one that

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import cast
 
-from tq.client.backlog import Backlog
-from tq.client.exchange import Exchange, Vigil
+from tq.client.backlog import SendBufferProbe
+from tq.client.exchange import InflightRequests, TaskWatch
 from tq.client.routing import Address, parse_address
 from tq.client.tls import explained, hung_up, unanswered
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
@@ -27,19 +27,19 @@ CONNECT_SECONDS = 5.0
 """TCP, TLS and hello together; two lost SYNs fit."""
 KEEPALIVE_SECONDS = 10.0
 """While somebody waits: a peer that says nothing for so long, asked in between, is taken for dead."""
-BEATS = 3
+KEEPALIVE_CHECKS = 3
 """In one keep-alive time. A peer silent for a whole one is asked, and has the other two to answer."""
 IDLE_SECONDS = 10.0
 """How often a peer is asked of whom nobody wants anything. A broker may have thousands of those."""
-HEARD_SECONDS = 0.5
+RECENT_DATA_SECONDS = 0.5
 """Since a peer sent anything: it is at it."""
 CLOSE_SECONDS = 1.0
 """How long a goodbye may take to leave before the connection is cut."""
-ROOM_AGAIN = 0.75
+RESUME_FRACTION = 0.75
 """Callers held back by a full connection go on when it is this full again, so that they do not wake one by one."""
 
 
-class Link(asyncio.Protocol):
+class ClientConnection(asyncio.Protocol):
     """One open connection. Made by `Link.open`; once lost it stays lost."""
 
     def __init__(
@@ -52,10 +52,10 @@ class Link(asyncio.Protocol):
         """Use `Link.open`."""
         self.address = address
         self._loop = asyncio.get_running_loop()
-        self._exchange = Exchange(str(address), on_push)
+        self._exchange = InflightRequests(str(address), on_push)
         self._on_closed: Callable[[TqError], None] | None = None
         self._keepalive_s = keepalive_s
-        self._idle_beats = max(round(IDLE_SECONDS * BEATS / keepalive_s), 1)
+        self._idle_beats = max(round(IDLE_SECONDS * KEEPALIVE_CHECKS / keepalive_s), 1)
         self._transport: asyncio.Transport | None = None
         self._greeted: asyncio.Future[None] = self._loop.create_future()
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -66,7 +66,7 @@ class Link(asyncio.Protocol):
         self._expire_at = inf
         self._expire_timer: asyncio.TimerHandle | None = None
         self._beat_timer: asyncio.TimerHandle | None = None
-        self._backlog = Backlog()
+        self._backlog = SendBufferProbe()
         self._heard = True
         self._heard_at = self._loop.time()
         self._beat_count = 0
@@ -85,7 +85,7 @@ class Link(asyncio.Protocol):
         keepalive_s: float = KEEPALIVE_SECONDS,
         on_push: Callable[[Push], None] | None = None,
         on_closed: Callable[[TqError], None] | None = None,
-    ) -> Link:
+    ) -> ClientConnection:
         """Connect and say hello.
 
         role: `client` or `worker`. token: the API key. name: what this side calls itself, for people.
@@ -114,10 +114,10 @@ class Link(asyncio.Protocol):
         finally:
             if not is_ours:  # be it that the welcome came in the very turn in which the time was up
                 link._end(BrokerUnavailable("the hello did not get through"))
-        if link._exchange.end is not None:
-            raise link._exchange.end
+        if link._exchange.close_reason is not None:
+            raise link._exchange.close_reason
         link._on_closed = on_closed
-        link._beat_timer = link._loop.call_later(keepalive_s / BEATS, link._beat)
+        link._beat_timer = link._loop.call_later(keepalive_s / KEEPALIVE_CHECKS, link._beat)
         return link
 
     # ------------------------------------------------------------ asking
@@ -130,7 +130,7 @@ class Link(asyncio.Protocol):
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         try:
-            self._exchange.ask(request, _Answer(future, deadline))
+            self._exchange.send(request, _Answer(future, deadline))
         except TqError as error:
             future.set_exception(error)
             return future
@@ -158,7 +158,7 @@ class Link(asyncio.Protocol):
         Raises BrokerUnavailable when the connection ends or the deadline passes first, TaskNotFound.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
-        vigil = Vigil(task_ids, found, _Answer(future, deadline))
+        vigil = TaskWatch(task_ids, found, _Answer(future, deadline))
         self._exchange.watch(vigil)
         if not self._flush_due:
             self._flush_due = True
@@ -168,7 +168,7 @@ class Link(asyncio.Protocol):
         try:
             await future
         finally:
-            self._exchange.forget(vigil)
+            self._exchange.unwatch(vigil)
 
     async def _call_when_drained(self, request: Request, deadline: float) -> Reply:
         await self.drained(deadline)
@@ -194,13 +194,13 @@ class Link(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        return self._exchange.end is None
+        return self._exchange.close_reason is None
 
     @property
     def is_usable(self) -> bool:
         """Open, and the broker has not said that it is stopping."""
         exchange = self._exchange
-        return exchange.end is None and exchange.draining is None
+        return exchange.close_reason is None and exchange.draining is None
 
     @property
     def welcomed(self) -> Welcomed | None:
@@ -241,9 +241,14 @@ class Link(asyncio.Protocol):
         self._heard, self._heard_at = True, self._loop.time()
         exchange = self._exchange
         exchange.receive(data)
-        if self._retired or not self._greeted.done() or exchange.end is not None or self._room is not None:
+        if (
+            self._retired
+            or not self._greeted.done()
+            or exchange.close_reason is not None
+            or self._room is not None
+        ):
             self._after_data()
-        if exchange.has_answers_to_send and not self._flush_due:
+        if exchange.has_replies_to_send and not self._flush_due:
             self._flush()
 
     def eof_received(self) -> None:
@@ -271,14 +276,14 @@ class Link(asyncio.Protocol):
 
     def _after_data(self) -> None:
         """What seldom happens after bytes came in."""
-        if self._exchange.end is not None:
-            self._end(self._exchange.end)
+        if self._exchange.close_reason is not None:
+            self._end(self._exchange.close_reason)
             return
         if not self._greeted.done() and self._exchange.welcomed is not None:
             self._greeted.set_result(None)
         if (
             self._room is not None
-            and self._exchange.waiting_count <= self._exchange.requests_max * ROOM_AGAIN
+            and self._exchange.waiting_count <= self._exchange.requests_max * RESUME_FRACTION
         ):
             self._wake_held_back()
         self._close_if_retired()
@@ -290,12 +295,12 @@ class Link(asyncio.Protocol):
             return
         if data and not self._transport.is_closing():
             self._transport.write(data)
-        if self._exchange.end is not None:
-            self._end(self._exchange.end)
+        if self._exchange.close_reason is not None:
+            self._end(self._exchange.close_reason)
 
     def _end(self, error: TqError) -> None:
         """Settle every waiter, stop the timers, hang up, tell the owner. The first reason counts."""
-        self._exchange.lost(error)
+        self._exchange.fail_all(error)
         for timer in (self._expire_timer, self._beat_timer):
             if timer is not None:
                 timer.cancel()
@@ -306,11 +311,11 @@ class Link(asyncio.Protocol):
             self._transport.close()
         self._wake_held_back()
         if not self._greeted.done():
-            self._greeted.set_exception(self._exchange.end or error)
+            self._greeted.set_exception(self._exchange.close_reason or error)
             self._greeted.exception()  # seen: open may have timed out already
         if self._on_closed is not None:
             on_closed, self._on_closed = self._on_closed, None
-            on_closed(self._exchange.end or error)
+            on_closed(self._exchange.close_reason or error)
 
     def _close_if_retired(self) -> None:
         if self._retired and not self._exchange.waiting_count:
@@ -336,26 +341,26 @@ class Link(asyncio.Protocol):
         if self._room is not None or self._retired:
             self._after_data()
 
-    def gets_on(self, seen: Backlog) -> bool:
+    def is_progressing(self, seen: SendBufferProbe) -> bool:
         """Whether bytes get through, though answers may wait behind them: the peer's machine has taken some since `seen` was
         asked with last, or some have come within HEARD_SECONDS. seen: each who asks has one."""
-        is_taken = self._transport is not None and seen.moves(self._transport.get_extra_info("socket"))
-        return is_taken or self._loop.time() - self._heard_at < HEARD_SECONDS
+        is_taken = self._transport is not None and seen.is_draining(self._transport.get_extra_info("socket"))
+        return is_taken or self._loop.time() - self._heard_at < RECENT_DATA_SECONDS
 
     def _beat(self) -> None:
         """BEATS times per keep-alive time: a silent peer is asked, and given up when the answer stays out."""
         assert self._transport is not None
-        is_reached = not self._backlog.moves(self._transport.get_extra_info("socket"))
+        is_reached = not self._backlog.is_draining(self._transport.get_extra_info("socket"))
         is_silent = is_reached and not self._heard and self._exchange.is_awaited
         self._silent_beats = self._silent_beats + 1 if is_silent else 0
         self._heard = False
-        if self._silent_beats == BEATS:
+        if self._silent_beats == KEEPALIVE_CHECKS:
             self._end(BrokerUnavailable(f"{self.address} said nothing for {self._keepalive_s:g} s"))
             return
         self._beat_count += 1
         if self._silent_beats == 1 or self._beat_count % self._idle_beats == 0:
             self.request(Ping()).add_done_callback(_ignore)
-        self._beat_timer = self._loop.call_later(self._keepalive_s / BEATS, self._beat)
+        self._beat_timer = self._loop.call_later(self._keepalive_s / KEEPALIVE_CHECKS, self._beat)
 
 
 class _Answer:

@@ -96,7 +96,7 @@ def _port(text: str, part: str) -> int:
 # ---------------------------------------------------------------- which node
 
 
-class Rotation:
+class NodeSelector:
     """Which node to talk to: the list in turn, or where a leader hint points.
 
     Every node is tried once without a pause; after a whole round has failed the pauses grow.
@@ -115,7 +115,7 @@ class Rotation:
         """The node to connect to now."""
         return self._hint or self._nodes[self._at]
 
-    def worked(self) -> None:
+    def connected(self) -> None:
         """A connection was made: the next failure begins a fresh round."""
         self._failures = 0
 
@@ -216,7 +216,7 @@ RESEND: dict[type[verbs.Request], Resend] = {
 """request class -> Resend; total over tq.verbs.Request (a test checks it)."""
 
 
-class Tries:
+class RetryState:
     """The failed tries of one call: says how long to wait before the next, or which error ends it."""
 
     def __init__(self, kind: type[verbs.Request]) -> None:
@@ -229,7 +229,7 @@ class Tries:
     def pause_s(self, error: TqError, rng: Rng) -> float:
         """Seconds to wait before trying again. Raises the error that ends the call when it may not be."""
         if error.outcome is Outcome.REJECTED:
-            raise self.refused(error)
+            raise self.rejection_error(error)
         if error.outcome is Outcome.UNKNOWN:
             if not self._resend.safe:
                 raise error
@@ -246,7 +246,7 @@ class Tries:
             doublings = min(doublings, max(ELECTION_DOUBLINGS, self._failures - ELECTION_TRIES))
         return back_off_s(doublings, rng)
 
-    def gave_up(self, late: TqError | None = None) -> TqError:
+    def timeout_error(self, late: TqError | None = None) -> TqError:
         """The error for a call whose time is up. late: why no node could be reached at last, if that is so."""
         if self._unknown is not None:
             return OutcomeUnknown(f"{self._verb}: {self._unknown.text}; no later try was answered in time")
@@ -255,7 +255,7 @@ class Tries:
             return BrokerUnavailable(f"{self._verb}: {last.text}")  # it only reads: nothing can have happened
         return last
 
-    def refused(self, error: TqError) -> TqError:
+    def rejection_error(self, error: TqError) -> TqError:
         """The error for a call of which a try was rejected.
 
         That says nothing of an earlier try of a change which was not answered: the rejection may be the echo of its

@@ -29,11 +29,11 @@ from contextlib import suppress
 from math import inf
 from types import TracebackType
 
-from tq.client.backlog import Backlog
+from tq.client.backlog import SendBufferProbe
 from tq.client.dial import dial
-from tq.client.exchange import Exchange, Vigil
+from tq.client.exchange import InflightRequests, TaskWatch
 from tq.client.routing import Address, parse_address
-from tq.client.thread_wait import POLL_SECONDS_MAX, ThreadWait
+from tq.client.thread_wait import POLL_SECONDS_MAX, ThreadWaiter
 from tq.client.tls import explained, hung_up, unanswered
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
 from tq.protocol.events import Welcomed
@@ -52,7 +52,7 @@ _READ = select.POLLIN
 _READ_WRITE = select.POLLIN | select.POLLOUT
 
 
-class Link:
+class ClientConnection:
     """One open connection. Made by `Link.open`; once lost it stays lost. Thread-safe."""
 
     def __init__(self, address: Address, sock: socket.socket, keepalive_s: float) -> None:
@@ -61,17 +61,17 @@ class Link:
         sock.setblocking(False)
         self._sock = sock
         self._keepalive_s = keepalive_s
-        self._exchange = Exchange(str(address))
+        self._exchange = InflightRequests(str(address))
         self._mutex = threading.Lock()
         self._step = _Step(self)
         self._out: deque[memoryview] = deque()
-        self._leader: ThreadWait | None = None
-        self._present: dict[ThreadWait, None] = {}
+        self._leader: ThreadWaiter | None = None
+        self._present: dict[ThreadWaiter, None] = {}
         self._is_retired = False
         self._is_expecting = False
         self._quiet_since = time.monotonic()
         self._pinged_at: float | None = None
-        self._backlog = Backlog()
+        self._backlog = SendBufferProbe()
 
     @classmethod
     def open(
@@ -84,7 +84,7 @@ class Link:
         tls: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_SECONDS,
         keepalive_s: float = KEEPALIVE_SECONDS,
-    ) -> Link:
+    ) -> ClientConnection:
         """Connect and say hello.
 
         token: the API key. name: what this side calls itself, for people. timeout_s: for TCP, TLS and hello together
@@ -109,10 +109,10 @@ class Link:
 
         Raises what the broker answered, BrokerUnavailable (not sent), OutcomeUnknown (no answer).
         """
-        answer = ThreadWait(deadline)
+        answer = ThreadWaiter(deadline)
         try:
             with self._mutex, self._step:
-                self._exchange.ask(request, answer)
+                self._exchange.send(request, answer)
                 self._expect()
                 self._write()
             return self._wait(answer)
@@ -125,8 +125,8 @@ class Link:
 
         Raises BrokerUnavailable when the connection ends or the deadline passes first, TaskNotFound.
         """
-        answer = ThreadWait(deadline)
-        vigil = Vigil(task_ids, found, answer)
+        answer = ThreadWaiter(deadline)
+        vigil = TaskWatch(task_ids, found, answer)
         try:
             with self._mutex, self._step:
                 self._exchange.watch(vigil)
@@ -136,23 +136,23 @@ class Link:
         finally:
             self._leave(answer)
             with self._mutex, self._step:
-                self._exchange.forget(vigil)
+                self._exchange.unwatch(vigil)
 
     # ------------------------------------------------------------ state
 
     @property
     def is_open(self) -> bool:
-        return self._exchange.end is None
+        return self._exchange.close_reason is None
 
     @property
     def is_usable(self) -> bool:
         """Open, and the broker has not said that it is stopping. Looks at the socket when nobody else does."""
         exchange = self._exchange
-        if exchange.end is None and self._leader is None:
+        if exchange.close_reason is None and self._leader is None:
             with self._mutex, self._step:
                 if self._leader is None:
                     self._read()
-        return exchange.end is None and exchange.draining is None
+        return exchange.close_reason is None and exchange.draining is None
 
     @property
     def welcomed(self) -> Welcomed | None:
@@ -180,15 +180,17 @@ class Link:
 
     # ------------------------------------------------------------ leader and followers
 
-    def _wait(self, answer: ThreadWait) -> Reply:
+    def _wait(self, answer: ThreadWaiter) -> Reply:
         """Lead or follow until the answer is there or its time is up."""
         while answer.value is None:
             try:
                 with self._mutex, self._step:
                     self._keep_alive(time.monotonic())
-                    if answer.value is None and self._exchange.end is not None:
+                    if answer.value is None and self._exchange.close_reason is not None:
                         # Who was to settle it was interrupted.
-                        answer.settle(OutcomeUnknown(f"no answer before the end: {self._exchange.end.text}"))
+                        answer.settle(
+                            OutcomeUnknown(f"no answer before the end: {self._exchange.close_reason.text}")
+                        )
                     if answer.value is not None:
                         break
                     self._present[answer] = None
@@ -196,7 +198,7 @@ class Link:
                     if self._leader is None:
                         self._leader = answer
                     else:
-                        answer.follow()
+                        answer.prepare_sleep()
                 if self._leader is answer:
                     self._lead(answer)
                 elif is_blocked:
@@ -212,7 +214,7 @@ class Link:
             raise answer.value
         return answer.value
 
-    def _leave(self, answer: ThreadWait) -> None:
+    def _leave(self, answer: ThreadWaiter) -> None:
         """Neither lead nor follow any more; another thread leads on. Twice is as good as once."""
         with self._mutex, self._step:
             self._present.pop(answer, None)
@@ -222,9 +224,9 @@ class Link:
                 next(iter(self._present)).wake()
             self._close_socket_if_over()
 
-    def _lead(self, answer: ThreadWait) -> None:
+    def _lead(self, answer: ThreadWaiter) -> None:
         """Read, and settle whoever's answer comes, until this thread's own has come or its time is up."""
-        while answer.value is None and self._exchange.end is None:
+        while answer.value is None and self._exchange.close_reason is None:
             now = time.monotonic()
             if now >= answer.deadline:
                 return
@@ -272,7 +274,7 @@ class Link:
 
     def _read(self) -> None:
         """Take in what has arrived, at most READ_BYTES."""
-        if self._exchange.end is not None:
+        if self._exchange.close_reason is not None:
             return
         try:
             data = self._sock.recv(READ_BYTES)
@@ -291,19 +293,19 @@ class Link:
         self._pinged_at = None
         self._quiet_since = time.monotonic()
         self._is_expecting = exchange.waiting_count > 0
-        if exchange.has_answers_to_send:
+        if exchange.has_replies_to_send:
             self._write()
-        if exchange.end is not None:
+        if exchange.close_reason is not None:
             self._hang_up()
         self._close_if_retired()
 
     def _lose(self, error: OSError | TqError) -> None:
         if isinstance(error, TqError):
-            self._exchange.lost(error)
+            self._exchange.fail_all(error)
         elif self._exchange.welcomed is None:
-            self._exchange.lost(explained(self.address, error))
+            self._exchange.fail_all(explained(self.address, error))
         else:
-            self._exchange.lost(BrokerUnavailable(f"connection lost: {error}"))
+            self._exchange.fail_all(BrokerUnavailable(f"connection lost: {error}"))
         self._hang_up()
 
     def _close(self) -> None:
@@ -324,7 +326,7 @@ class Link:
         self._close_socket_if_over()
 
     def _close_socket_if_over(self) -> None:
-        if self._exchange.end is not None and not self._present:
+        if self._exchange.close_reason is not None and not self._present:
             self._sock.close()
 
     # ------------------------------------------------------------ is the peer alive; all of it held
@@ -341,12 +343,12 @@ class Link:
     def _keep_alive(self, now: float) -> None:
         if now < self._next_beat():
             return
-        is_reached = not self._backlog.moves(self._sock)
+        is_reached = not self._backlog.is_draining(self._sock)
         if self._pinged_at is not None and is_reached:
             self._lose(BrokerUnavailable(f"{self.address} said nothing for {self._keepalive_s:g} s"))
-        elif self._exchange.end is None:
+        elif self._exchange.close_reason is None:
             self._pinged_at = now
-            self._exchange.ask(Ping(), ThreadWait(inf))
+            self._exchange.send(Ping(), ThreadWaiter(inf))
             self._write()
 
     # ------------------------------------------------------------ beginning
@@ -356,7 +358,7 @@ class Link:
         with self._mutex, self._step:
             exchange.hello(role=role, token=token, name=name)
             self._write()
-        while exchange.welcomed is None and exchange.end is None:
+        while exchange.welcomed is None and exchange.close_reason is None:
             now = time.monotonic()
             if now >= deadline:
                 raise unanswered(self.address)
@@ -364,8 +366,8 @@ class Link:
             with self._mutex, self._step:
                 self._write()
                 self._read()
-        if exchange.end is not None:
-            raise exchange.end
+        if exchange.close_reason is not None:
+            raise exchange.close_reason
 
 
 class _Step:
@@ -377,7 +379,7 @@ class _Step:
 
     __slots__ = ("_is_under_way", "_link")
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: ClientConnection) -> None:
         self._link = link
         self._is_under_way = False
 

@@ -47,10 +47,10 @@ def pause(seconds: float) -> None:
         threading.Event().wait(seconds)
 
 
-home = os.getpid
+current_scope = os.getpid
 """What connections live and die with: the process. After a fork the child makes its own."""
 
 
-def is_gone(pid: int) -> bool:
+def is_scope_closed(pid: int) -> bool:
     """No connection of that home can be used any more: it is the parent's."""
     return pid != os.getpid()

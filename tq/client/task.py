@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol, TypeAlias
 
 from tq import ids
-from tq.client.durations import Duration, Moment, duration_ms, moment_ms
+from tq.client.durations import Duration, Timestamp, duration_ms, to_epoch_ms
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
 from tq.task import (
@@ -58,13 +58,13 @@ class Task:
         *,
         task_id: str | None = None,
         queue: str = DEFAULT_QUEUE,
-        schedule_at: Moment | None = None,
+        schedule_at: Timestamp | None = None,
         delay: Duration | None = None,
         timeout: Duration | None = None,
         max_retries: int = DEFAULT_MAX_RETRIES,
         retry: RetryLike | None = None,
         dependencies: Sequence[str] = (),
-        expires_at: Moment | None = None,
+        expires_at: Timestamp | None = None,
         unique_key: str = "",
         unique_ttl: Duration | None = None,
         metadata: Mapping[str, str] = _NO_METADATA,
@@ -124,13 +124,13 @@ def task_spec(
     *,
     task_id: bytes,
     queue: str,
-    schedule_at: Moment | None,
+    schedule_at: Timestamp | None,
     delay: Duration | None,
     timeout: Duration | None,
     max_retries: int,
     retry: RetryLike | None,
     dependencies: Sequence[str],
-    expires_at: Moment | None,
+    expires_at: Timestamp | None,
     unique_key: str,
     unique_ttl: Duration | None,
     metadata: Mapping[str, str],
@@ -158,13 +158,13 @@ def task_spec(
         payload,
         queue,
         DEFAULT_PRIORITY if priority is _NORMAL else priority_number(priority),
-        0 if schedule_at is None else moment_ms(schedule_at, "schedule_at"),
+        0 if schedule_at is None else to_epoch_ms(schedule_at, "schedule_at"),
         0 if delay is None else _bounded_ms(delay, "delay", 0, DELAY_MS_MAX),
         DEFAULT_TIMEOUT_MS if timeout is None else _bounded_ms(timeout, "timeout", 1, TIMEOUT_MS_MAX),
         max_retries,
         None if retry is None else _policy(retry),
         _dependencies(dependencies) if dependencies else (),
-        0 if expires_at is None else moment_ms(expires_at, "expires_at"),
+        0 if expires_at is None else to_epoch_ms(expires_at, "expires_at"),
         _unique_key(unique_key) if unique_key else "",
         0 if unique_ttl is None else _bounded_ms(unique_ttl, "unique_ttl", 1, DELAY_MS_MAX),
         _metadata(metadata) if metadata else {},

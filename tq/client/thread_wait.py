@@ -12,7 +12,7 @@ POLL_SECONDS_MAX = 60.0
 """Nobody looks at the clock more seldom than this."""
 
 
-class ThreadWait:
+class ThreadWaiter:
     """A waiter of an `Exchange`. value: the answer, None until it is there. deadline: on time.monotonic."""
 
     __slots__ = ("_lock", "deadline", "value")
@@ -26,7 +26,7 @@ class ThreadWait:
         self.value = answer
         self.wake()
 
-    def follow(self) -> None:
+    def prepare_sleep(self) -> None:
         """Get ready to sleep; with the link's mutex held, so that no wake is missed."""
         if self._lock is None:
             self._lock = threading.Lock()

@@ -11,7 +11,7 @@ from tq.config.document import read_document
 from tq.config.models import BrokerConfig, File, RaftSection, WorkerConfig
 from tq.config.problems import ConfigProblems, Place, Problem, problem_at
 from tq.config.settings import Flag, flags_of
-from tq.config.values import Wrong
+from tq.config.values import InvalidSetting
 from tq.config.walk import Found, Path, Walk
 
 _Config = TypeVar("_Config", BrokerConfig, WorkerConfig)
@@ -46,7 +46,7 @@ def _load(
     file: str | None,
     env: Mapping[str, str],
     flags: Mapping[str, object],
-    check: Callable[[_Config, Mapping[Path, Place]], Iterator[rules.Finding]],
+    check: Callable[[_Config, Mapping[Path, Place]], Iterator[rules.Violation]],
 ) -> _Config:
     file = file or env.get(FILE_VARIABLE) or None
     own = frozenset(field.name for field in dataclasses.fields(model))
@@ -56,10 +56,10 @@ def _load(
     config = _build(model, (), found.values)
     for finding in check(config, found.places):
         # What could not be read has been reported; what follows from its default would only mislead.
-        if not found.bad.intersection(finding.reads):
-            written = [found.places[path] for path in finding.reads if path in found.places]
+        if not found.bad.intersection(finding.paths):
+            written = [found.places[path] for path in finding.paths if path in found.places]
             place = written[0] if written else Place(file or "defaults")
-            found.problems.append(problem_at(place, ".".join(finding.reads[0]), finding.text, finding.remedy))
+            found.problems.append(problem_at(place, ".".join(finding.paths[0]), finding.text, finding.remedy))
     if found.problems:
         raise ConfigProblems(found.problems)
     return config
@@ -84,7 +84,7 @@ def _overlay(
 def _put(found: Found, flag: Flag, text: str, place: Place, name: str) -> None:
     try:
         found.values[flag.path] = flag.setting.kind.read(text)
-    except Wrong as wrong:
+    except InvalidSetting as wrong:
         found.bad.add(flag.path)
         found.problems.append(_flag_problem(wrong, text, place, name))
         return
@@ -102,7 +102,7 @@ def _imply(found: Found) -> None:
         found.values.setdefault(("backend", "kind"), "stackduck")
 
 
-def _flag_problem(wrong: Wrong, text: str, place: Place, name: str) -> Problem:
+def _flag_problem(wrong: InvalidSetting, text: str, place: Place, name: str) -> Problem:
     if name == "TQ_PORT" and text.startswith(("tcp://", "udp://")):
         remedy = "Kubernetes sets this for a Service called tq: set enableServiceLinks: false, or rename the Service"
         return problem_at(place, name, wrong.text, remedy)

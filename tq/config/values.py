@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from tq.addresses import ESCAPES, fault_of
+from tq.addresses import ESCAPING_HINT, url_problem
 
 ADDRESSES_MAX = 100
 TEXT_CHARS_MAX = 4096
@@ -24,7 +24,7 @@ _TRUE, _FALSE = frozenset({"true", "yes", "on", "1"}), frozenset({"false", "no",
 _NOTHING = frozenset({"", "null", "none", "~"})
 
 
-class Wrong(Exception):
+class InvalidSetting(Exception):
     """A value that does not fit: what is wrong, and what would be right."""
 
     def __init__(self, text: str, remedy: str) -> None:
@@ -65,12 +65,12 @@ class Integer:
     def read(self, text: str) -> int:
         # Python alone would also take digits of other scripts, and texts of any length.
         if not re.fullmatch(r"[+-]?[0-9][0-9_]{0,18}", text):
-            raise Wrong(f"{shown(text)} is not a whole number", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not a whole number", f"give {self.expected}")
         number = int(text.replace("_", ""))
         if not self.minimum <= number <= self.maximum:
             side = "smaller" if number < self.minimum else "larger"
             bound = self.minimum if number < self.minimum else self.maximum
-            raise Wrong(f"{number} is {side} than {bound}", f"give {self.expected}")
+            raise InvalidSetting(f"{number} is {side} than {bound}", f"give {self.expected}")
         return number
 
 
@@ -90,7 +90,7 @@ class Number:
             number = math.nan
         if not self.minimum <= number <= self.maximum:
             what = "is not a number" if math.isnan(number) else "is out of range"
-            raise Wrong(f"{shown(text)} {what}", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} {what}", f"give {self.expected}")
         return number
 
 
@@ -104,7 +104,7 @@ class Boolean:
             return True
         if word in _FALSE:
             return False
-        raise Wrong(f"{shown(text)} is neither true nor false", f"give {self.expected}")
+        raise InvalidSetting(f"{quoted(text)} is neither true nor false", f"give {self.expected}")
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ class Choice:
             return text.lower()
         near = difflib.get_close_matches(text.lower(), self.words, n=1)
         hint = f"did you mean {near[0]}? " if near else ""
-        raise Wrong(f"{shown(text)} is not a choice", f"{hint}give {self.expected}")
+        raise InvalidSetting(f"{quoted(text)} is not a choice", f"{hint}give {self.expected}")
 
 
 @dataclass(frozen=True)
@@ -134,10 +134,10 @@ class Text:
 
     def read(self, text: str) -> str:
         if len(text) > self.chars_max:
-            raise Wrong(f"it has {len(text)} characters", f"give at most {self.chars_max}")
+            raise InvalidSetting(f"it has {len(text)} characters", f"give at most {self.chars_max}")
         if not re.fullmatch(self.pattern, text):
-            what = "the value" if self.secret else shown(text)
-            raise Wrong(f"{what} does not fit", f"give {self.expected}")
+            what = "the value" if self.secret else quoted(text)
+            raise InvalidSetting(f"{what} does not fit", f"give {self.expected}")
         return text
 
 
@@ -153,8 +153,8 @@ class ServerUrl:
 
     def read(self, text: str) -> str:
         url = self.text.read(text)
-        if fault := fault_of(url):
-            raise Wrong(fault, ESCAPES)
+        if fault := url_problem(url):
+            raise InvalidSetting(fault, ESCAPING_HINT)
         return url
 
 
@@ -165,7 +165,7 @@ class Host:
     def read(self, text: str) -> str:
         bare = f"[{text}]" if text.count(":") > 1 and not text.startswith("[") else text
         if not _HOST.fullmatch(bare):
-            raise Wrong(f"{shown(text)} is not a host", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not a host", f"give {self.expected}")
         return text.strip("[]")
 
 
@@ -176,7 +176,7 @@ class Address:
     def read(self, text: str) -> str:
         host, colon, port = text.rpartition(":")
         if not colon or not _HOST.fullmatch(host):
-            raise Wrong(f"{shown(text)} is not an address", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not an address", f"give {self.expected}")
         Integer(0, 65535).read(port)
         return text
 
@@ -214,7 +214,7 @@ class Peers:
     expected: str = "a map such as {node2: host2:7379, node3: host3:7379}, or a list of host:port"
 
     def read(self, text: str) -> tuple[Peer, ...]:
-        raise Wrong(f"{shown(text)} is one value", f"give {self.expected}")
+        raise InvalidSetting(f"{quoted(text)} is one value", f"give {self.expected}")
 
 
 @dataclass(frozen=True)
@@ -232,7 +232,7 @@ class Optional:
         return None if text.lower() in _NOTHING else self.kind.read(text)
 
 
-def shown(text: str) -> str:
+def quoted(text: str) -> str:
     """A value in a message: quoted, and cut when it is long."""
     return repr(text) if len(text) <= 60 else f"{text[:57]!r}..."
 
@@ -242,7 +242,7 @@ _REFERENCE = re.compile(
 )
 
 
-def substituted(text: str, env: Mapping[str, str]) -> str:
+def expand_variables(text: str, env: Mapping[str, str]) -> str:
     """The text with every `${NAME}` and `${NAME:-default}` replaced; `$${` stands for a plain `${`.
 
     An empty variable counts as set, except where a default is given, as in a shell.
@@ -254,15 +254,15 @@ def substituted(text: str, env: Mapping[str, str]) -> str:
         if match[0] == "$${":
             return "${"
         if name is None:
-            raise Wrong(
-                f"{shown(match[0])} is not a reference",
+            raise InvalidSetting(
+                f"{quoted(match[0])} is not a reference",
                 "write ${NAME} or ${NAME:-default}, or $${ for a plain ${",
             )
         value = env.get(name)
         if default is not None:
             return value or default
         if value is None:
-            raise Unset(
+            raise UnsetVariable(
                 f"the environment variable {name} is not set", f"set it, or write ${{{name}:-default}}"
             )
         return value
@@ -270,5 +270,5 @@ def substituted(text: str, env: Mapping[str, str]) -> str:
     return _REFERENCE.sub(value_of, text)
 
 
-class Unset(Wrong):
+class UnsetVariable(InvalidSetting):
     """A reference to a variable that does not exist."""

@@ -12,7 +12,17 @@ import yaml
 from tq.config.document import is_null, place_of, text_of
 from tq.config.problems import Place, Problem, problem_at
 from tq.config.settings import Setting, settings_of
-from tq.config.values import Kind, Listed, Optional, Peer, Peers, Unset, Wrong, shown, substituted
+from tq.config.values import (
+    InvalidSetting,
+    Kind,
+    Listed,
+    Optional,
+    Peer,
+    Peers,
+    UnsetVariable,
+    expand_variables,
+    quoted,
+)
 
 Path: TypeAlias = tuple[str, ...]
 
@@ -173,7 +183,10 @@ class Walk:
             node_id = self._read(kind.node_id, name, path) if name else address
             if node_id in seen and node_id is not _NOTHING:
                 self._report(
-                    name or address_node, path, f"{shown(str(node_id))} stands here twice", "keep one of them"
+                    name or address_node,
+                    path,
+                    f"{quoted(str(node_id))} stands here twice",
+                    "keep one of them",
                 )
             seen.add(node_id)
             peers.append((node_id, address))
@@ -183,12 +196,12 @@ class Walk:
 
     def _scalar(self, read: Callable[[str], object], node: yaml.ScalarNode, path: Path) -> object:
         try:
-            return read(substituted(text_of(node), self._env))
-        except Unset as unset:
+            return read(expand_variables(text_of(node), self._env))
+        except UnsetVariable as unset:
             if path[0] in self._own:
                 self._report(node, path, unset.text, unset.remedy)
             return _NOTHING
-        except Wrong as wrong:
+        except InvalidSetting as wrong:
             self._report(node, path, wrong.text, wrong.remedy)
             return _NOTHING
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from tq import verbs
 from tq.protocol import limits
-from tq.protocol.fields import Blob, Line, Many, Metadata, Optional, Text, Whole
+from tq.protocol.fields import Blob, Int, Line, ListOf, Metadata, Nullable, Text
 from tq.protocol.records import Record
 from tq.protocol.requests import FLAG, HELD, ID, NUMBER, PAYLOAD, POLICY
 from tq.task import Attempt, Counters, TaskView
@@ -18,8 +18,8 @@ from tq.task import Attempt, Counters, TaskView
 _WORD = Line(limits.TEXT_CHARS_MAX)
 _WORDS = Text(limits.PEER_TEXT_CHARS_MAX)
 _LIST = limits.PEER_LIST_ITEMS_MAX
-_NUMBER_OR_NONE = Whole(-1)
-_NUMBERS = Many(_NUMBER_OR_NONE, _LIST)
+_NUMBER_OR_NONE = Int(-1)
+_NUMBERS = ListOf(_NUMBER_OR_NONE, _LIST)
 
 _COUNTERS = Record(Counters, **dict.fromkeys(Counters._fields, NUMBER))
 _ATTEMPT = Record(
@@ -47,24 +47,24 @@ VIEW = Record(
     max_retries=NUMBER,
     retry_count=NUMBER,
     worker_id=_WORD,
-    result=Optional(PAYLOAD),
+    result=Nullable(PAYLOAD),
     error=_WORDS,
-    attempts=Many(_ATTEMPT, _LIST),
+    attempts=ListOf(_ATTEMPT, _LIST),
     counters=_COUNTERS,
-    payload=Optional(PAYLOAD),
+    payload=Nullable(PAYLOAD),
     payload_bytes=_NUMBER_OR_NONE,
     started_ms=NUMBER,
     ended_ms=NUMBER,
     token=NUMBER,
     expires_at_ms=NUMBER,
     retry=POLICY,
-    dependencies=Many(ID, _LIST),
+    dependencies=ListOf(ID, _LIST),
     unique_key=_WORD,
     metadata=Metadata(),
-    progress=Optional(Record(tuple, permille=NUMBER, text=_WORDS)),
+    progress=Nullable(Record(tuple, permille=NUMBER, text=_WORDS)),
     result_bytes=_NUMBER_OR_NONE,
 )
-_VIEWS = Many(VIEW, _LIST)
+_VIEWS = ListOf(VIEW, _LIST)
 DELIVERY = Record(
     verbs.Delivery,
     task_id=ID,
@@ -79,7 +79,7 @@ DELIVERY = Record(
     max_retries=NUMBER,
     metadata=Metadata(),
 )
-_DELIVERIES = Many(DELIVERY, _LIST)
+_DELIVERIES = ListOf(DELIVERY, _LIST)
 _QUEUE_STATS = Record(
     verbs.QueueStats,
     queue=_WORD,
@@ -92,7 +92,7 @@ _QUEUE_STATS = Record(
     oldest_pending_age_ms=NUMBER,
     paused=FLAG,
     paused_reason=_WORDS,
-    unserved=Many(_WORD, _LIST),
+    unserved=ListOf(_WORD, _LIST),
     in_per_minute=_NUMBER_OR_NONE,
     out_per_minute=_NUMBER_OR_NONE,
 )
@@ -105,9 +105,9 @@ _WORKER = Record(
     version=_WORD,
     status=_WORD,
     capacity=NUMBER,
-    queues=Many(_WORD, _LIST),
-    task_types=Many(_WORD, _LIST),
-    task_ids=Many(ID, _LIST),
+    queues=ListOf(_WORD, _LIST),
+    task_types=ListOf(_WORD, _LIST),
+    task_ids=ListOf(ID, _LIST),
     cpu_percent=NUMBER,
     memory_bytes=NUMBER,
     last_heartbeat_ms=NUMBER,
@@ -127,11 +127,11 @@ _MEMBER = Record(
     client_address=_WORD,
     first_index=NUMBER,
     last_index=NUMBER,
-    snapshot_age_ms=Whole(-1),
+    snapshot_age_ms=Int(-1),
     version=_WORD,
 )
 _TYPE_STATS = Record(verbs.TypeStats, task_type=_WORD, pending=NUMBER, workers=NUMBER)
-_QUEUE_VIEW = Record(verbs.QueueView, stats=_QUEUE_STATS, task_types=Many(_TYPE_STATS, _LIST))
+_QUEUE_VIEW = Record(verbs.QueueView, stats=_QUEUE_STATS, task_types=ListOf(_TYPE_STATS, _LIST))
 _LATENCY = Record(
     verbs.Latency,
     window_ms=NUMBER,
@@ -167,20 +167,20 @@ REPLIES: dict[type[tuple[Any, ...]], Record] = {
     record.kind: record
     for record in (
         Record(verbs.Done),
-        Record(verbs.Submitted, created_ms=NUMBER, states=_CODES, existing=Many(_EXISTING, _LIST)),
+        Record(verbs.Submitted, created_ms=NUMBER, states=_CODES, existing=ListOf(_EXISTING, _LIST)),
         Record(verbs.TaskRef, task_id=ID, state=NUMBER),
         VIEW,
-        Record(verbs.Watching, ended=_VIEWS, unknown=Many(ID, _LIST)),
+        Record(verbs.Watching, ended=_VIEWS, unknown=ListOf(ID, _LIST)),
         Record(verbs.TaskPage, tasks=_VIEWS, total=NUMBER, limit=NUMBER, offset=NUMBER, next_cursor=NUMBER),
         Record(verbs.Purged, purged=NUMBER, more=FLAG),
         Record(
             verbs.Stats,
             **dict.fromkeys(verbs.Stats._fields[:-2], NUMBER),
-            queues=Many(_QUEUE_STATS, _LIST),
+            queues=ListOf(_QUEUE_STATS, _LIST),
             durability=_WORD,
         ),
-        Record(verbs.Workers, workers=Many(_WORKER, _LIST)),
-        Record(verbs.Cluster, members=Many(_MEMBER, _LIST), leader=_WORD),
+        Record(verbs.Workers, workers=ListOf(_WORKER, _LIST)),
+        Record(verbs.Cluster, members=ListOf(_MEMBER, _LIST), leader=_WORD),
         Record(
             verbs.Health,
             status=_WORD,
@@ -189,11 +189,11 @@ REPLIES: dict[type[tuple[Any, ...]], Record] = {
             connected_workers=NUMBER,
             pending_tasks=NUMBER,
             durability=_WORD,
-            problems=Many(_WORDS, _LIST),
+            problems=ListOf(_WORDS, _LIST),
             takes_tasks=FLAG,
         ),
         Record(verbs.BackedUp, directory=_WORDS, at_index=NUMBER, bytes=NUMBER, files=NUMBER),
-        Record(verbs.Drained, session_ids=Many(ID, _LIST)),
+        Record(verbs.Drained, session_ids=ListOf(ID, _LIST)),
         Record(
             verbs.Series,
             now_ms=NUMBER,
@@ -201,11 +201,11 @@ REPLIES: dict[type[tuple[Any, ...]], Record] = {
             **dict.fromkeys(("submitted", "completed", "failed", "high", "normal", "low"), _NUMBERS),
             latency=_LATENCY,
         ),
-        Record(verbs.Queues, queues=Many(_QUEUE_VIEW, _LIST)),
-        Record(verbs.Failures, failures=Many(_FAILURE, _LIST)),
-        Record(verbs.DeadLetters, groups=Many(_DEAD_LETTER_GROUP, _LIST), total=NUMBER, scanned=NUMBER),
+        Record(verbs.Queues, queues=ListOf(_QUEUE_VIEW, _LIST)),
+        Record(verbs.Failures, failures=ListOf(_FAILURE, _LIST)),
+        Record(verbs.DeadLetters, groups=ListOf(_DEAD_LETTER_GROUP, _LIST), total=NUMBER, scanned=NUMBER),
         Record(verbs.Changed, done=NUMBER, skipped=NUMBER, next_cursor=NUMBER),
-        Record(verbs.Registered, lost=Many(HELD, _LIST), grace_ms=NUMBER),
+        Record(verbs.Registered, lost=ListOf(HELD, _LIST), grace_ms=NUMBER),
         Record(verbs.Settled, codes=_CODES),
         Record(verbs.Claimed, tasks=_DELIVERIES),
     )
@@ -216,7 +216,7 @@ PUSHES: dict[type[tuple[Any, ...]], Record] = {
     record.kind: record
     for record in (
         Record(verbs.Deliver, tasks=_DELIVERIES),
-        Record(verbs.Abort, items=Many(Record(tuple, task_id=ID, token=NUMBER, reason=_WORDS), _LIST)),
+        Record(verbs.Abort, items=ListOf(Record(tuple, task_id=ID, token=NUMBER, reason=_WORDS), _LIST)),
         Record(verbs.TaskEnded, tasks=_VIEWS),
         Record(verbs.Draining, retry_after_ms=NUMBER, reason=_WORDS),
         Record(verbs.Drain, reason=_WORDS),

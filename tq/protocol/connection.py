@@ -40,11 +40,11 @@ from tq.protocol.events import (
     RequestRefused,
     Welcomed,
 )
-from tq.protocol.fields import Fault
+from tq.protocol.fields import FieldError
 from tq.protocol.frame_types import KNOWN_TYPES, PUSH_OF_TYPE, REQUEST_OF_TYPE, FrameType
 from tq.protocol.frames import LENGTH_BYTES, FrameReader
-from tq.protocol.split import is_surely_longer, split_push, split_reply
-from tq.protocol.validate import refusal
+from tq.protocol.split import payloads_exceed, split_push, split_reply
+from tq.protocol.validate import validation_error
 from tq.task import PAYLOAD_BYTES_MAX
 from tq.verbs import REPLY_OF, Done, Ping, Push, Reply, Request
 
@@ -101,7 +101,7 @@ class Connection:
         return self._out_bytes
 
     @property
-    def owed_replies(self) -> int:
+    def pending_replies(self) -> int:
         """Requests received and not answered yet."""
         return len(self._owed)
 
@@ -120,7 +120,7 @@ class Connection:
         for kind, body in self._reader.feed(data):
             try:
                 self._receive_frame(kind, body, events)
-            except Fault as fault:
+            except FieldError as fault:
                 self._fail(ProtocolError(f"{_name(kind)}: {fault.error().text}"), events)
             if self.is_closed:
                 return events
@@ -150,7 +150,7 @@ class Connection:
         elif kind == FrameType.CLOSE:
             self._receive_close(body, events)
         elif kind in KNOWN_TYPES:
-            raise Fault("this side does not take this frame, or not now")
+            raise FieldError("this side does not take this frame, or not now")
         else:
             self._receive_unknown(kind, body, events)
 
@@ -165,14 +165,14 @@ class Connection:
         elif kind == FrameType.WELCOME and not self._at_broker and self._phase == _GREETED:
             self._receive_welcome(body, events)
         elif self._at_broker and self._phase == _NEW:
-            raise Fault("the first frame must be a HELLO")
+            raise FieldError("the first frame must be a HELLO")
         else:
-            raise Fault("nothing may be sent before the hello is answered")
+            raise FieldError("nothing may be sent before the hello is answered")
 
     def _receive_welcome(self, body: bytes | bytearray, events: list[Event]) -> None:
         welcome = decoder.read_welcome(self._unpack(body))
         if welcome.version > self._version:
-            raise Fault(f"version {welcome.version} was not offered")
+            raise FieldError(f"version {welcome.version} was not offered")
         if welcome.frame_bytes_max:
             self._out_frame_bytes_max = welcome.frame_bytes_max
         self._open()
@@ -185,15 +185,15 @@ class Connection:
 
     def _receive_request(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
         if not self._at_broker and kind != FrameType.PING:
-            raise Fault("a peer takes no requests but PING")
+            raise FieldError("a peer takes no requests but PING")
         try:
             values = self._unpack(body)
-        except Fault as fault:
+        except FieldError as fault:
             self._refuse_unreadable(body, fault, events)
             return
         request_id = decoder.read_request_id(values)
         if request_id in self._owed:
-            raise Fault(f"request id {request_id} is not answered yet; a new request takes a new id")
+            raise FieldError(f"request id {request_id} is not answered yet; a new request takes a new id")
         if len(self._owed) >= limits.REQUESTS_MAX:
             text = f"{limits.REQUESTS_MAX} requests of this connection wait for an answer; wait for one"
             self._refuse(request_id, RateLimited(text), events)
@@ -201,8 +201,8 @@ class Connection:
         record = REQUEST_OF_TYPE[kind]
         try:
             request = cast(Request, record.read(values[1:]))
-        except Fault:
-            self._refuse(request_id, refusal(record, values[1:]), events)
+        except FieldError:
+            self._refuse(request_id, validation_error(record, values[1:]), events)
             return
         if not self._at_broker:
             self._queue(self._encoder.reply(request_id, Done()))
@@ -215,14 +215,14 @@ class Connection:
         request_id = decoder.read_request_id(values)
         reply_kind = self._awaited.get(request_id)
         if reply_kind is None:
-            raise Fault(f"no request {request_id} waits for an answer")
+            raise FieldError(f"no request {request_id} waits for an answer")
         reply: Reply | TqError | None
         if kind == FrameType.ACK:
             reply = decoder.read_reply(reply_kind, values)
         else:
             reply = decoder.read_error(values[1:])
             if reply is None:
-                raise Fault("an error without a code")
+                raise FieldError("an error without a code")
         del self._awaited[request_id]
         events.append(ReplyReceived(request_id, reply))
 
@@ -231,10 +231,10 @@ class Connection:
             return  # something a newer broker tells those who know it
         request_id = decoder.guess_request_id(body)
         if not request_id or request_id in self._owed:
-            raise Fault("this type is not known, and no new request id is in the body")
+            raise FieldError("this type is not known, and no new request id is in the body")
         self._refuse(request_id, Unsupported(f"frame type {kind} is not known to this broker"), events)
 
-    def _refuse_unreadable(self, body: bytes | bytearray, fault: Fault, events: list[Event]) -> None:
+    def _refuse_unreadable(self, body: bytes | bytearray, fault: FieldError, events: list[Event]) -> None:
         request_id = decoder.guess_request_id(body)
         if not request_id or request_id in self._owed:
             raise fault
@@ -250,12 +250,12 @@ class Connection:
 
     def _lose_track(self, error: ProtocolError, events: list[Event]) -> None:
         """The bytes are no frames. Before the hello that is mostly somebody at the wrong door: tell them."""
-        first = self._reader.stranger
-        if self._at_broker and self._phase == _NEW and (found := strangers.recognise(first)):
-            self._queue(found.answer)
+        first = self._reader.bad_prefix
+        if self._at_broker and self._phase == _NEW and (found := strangers.detect_client(first)):
+            self._queue(found.response)
             self._phase = _CLOSED
             events.append(Failed(ProtocolError(found.text)))
-        elif not self._at_broker and self._phase == _GREETED and (text := strangers.recognise_server(first)):
+        elif not self._at_broker and self._phase == _GREETED and (text := strangers.detect_server(first)):
             self._phase = _CLOSED
             events.append(Failed(ProtocolError(text)))
         else:
@@ -348,7 +348,7 @@ class Connection:
         """
         if self._phase != _OPEN:
             return
-        if not is_surely_longer(push, self._out_frame_bytes_max):
+        if not payloads_exceed(push, self._out_frame_bytes_max):
             data = self._encoder.push(push)
             if self._fits(data):
                 self._queue(data)
@@ -360,7 +360,7 @@ class Connection:
 
     def _queue_reply(self, request_id: int, reply: Reply) -> None:
         data, most = b"", self._out_frame_bytes_max
-        if not is_surely_longer(reply, most):
+        if not payloads_exceed(reply, most):
             data = self._encoder.reply(request_id, reply)
             if self._fits(data):
                 self._queue(data)

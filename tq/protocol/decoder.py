@@ -22,7 +22,7 @@ from tq.errors import (
 from tq.protocol import limits
 from tq.protocol.answers import REPLIES
 from tq.protocol.events import HelloReceived, Welcomed
-from tq.protocol.fields import Fault, Line, Text, Whole, shown
+from tq.protocol.fields import FieldError, Int, Line, Text, describe_value
 from tq.protocol.records import Record
 from tq.verbs import Reply
 
@@ -41,12 +41,12 @@ _ERROR = Record(
     code=_LABEL,
     outcome=_LABEL,
     text=Text(limits.PEER_TEXT_CHARS_MAX),
-    retry_after_ms=Whole(),
+    retry_after_ms=Int(),
     leader=_LABEL,
 )
 _HELLO = Record(
     HelloReceived,
-    version=Whole(1),
+    version=Int(1),
     role=_LABEL,
     token=Line(limits.TOKEN_CHARS_MAX),
     name=_LABEL,
@@ -54,16 +54,16 @@ _HELLO = Record(
 )
 _WELCOME = Record(
     Welcomed,
-    version=Whole(1),
+    version=Int(1),
     node_id=_LABEL,
     cluster_id=_LABEL,
-    frame_bytes_max=Whole(),
-    payload_bytes_max=Whole(),
-    batch_items_max=Whole(),
-    requests_max=Whole(),
-    heartbeat_ms=Whole(),
+    frame_bytes_max=Int(),
+    payload_bytes_max=Int(),
+    batch_items_max=Int(),
+    requests_max=Int(),
+    heartbeat_ms=Int(),
 )
-_REQUEST_ID = Whole(1, limits.REQUEST_ID_MAX)
+_REQUEST_ID = Int(1, limits.REQUEST_ID_MAX)
 
 ITEM_PARTS = 200
 """Values in a body, for each item of the longest list: two million at a broker, a tenth of a second. The largest batch with
@@ -94,11 +94,11 @@ def unpack(body: bytes | bytearray, list_items_max: int) -> tuple[object, ...]:
             **hooks,
         )
     except msgpack.StackError:
-        raise Fault("the body is not msgpack within its limits: nested too deeply") from None
+        raise FieldError("the body is not msgpack within its limits: nested too deeply") from None
     except (ValueError, msgpack.UnpackException) as error:
-        raise Fault(f"the body is not msgpack within its limits: {error}") from None
+        raise FieldError(f"the body is not msgpack within its limits: {error}") from None
     if type(values) is not tuple:
-        raise Fault(f"the body is {shown(values)}; it must be a list of fields")
+        raise FieldError(f"the body is {describe_value(values)}; it must be a list of fields")
     return values
 
 
@@ -106,8 +106,8 @@ def read_request_id(values: tuple[object, ...]) -> int:
     """The first field of a request or reply; raises Fault."""
     try:
         return _REQUEST_ID.read(values[0] if values else None)
-    except Fault as fault:
-        raise fault.inside("request_id") from None
+    except FieldError as fault:
+        raise fault.within("request_id") from None
 
 
 def guess_request_id(body: bytes | bytearray) -> int:
@@ -117,7 +117,7 @@ def guess_request_id(body: bytes | bytearray) -> int:
     try:
         unpacker.read_array_header()
         return _REQUEST_ID.read(unpacker.unpack())
-    except (Fault, ValueError, msgpack.UnpackException):
+    except (FieldError, ValueError, msgpack.UnpackException):
         return 0
 
 
@@ -144,7 +144,9 @@ def read_hello(values: tuple[object, ...]) -> HelloReceived:
     """Raises Fault."""
     hello = cast(HelloReceived, _HELLO.read(values))
     if hello.role not in limits.HELLO_ROLES:
-        raise Fault(f"{shown(hello.role)} is not one of {', '.join(limits.HELLO_ROLES)}").inside("role")
+        raise FieldError(
+            f"{describe_value(hello.role)} is not one of {', '.join(limits.HELLO_ROLES)}"
+        ).within("role")
     return hello
 
 

@@ -26,7 +26,7 @@ _NOT_IN_TEXTS = re.compile("[\ud800-\udfff]")
 _SHOWN_CHARS_MAX = 40
 
 
-class Fault(Exception):
+class FieldError(Exception):
     """One value is wrong. path: where it stands, built from the inside out. row: its place in a column."""
 
     def __init__(self, text: str, kind: type[TqError] = BadRequest) -> None:
@@ -36,7 +36,7 @@ class Fault(Exception):
         self.path = ""
         self.row = 0
 
-    def inside(self, place: str) -> Fault:
+    def within(self, place: str) -> FieldError:
         """The same fault seen from one level further out."""
         self.path = place + self.path
         return self
@@ -63,7 +63,7 @@ class Compound(Field, Protocol):
         ...
 
 
-class Whole:
+class Int:
     """An integer from low to high. A bool is none, an IntEnum becomes the plain number."""
 
     def __init__(self, low: int = 0, high: int = INT_MAX) -> None:
@@ -72,11 +72,11 @@ class Whole:
     def read(self, value: object) -> int:
         if type(value) is not int:
             if not isinstance(value, int) or isinstance(value, bool):
-                raise Fault(f"{shown(value)} is not an integer; {self._low} to {self._high}")
+                raise FieldError(f"{describe_value(value)} is not an integer; {self._low} to {self._high}")
             value = int(value)
         if self._low <= value <= self._high:
             return value
-        raise Fault(f"{value} is out of range; {self._low} to {self._high}")
+        raise FieldError(f"{value} is out of range; {self._low} to {self._high}")
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
         if set(map(type, column)) == {int}:
@@ -92,7 +92,7 @@ class Flag:
     def read(self, value: object) -> bool:
         if value is True or value is False:
             return value
-        raise Fault(f"{shown(value)} is not true or false")
+        raise FieldError(f"{describe_value(value)} is not true or false")
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
         return column if set(map(type, column)) <= {bool} else read_each(self, column)
@@ -106,12 +106,12 @@ class Line:
 
     def read(self, value: object) -> str:
         if not isinstance(value, str):
-            raise Fault(f"{shown(value)} is not text; {self._range()}")
+            raise FieldError(f"{describe_value(value)} is not text; {self._range()}")
         if not self._chars_min <= len(value) <= self._chars_max:
-            raise Fault(f"{shown(value)} has {len(value)} characters; {self._range()}")
+            raise FieldError(f"{describe_value(value)} has {len(value)} characters; {self._range()}")
         # isprintable() is ten times faster than the pattern, and too strict: it refuses other spaces than ' '.
         if not value.isprintable() and (found := _NOT_IN_LINES.search(value)):
-            raise Fault(f"{shown(value)} has the character {found[0]!r}; no control characters")
+            raise FieldError(f"{describe_value(value)} has the character {found[0]!r}; no control characters")
         return value
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
@@ -136,13 +136,15 @@ class Text:
 
     def read(self, value: object) -> str:
         if not isinstance(value, str):
-            raise Fault(f"{shown(value)} is not text; 0 to {self._chars_max} characters")
+            raise FieldError(f"{describe_value(value)} is not text; 0 to {self._chars_max} characters")
         if found := _NOT_IN_TEXTS.search(value):
-            raise Fault(f"{shown(value)} has the character {found[0]!r}, which UTF-8 does not have")
+            raise FieldError(
+                f"{describe_value(value)} has the character {found[0]!r}, which UTF-8 does not have"
+            )
         if len(value) <= self._chars_max:
             return value
         if not self._cut:
-            raise Fault(f"{len(value)} characters; 0 to {self._chars_max}")
+            raise FieldError(f"{len(value)} characters; 0 to {self._chars_max}")
         # The last line of a traceback names the error, the first ones the place: keep both ends.
         note = f"\n[the middle of {len(value)} characters was cut]\n"
         head = (self._chars_max - len(note)) // 2
@@ -165,9 +167,9 @@ class Blob:
 
     def read(self, value: object) -> bytes:
         if type(value) is not bytes:
-            raise Fault(f"{shown(value)} is not bytes; 0 to {self._bytes_max} bytes")
+            raise FieldError(f"{describe_value(value)} is not bytes; 0 to {self._bytes_max} bytes")
         if len(value) > self._bytes_max:
-            raise Fault(f"{len(value)} bytes; 0 to {self._bytes_max}", PayloadTooLarge)
+            raise FieldError(f"{len(value)} bytes; 0 to {self._bytes_max}", PayloadTooLarge)
         return value
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
@@ -183,9 +185,9 @@ class Id:
 
     def read(self, value: object) -> bytes:
         if type(value) is not bytes:
-            raise Fault(f"{shown(value)} is not bytes; an id is {ID_BYTES} bytes")
+            raise FieldError(f"{describe_value(value)} is not bytes; an id is {ID_BYTES} bytes")
         if len(value) != ID_BYTES:
-            raise Fault(f"{len(value)} bytes; an id is {ID_BYTES} bytes")
+            raise FieldError(f"{len(value)} bytes; an id is {ID_BYTES} bytes")
         return value
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
@@ -201,22 +203,22 @@ class Metadata:
 
     def read(self, value: object) -> dict[str, str]:
         if not isinstance(value, dict):
-            raise Fault(f"{shown(value)} is not a map of text to text")
+            raise FieldError(f"{describe_value(value)} is not a map of text to text")
         if len(value) > METADATA_ITEMS_MAX:
-            raise Fault(f"{len(value)} entries; 0 to {METADATA_ITEMS_MAX}")
+            raise FieldError(f"{len(value)} entries; 0 to {METADATA_ITEMS_MAX}")
         try:
             size = len(("".join(value) + "".join(value.values())).encode())
         except (TypeError, UnicodeEncodeError):
             raise _wrong_entry(value) from None
         if size > METADATA_BYTES_MAX:
-            raise Fault(f"{size} bytes; keys and texts together 0 to {METADATA_BYTES_MAX}")
+            raise FieldError(f"{size} bytes; keys and texts together 0 to {METADATA_BYTES_MAX}")
         return value
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
         return column if not any(column) and set(map(type, column)) == {dict} else read_each(self, column)
 
 
-def _wrong_entry(entries: dict[object, object]) -> Fault:
+def _wrong_entry(entries: dict[object, object]) -> FieldError:
     """What is wrong with a map that does hold something wrong."""
     key, half = next(
         (key, half)
@@ -225,11 +227,13 @@ def _wrong_entry(entries: dict[object, object]) -> Fault:
         if not isinstance(half, str) or _NOT_IN_TEXTS.search(half)
     )
     if isinstance(half, str):
-        return Fault(f"{shown(half)} is not valid in UTF-8").inside(f"[{shown(key)}]")
-    return Fault(f"{shown(half)} is not text; a map of text to text").inside(f"[{shown(key)}]")
+        return FieldError(f"{describe_value(half)} is not valid in UTF-8").within(f"[{describe_value(key)}]")
+    return FieldError(f"{describe_value(half)} is not text; a map of text to text").within(
+        f"[{describe_value(key)}]"
+    )
 
 
-class Optional:
+class Nullable:
     """Nothing, or what the field inside reads."""
 
     def __init__(self, inside: Field) -> None:
@@ -248,7 +252,7 @@ class Optional:
         yield "", self._inside, value
 
 
-class Many:
+class ListOf:
     """A list of values of one kind.
 
     distinct: none may stand twice, or, for rows, no first field. alike: rows may, when they are the same in all fields.
@@ -271,15 +275,15 @@ class Many:
 
     def read(self, value: object) -> tuple[object, ...]:
         if not isinstance(value, (tuple, list)):
-            raise Fault(f"{shown(value)} is not a list")
+            raise FieldError(f"{describe_value(value)} is not a list")
         if not self._items_min <= len(value) <= self._items_max:
-            raise Fault(f"{len(value)} items; {self._items_min} to {self._items_max}")
+            raise FieldError(f"{len(value)} items; {self._items_min} to {self._items_max}")
         if not value:
             return ()
         try:
             items = tuple(self._inside.read_column(value))
-        except Fault as fault:
-            raise fault.inside(f"[{fault.row}]") from None
+        except FieldError as fault:
+            raise fault.within(f"[{fault.row}]") from None
         if len(items) > 1:
             if self._distinct:
                 _check_distinct(items, alike=self._alike)
@@ -307,10 +311,10 @@ def _check_distinct(items: tuple[object, ...], *, alike: bool) -> None:
         before = first.setdefault(key, place)
         if before != place and not (alike and items[before] == items[place]):
             other = ", with other fields" if alike else ""
-            raise Fault(f"the same id stands at [{before}]{other}").inside(f"[{place}]")
+            raise FieldError(f"the same id stands at [{before}]{other}").within(f"[{place}]")
 
 
-def shown(value: object) -> str:
+def describe_value(value: object) -> str:
     """A value in a few characters, however large it is."""
     if isinstance(value, str):
         return repr(value) if len(value) <= _SHOWN_CHARS_MAX else repr(value[:_SHOWN_CHARS_MAX]) + "..."
@@ -331,7 +335,7 @@ def read_each(field: Field, column: Sequence[object]) -> list[object]:
     try:
         for value in column:
             done.append(field.read(value))
-    except Fault as fault:
+    except FieldError as fault:
         fault.row = len(done)
         raise
     return done

@@ -37,7 +37,7 @@ class FrameReader:
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.error: ProtocolError | None = None
-        self.stranger = b""
+        self.bad_prefix = b""
         self._held = bytearray()
         self._wanted_bytes = LENGTH_BYTES
 
@@ -85,7 +85,7 @@ class FrameReader:
         return frames, start
 
     def _refuse(self, length: int, first: bytes) -> None:
-        self.stranger = first
+        self.bad_prefix = first
         if length == 0:
             self.error = ProtocolError("a frame of length 0; the shortest has 1 byte, its type")
         else:

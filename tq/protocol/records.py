@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from tq.protocol.fields import Fault, Field, read_each, shown
+from tq.protocol.fields import Field, FieldError, describe_value, read_each
 
 _BATCH_ROWS_MIN = 8
 """From about so many rows on, columns are faster than rows."""
@@ -38,8 +38,8 @@ class Record:
         try:
             for read, value in zip(self._reads, row):  # noqa: B905  either may be longer; the keyword costs 5 %
                 done.append(read(value))
-        except Fault as fault:
-            raise fault.inside(f".{self.names[len(done)]}") from None
+        except FieldError as fault:
+            raise fault.within(f".{self.names[len(done)]}") from None
         done += self.tails[len(done)]
         return tuple.__new__(self.kind, done)
 
@@ -71,25 +71,25 @@ class Record:
         try:
             for field, column in zip(self.fields, columns, strict=False):
                 done.append(field.read_column(column))
-        except Fault as fault:
-            raise fault.inside(f".{self.names[len(done)]}") from None
+        except FieldError as fault:
+            raise fault.within(f".{self.names[len(done)]}") from None
         return done
 
-    def _no_row(self, row: object) -> Fault:
+    def _no_row(self, row: object) -> FieldError:
         if not isinstance(row, (tuple, list)):
-            return Fault(f"{shown(row)} is not a list of fields")
+            return FieldError(f"{describe_value(row)} is not a list of fields")
         names = ", ".join(self.names[: self.width_min])
-        return Fault(f"{len(row)} fields; at least {self.width_min} ({names})")
+        return FieldError(f"{len(row)} fields; at least {self.width_min} ({names})")
 
 
-class Ruled:
+class Constrained:
     """A record whose fields must also fit together. rule: raises Fault when they do not.
 
     given: the rule is about values that have this field, and the others do not pay for it.
     """
 
     def __init__(
-        self, record: Record | Ruled, rule: Callable[[tuple[Any, ...]], None], *, given: str
+        self, record: Record | Constrained, rule: Callable[[tuple[Any, ...]], None], *, given: str
     ) -> None:
         self._record, self._rule = record, rule
         self.names: tuple[str, ...] = record.names
@@ -108,7 +108,7 @@ class Ruled:
             for row, value in enumerate(values):  # noqa: B007  the fault below wants it
                 if value[self._place]:
                     self._rule(value)
-        except Fault as fault:
+        except FieldError as fault:
             fault.row = row
             raise
         return values

@@ -16,7 +16,7 @@ _LONG_FIELD = {
 """What makes the rows of these long; the rows are their first field."""
 
 
-def is_surely_longer(message: tuple[Any, ...], bytes_max: int) -> bool:
+def payloads_exceed(message: tuple[Any, ...], bytes_max: int) -> bool:
     """Whether the payloads or results in this push or reply alone take more than so many bytes.
 
     Asked before it is encoded: that takes 10 ms for 10 MB, on the loop, and again for each half.

@@ -21,33 +21,35 @@ _RESP_STARTS = (
 )
 
 
-class Stranger(NamedTuple):
+class ForeignClient(NamedTuple):
     """text: for the log. answer: bytes the stranger can read, empty when there is nothing it would understand."""
 
     text: str
-    answer: bytes
+    response: bytes
 
 
-def recognise(first: bytes) -> Stranger | None:
+def detect_client(first: bytes) -> ForeignClient | None:
     """The speaker of a foreign protocol, by its first four bytes; None = nobody known.
 
     None of them can be the length of a frame: as a number each is far above every limit.
     """
     if first in _HTTP_STARTS:
-        return Stranger(
+        return ForeignClient(
             f"an HTTP client dialled this port; {_THIS_PORT}; HTTP has its own port", _http_answer()
         )
     if first in _RESP_STARTS or (first[:1] == b"*" and first[1:2].isdigit()):
-        return Stranger(
+        return ForeignClient(
             f"a Redis client dialled this port; {_THIS_PORT}", f"-ERR {_THIS_PORT}, not Redis\r\n".encode()
         )
     if first[:2] == b"\x16\x03":
         # Any bytes that are no TLS make the client say so; these can be read in a packet dump, too.
-        return Stranger("a TLS client dialled this port, where TLS is off", b"tq: TLS is off at this port\n")
+        return ForeignClient(
+            "a TLS client dialled this port, where TLS is off", b"tq: TLS is off at this port\n"
+        )
     return None
 
 
-def recognise_server(first: bytes) -> str:
+def detect_server(first: bytes) -> str:
     """What a client reached instead of a broker, in words; empty = nobody known."""
     if first == b"HTTP":
         return "an HTTP server answers at this address; is it the broker's REST port?"

@@ -11,12 +11,12 @@ from itertools import islice
 from typing import TypeVar, cast
 
 from tq.errors import BadRequest, TqError
-from tq.protocol.fields import Compound, Fault, Field
+from tq.protocol.fields import Compound, Field, FieldError
 from tq.protocol.requests import REQUESTS, TASKS
 from tq.task import TaskSpec
 from tq.verbs import Request
 
-FAULTS_SHOWN_MAX = 50
+ERRORS_SHOWN_MAX = 50
 """A request with more wrong fields than this is told the first ones."""
 
 R = TypeVar("R", bound=Request)
@@ -32,8 +32,8 @@ def check_request(request: R) -> R:
     record = REQUESTS[type(request)]
     try:
         return cast(R, record.read(request))
-    except Fault:
-        raise refusal(record, request) from None
+    except FieldError:
+        raise validation_error(record, request) from None
 
 
 def check_tasks(tasks: Sequence[TaskSpec]) -> tuple[TaskSpec, ...]:
@@ -43,23 +43,23 @@ def check_tasks(tasks: Sequence[TaskSpec]) -> tuple[TaskSpec, ...]:
     """
     try:
         return cast("tuple[TaskSpec, ...]", TASKS.read(tasks))
-    except Fault:
-        raise refusal(TASKS, tasks, inside="tasks") from None
+    except FieldError:
+        raise validation_error(TASKS, tasks, inside="tasks") from None
 
 
-def refusal(field: Field, value: object, *, inside: str = "") -> TqError:
+def validation_error(field: Field, value: object, *, inside: str = "") -> TqError:
     """The error for a value that the field does not read; it names every part that is wrong, FAULTS_SHOWN_MAX at most."""
-    errors = [fault.inside(inside).error() for fault in islice(_faults(field, value), FAULTS_SHOWN_MAX)]
+    errors = [fault.within(inside).error() for fault in islice(_faults(field, value), ERRORS_SHOWN_MAX)]
     kinds = {type(error) for error in errors}
     kind = kinds.pop() if len(kinds) == 1 else BadRequest
     return kind("; ".join(error.text for error in errors))
 
 
-def _faults(field: Field, value: object) -> Iterator[Fault]:
+def _faults(field: Field, value: object) -> Iterator[FieldError]:
     """Of its parts; when those are sound each for itself, of the whole."""
     try:
         field.read(value)
-    except Fault as fault:
+    except FieldError as fault:
         whole = fault
     else:
         return
@@ -68,6 +68,6 @@ def _faults(field: Field, value: object) -> Iterator[Fault]:
         for place, part, held in field.parts(value):
             for inner in _faults(part, held):
                 is_whole = False
-                yield inner.inside(place)
+                yield inner.within(place)
     if is_whole:
         yield whole

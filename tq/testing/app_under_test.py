@@ -14,7 +14,7 @@ from tq import ids
 from tq.client.aio import AsyncClient
 from tq.client.durations import Duration
 from tq.client.info import TaskInfo
-from tq.client.link import Link
+from tq.client.link import ClientConnection
 from tq.client.sync import Client
 from tq.clock import Clock
 from tq.testing.memory_broker import MemoryBroker
@@ -24,7 +24,7 @@ from tq.worker.app import App
 from tq.worker.arguments import unpack_arguments, unpack_result
 from tq.worker.context import TaskContext
 from tq.worker.definition import Definition
-from tq.worker.ending import Ending
+from tq.worker.ending import AttemptResult
 from tq.worker.invoke import invoke_async, invoke_sync
 from tq.worker.task_function import TaskFunction
 
@@ -33,7 +33,7 @@ RUNS_MAX = 10_000
 PAGE = 1_000
 
 AnyTask = TaskFunction[Any, Any, Any]
-CallPlain: TypeAlias = "Callable[[Callable[[], Ending]], Awaitable[Ending]]"
+CallPlain: TypeAlias = "Callable[[Callable[[], AttemptResult]], Awaitable[AttemptResult]]"
 """Calls a plain function where no event loop runs, in a copy of the context."""
 
 
@@ -119,7 +119,7 @@ class AppUnderTest:
         async with AsyncExitStack() as stack:
             for app in self._apps.values():
                 await stack.enter_async_context(app.running())
-            link = await Link.open(self.address, role="worker", name="tq.testing")
+            link = await ClientConnection.open(self.address, role="worker", name="tq.testing")
             try:
                 return await self._run_all(link, call_plain)
             finally:
@@ -166,9 +166,9 @@ class AppUnderTest:
         """The loop rests while a plain function runs: that may start one of its own, as it may in a worker."""
         with asyncio.Runner() as runner:
             loop = runner.get_loop()
-            waiting: list[tuple[Callable[[], Ending], asyncio.Future[Ending]]] = []
+            waiting: list[tuple[Callable[[], AttemptResult], asyncio.Future[AttemptResult]]] = []
 
-            async def call_plain(call: Callable[[], Ending]) -> Ending:
+            async def call_plain(call: Callable[[], AttemptResult]) -> AttemptResult:
                 waiting.append((partial(copy_context().run, call), loop.create_future()))
                 loop.stop()
                 return await waiting[-1][1]
@@ -188,7 +188,7 @@ class AppUnderTest:
         finally:
             await self.aclose()
 
-    async def _run_all(self, link: Link, call_plain: CallPlain) -> list[Sent]:
+    async def _run_all(self, link: ClientConnection, call_plain: CallPlain) -> list[Sent]:
         ran: list[Sent] = []
         for _ in range(RUNS_MAX):
             homes = self._homes()
@@ -218,7 +218,7 @@ class AppUnderTest:
 
     async def _invoke(
         self, app: App, definition: Definition, delivery: Delivery, call_plain: CallPlain
-    ) -> Ending:
+    ) -> AttemptResult:
         context = TaskContext(delivery, _Unheard(), self.clock, self.clock.monotonic_ms())
         if definition.is_coroutine:
             # A task of its own, so that what it sets in context variables ends with it.

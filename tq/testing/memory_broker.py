@@ -10,7 +10,7 @@ from typing import Any, Self, TypeVar
 
 from tq.broker.access import OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.tcp import TcpDoor
+from tq.broker.api.tcp import TcpServer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.feed import Feed
 from tq.broker.observe import Observer
@@ -107,7 +107,7 @@ class MemoryBroker:
         # Connections live by real time: a test that moves the clock by a day has not been silent for a day.
         admission, observer = Admission(Limits()), Observer()
         service = Service(backend, OpenAccess(), admission, observer, self._fatal)
-        door = TcpDoor(service, admission, observer, SystemClock(), node_id="memory")
+        door = TcpServer(service, admission, observer, SystemClock(), node_id="memory")
         try:
             await backend.start()
             host, port = await door.open("127.0.0.1", 0)
@@ -117,7 +117,7 @@ class MemoryBroker:
         finally:
             door.stop_accepting()
             await backend.stop()
-            door.say_goodbye(BrokerUnavailable("the test is over"))
+            door.close_connections(BrokerUnavailable("the test is over"))
             await door.cut()
             await disk.stop()
 

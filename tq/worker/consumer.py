@@ -14,16 +14,26 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from tq.clock import Clock
-from tq.floods import Flood
+from tq.floods import LogThrottle
 from tq.logs import get_logger
 from tq.verbs import Abort, Delivery, SettleItem
 from tq.worker.context import TaskContext
 from tq.worker.definition import Definition
-from tq.worker.ending import CANCELLED, CRASH, DONE, ERROR, FATAL, LEASE_LOST, RELEASED, TIMEOUT, Ending
-from tq.worker.lanes.lane import ABANDON_AFTER_MS, Lane
-from tq.worker.run import Run
-from tq.worker.settler import Key, Settler
-from tq.worker.upkeep import Upkeep
+from tq.worker.ending import (
+    CANCELLED,
+    CRASH,
+    DONE,
+    ERROR,
+    FATAL,
+    LEASE_LOST,
+    RELEASED,
+    TIMEOUT,
+    AttemptResult,
+)
+from tq.worker.lanes.lane import ABANDON_AFTER_MS, Executor
+from tq.worker.run import RunningAttempt
+from tq.worker.settler import LeaseKey, ResultSender
+from tq.worker.upkeep import HeartbeatSender
 
 SWEEP_S = 0.1
 """How often time limits are looked at. One pass over the runs costs less than a timer for each of them."""
@@ -44,8 +54,8 @@ class Consumer:
         *,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
-        settler: Settler,
-        upkeep: Upkeep,
+        settler: ResultSender,
+        upkeep: HeartbeatSender,
         on_idle: Callable[[], None],
         on_exhausted: Callable[[], None],
         worker_id: str,
@@ -62,9 +72,9 @@ class Consumer:
         self._on_idle = on_idle
         self._on_exhausted = on_exhausted
         self._log = get_logger("worker").bind(worker_id=worker_id)
-        self._flood = Flood(self._log, clock.monotonic_ms())
-        self._lanes: Mapping[str, Lane] = {}
-        self._runs: dict[Key, Run] = {}
+        self._flood = LogThrottle(self._log, clock.monotonic_ms())
+        self._lanes: Mapping[str, Executor] = {}
+        self._runs: dict[LeaseKey, RunningAttempt] = {}
         self._sweeper: asyncio.TimerHandle | None = None
         self._swept_ms = 0
         self.ended: Counter[tuple[str, int]] = Counter()
@@ -72,7 +82,7 @@ class Consumer:
         self.run_ms: Counter[str] = Counter()
         """task type -> milliseconds its attempts took together."""
         self.retried = 0
-        self.failed_for_good = 0
+        self.dead_lettered = 0
 
     def ended_by(self, cause: int) -> int:
         """How many attempts of any type ended so. From any thread."""
@@ -87,11 +97,11 @@ class Consumer:
         """Handlers given up that still hold a thread or a loop."""
         return sum(lane.abandoned for lane in self._lanes.values())
 
-    def keys(self) -> Iterable[Key]:
+    def keys(self) -> Iterable[LeaseKey]:
         """Of every run under way."""
         return self._runs.keys()
 
-    def open(self, lanes: Mapping[str, Lane]) -> None:
+    def open(self, lanes: Mapping[str, Executor]) -> None:
         """Begin. lanes: by kind; their Finished is this consumer's `finished`."""
         self._lanes = lanes
         self._swept_ms = self._clock.monotonic_ms()
@@ -115,7 +125,9 @@ class Consumer:
             if definition is None:
                 self._send_back(delivery)
                 continue
-            run = Run(delivery, definition, TaskContext(delivery, self._upkeep, self._clock, now_ms), now_ms)
+            run = RunningAttempt(
+                delivery, definition, TaskContext(delivery, self._upkeep, self._clock, now_ms), now_ms
+            )
             self._runs[key] = run
             self._lanes[definition.lane].start(run)
 
@@ -126,12 +138,12 @@ class Consumer:
             if run is not None:
                 self._stop(run, CANCELLED, reason or "cancelled")
 
-    def lose(self, keys: Iterable[Key]) -> None:
+    def on_leases_lost(self, keys: Iterable[LeaseKey]) -> None:
         """Others hold these now: stop them; how they end does not count."""
         for key in keys:
             run = self._runs.get(key)
             if run is not None:
-                if self._flood.lets("warning", "lease_lost", run.delivery.task_type):
+                if self._flood.allows("warning", "lease_lost", run.delivery.task_type):
                     text = "a running task's lease was lost; stopping it"
                     self._log.warning("lease_lost", text, task_id=run.context.task_id)
                 self._stop(run, LEASE_LOST, "its lease was lost")
@@ -143,17 +155,17 @@ class Consumer:
 
     # ------------------------------------------------------------ from the lanes
 
-    def finished(self, run: Run, ending: Ending) -> None:
+    def finished(self, run: RunningAttempt, ending: AttemptResult) -> None:
         """A handler has ended by itself, perhaps after it was given up."""
         if not run.ended:
-            self._end(run, run.final(ending))
+            self._end(run, run.final_result(ending))
 
     # ------------------------------------------------------------ inside
 
-    def _end(self, run: Run, ending: Ending) -> None:
+    def _end(self, run: RunningAttempt, ending: AttemptResult) -> None:
         run.ended = True
         del self._runs[run.key]
-        self._upkeep.forget(run.key)
+        self._upkeep.discard(run.key)
         took_ms = self._clock.monotonic_ms() - run.started_ms
         name = run.definition.name
         self.ended[name, ending.cause] += 1
@@ -166,7 +178,7 @@ class Consumer:
         if not self._runs:
             self._on_idle()
 
-    def _stop(self, run: Run, cause: int, reason: str) -> None:
+    def _stop(self, run: RunningAttempt, cause: int, reason: str) -> None:
         was_stopped = run.stop_cause >= 0
         run.mark_stopped(cause, reason, self._clock.monotonic_ms())
         if not was_stopped:
@@ -177,7 +189,7 @@ class Consumer:
         now_ms = self._clock.monotonic_ms()
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
-        self._flood.turn(now_ms)
+        self._flood.tick(now_ms)
         for run in list(self._runs.values()):
             if run.stop_cause >= 0:
                 if late_ms > LATE_MS:
@@ -186,14 +198,14 @@ class Consumer:
                     self._abandon(run)
             elif run.context.deadline_ms <= now_ms:
                 name, limit = run.definition.name, run.context.limit
-                if run.vehicle is None:  # its handler has not begun, and pays nothing for that
+                if run.runner is None:  # its handler has not begun, and pays nothing for that
                     self._stop(
                         run, RELEASED, f"no {run.definition.lane} was ready for {name} within its {limit}"
                     )
                 else:
                     self._stop(run, TIMEOUT, f"{name} ran longer than its {limit}")
 
-    def _abandon(self, run: Run) -> None:
+    def _abandon(self, run: RunningAttempt) -> None:
         if run.ended:
             return  # handed back a moment ago, together with the run that blocked its loop
         self._log.error(
@@ -203,12 +215,12 @@ class Consumer:
         )
         self._lanes[run.definition.lane].abandon(run)
         if not run.ended:
-            self._end(run, run.final(Ending(run.stop_cause, error=run.stop_reason, delay_ms=0)))
+            self._end(run, run.final_result(AttemptResult(run.stop_cause, error=run.stop_reason, delay_ms=0)))
         if self.abandoned >= ABANDONED_MAX:
             self._on_exhausted()
 
     def _send_back(self, delivery: Delivery) -> None:
-        if self._flood.lets("error", "unknown_type", delivery.task_type):
+        if self._flood.allows("error", "unknown_type", delivery.task_type):
             text = f"the broker sent a task of type {delivery.task_type!r}, which is not served here"
             self._log.error("unknown_type", text)
         error = f"the worker does not know the type {delivery.task_type!r}"
@@ -216,7 +228,7 @@ class Consumer:
             SettleItem(delivery.task_id, delivery.token, RELEASED, error=error, delay_ms=RELEASE_UNKNOWN_MS)
         )
 
-    def _report(self, run: Run, ending: Ending, took_ms: int) -> None:
+    def _report(self, run: RunningAttempt, ending: AttemptResult, took_ms: int) -> None:
         """A count and a line for what went wrong: an error when it was the last attempt, a warning when a retry follows.
 
         What a handler's exception says is not told, only its type: it may quote the payload. It is in the task.
@@ -230,13 +242,13 @@ class Consumer:
         }
         word = _WORD.get(ending.cause)
         if word is None:
-            if took_ms > SLOW_MS and self._flood.lets("warning", "task_slow", name):
+            if took_ms > SLOW_MS and self._flood.allows("warning", "task_slow", name):
                 self._log.warning("task_slow", f"{name} took {took_ms / 1000:.1f} s", **fields)
             return
         is_last = ending.cause == FATAL or delivery.attempt > delivery.max_retries
-        self.failed_for_good += is_last
+        self.dead_lettered += is_last
         self.retried += not is_last
-        if self._flood.lets("error" if is_last else "warning", "task_failed", name):
+        if self._flood.allows("error" if is_last else "warning", "task_failed", name):
             found = _ERROR_TYPE.match(ending.error) if ending.cause in (ERROR, FATAL) else None
             what = f": {found[0]}" if found else ""
             (self._log.error if is_last else self._log.warning)(

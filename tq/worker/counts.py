@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class Counts(NamedTuple):
+class WorkerCounts(NamedTuple):
     """What a worker did and does.
 
     slots: its concurrency. abandoned: handlers given up that still hold a thread or a loop. unsettled: endings the
@@ -22,5 +22,5 @@ class Counts(NamedTuple):
     connected: int
     completed: int
     retried: int
-    failed_for_good: int
-    handed_back: int
+    dead_lettered: int
+    requeued: int

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from tq.client.durations import moment_ms, moment_of
+from tq.client.durations import from_epoch_ms, to_epoch_ms
 from tq.errors import BadRequest
 
 FIELDS = 5
@@ -39,17 +39,17 @@ class Cron:
 
     def after(self, ms: int) -> int:
         """The first moment after this one; both in milliseconds since 1970."""
-        return moment_ms(next(CronSim(self.expression, self._local(ms))), "cron")
+        return to_epoch_ms(next(CronSim(self.expression, self._local(ms))), "cron")
 
     def latest(self, ms: int) -> int:
         """The last moment that is not after this one."""
-        return moment_ms(next(CronSim(self.expression, self._local(ms) + _SECOND, reverse=True)), "cron")
+        return to_epoch_ms(next(CronSim(self.expression, self._local(ms) + _SECOND, reverse=True)), "cron")
 
     def __str__(self) -> str:
         return f"{self.expression} ({self.tz})"
 
     def _local(self, ms: int) -> datetime:
-        found = moment_of(ms)
+        found = from_epoch_ms(ms)
         assert found is not None, "time zero is no moment"
         return found.replace(microsecond=0).astimezone(self._zone)
 

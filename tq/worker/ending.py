@@ -16,7 +16,7 @@ from tq.worker.definition import Definition
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)
 
 
-class Ending(NamedTuple):
+class AttemptResult(NamedTuple):
     """cause: a `tq.task.Cause` as int. delay_ms: -1 leaves it to the task's retry policy."""
 
     cause: int
@@ -25,32 +25,34 @@ class Ending(NamedTuple):
     delay_ms: int = -1
 
 
-def ending_of_value(definition: Definition, value: object) -> Ending:
+def result_from_value(definition: Definition, value: object) -> AttemptResult:
     """What a handler returned. A value that cannot be encoded, or is too large, is the task's error."""
     if isinstance(value, Snooze):
-        return Ending(SNOOZED, delay_ms=value.delay_ms)
+        return AttemptResult(SNOOZED, delay_ms=value.delay_ms)
     try:
-        return Ending(DONE, checked_result(value) if definition.is_raw else pack_result(value))
+        return AttemptResult(DONE, checked_result(value) if definition.is_raw else pack_result(value))
     except TqError as error:
-        return Ending(ERROR, error=cut(f"{type(error).__name__}: {definition.name}: {error.text}"))
+        return AttemptResult(
+            ERROR, error=truncate_error(f"{type(error).__name__}: {definition.name}: {error.text}")
+        )
 
 
-def ending_of_error(error: BaseException) -> Ending:
+def result_from_exception(error: BaseException) -> AttemptResult:
     """What a handler raised: any exception at all, SystemExit and KeyboardInterrupt too, is only its own end."""
     if isinstance(error, Snooze):
-        return Ending(SNOOZED, delay_ms=error.delay_ms)
+        return AttemptResult(SNOOZED, delay_ms=error.delay_ms)
     if isinstance(error, Stopped):
         # Its own stop is turned into timeout or cancellation by the consumer. A stop meant for another task that
         # ran on the same loop costs this one nothing.
-        return Ending(RELEASED, error=f"stopped: {error}", delay_ms=0)
+        return AttemptResult(RELEASED, error=f"stopped: {error}", delay_ms=0)
     if isinstance(error, GeneratorExit):
         # The collector ends an abandoned handler so, at any moment. A traceback is made with `ast.parse`, and on Python 3.11
         # that breaks a parse which is under way (CPython issue 106905).
-        return Ending(ERROR, error="GeneratorExit")
+        return AttemptResult(ERROR, error="GeneratorExit")
     text = error_text(error)
     if isinstance(error, RetryLater):
-        return Ending(ERROR, error=text, delay_ms=error.delay_ms)
-    return Ending(FATAL if isinstance(error, Fatal) else ERROR, error=text)
+        return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms)
+    return AttemptResult(FATAL if isinstance(error, Fatal) else ERROR, error=text)
 
 
 def error_text(error: BaseException) -> str:
@@ -61,10 +63,10 @@ def error_text(error: BaseException) -> str:
         frames = "".join(traceback.format_exception(type(error), error, _own_frames(error.__traceback__)))
     except Exception as broken:  # noqa: BLE001  a handler's exception may fail in its own __str__
         return f"{type(error).__name__} (its text cannot be shown: {type(broken).__name__})"
-    return cut(f"{headline}\n\n{frames}".rstrip())
+    return truncate_error(f"{headline}\n\n{frames}".rstrip())
 
 
-def cut(text: str) -> str:
+def truncate_error(text: str) -> str:
     """At most ERROR_CHARS_MAX characters; what is left out is said. Half a surrogate becomes a question mark."""
     if len(text) > ERROR_CHARS_MAX:
         note = f"\n... {len(text) - ERROR_CHARS_MAX} characters left out ...\n"

@@ -131,21 +131,21 @@ def _load_and_run(app_path: str, config: WorkerConfig, only_check: bool) -> int:
 
 
 async def _check(app: App, config: WorkerConfig) -> int:
-    from tq.client.link import Link
+    from tq.client.link import ClientConnection
     from tq.errors import TqError
     from tq.logs import get_logger
     from tq.verbs import Ping
-    from tq.worker.settings import dialing_of
+    from tq.worker.settings import connect_options
 
     try:
-        dialing = dialing_of(config.worker, app)
+        dialing = connect_options(config.worker, app)
     except TqError as error:
         get_logger("worker").error("check_failed", error.text)
         return EXIT_UNREACHABLE
     problems: list[str] = []
     for address in dialing.addresses:
         try:
-            link = await Link.open(
+            link = await ClientConnection.open(
                 address, role="worker", token=dialing.api_key, name="check", tls=dialing.tls
             )
             await link.request(Ping())
@@ -167,10 +167,10 @@ async def _serve(app: App, app_path: str, config: WorkerConfig) -> int:
     from tq.errors import TqError
     from tq.logs import get_logger
     from tq.worker.runtime import Worker
-    from tq.worker.settings import dialing_of, options_of
+    from tq.worker.settings import connect_options, worker_options
 
     try:
-        worker = Worker(app, options_of(config.worker, app_path), dialing_of(config.worker, app))
+        worker = Worker(app, worker_options(config.worker, app_path), connect_options(config.worker, app))
     except TqError as error:
         get_logger("worker").critical("cannot_start", error.text, app=app_path)
         return EXIT_USAGE
@@ -196,14 +196,14 @@ def _install_signals(loop: asyncio.AbstractEventLoop, worker: Worker) -> None:
     def on_signal() -> None:
         nonlocal is_second
         if is_second:
-            worker.hand_back()
+            worker.stop_now()
         else:
             worker.drain()
         is_second = True
 
-    for number in signals.ENDS:
+    for number in signals.STOP_SIGNALS:
         loop.add_signal_handler(number, on_signal)
-    signals.end_forks_as_usual()
+    signals.reset_signals_after_fork()
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 
 from tq.task import Cause
 from tq.worker.consumer import Consumer
-from tq.worker.counts import Counts
+from tq.worker.counts import WorkerCounts
 
 MS = 1_000
 """How many there are in a second."""
@@ -19,7 +19,7 @@ MS = 1_000
 class WorkerMetrics(Collector):
     """Only the main loop's thread may collect. Labels are the task types of the app, and so are bounded by it."""
 
-    def __init__(self, counts: Callable[[], Counts], consumer: Consumer) -> None:
+    def __init__(self, counts: Callable[[], WorkerCounts], consumer: Consumer) -> None:
         self._counts = counts
         self._consumer = consumer
         self.registry = CollectorRegistry(auto_describe=False)
@@ -49,7 +49,7 @@ class WorkerMetrics(Collector):
         yield seconds
 
 
-def _of_counts(counts: Counts) -> Iterator[Metric]:
+def _of_counts(counts: WorkerCounts) -> Iterator[Metric]:
     counter, gauge = CounterMetricFamily, GaugeMetricFamily
     yield counter("tq_worker_settled", "Endings that the broker took.", counts.settled)
     yield counter("tq_worker_leases_lost", "Endings that came after the lease was lost.", counts.lost)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from typing import Literal, Protocol, TypedDict
 
-from tq.client.durations import Duration, Moment, duration_ms, moment_of
+from tq.client.durations import Duration, Timestamp, duration_ms, from_epoch_ms
 from tq.client.task import PriorityLike, RetryLike, Task
 from tq.clock import Clock
 from tq.errors import BadRequest
@@ -61,7 +61,7 @@ class OptionChanges(TypedDict, total=False):
     """The keywords of `.options(...)`; `SubmitOptions` says what each means."""
 
     delay: Duration | None
-    schedule_at: Moment | None
+    schedule_at: Timestamp | None
     priority: PriorityLike
     queue: str
     timeout: Duration | None
@@ -69,7 +69,7 @@ class OptionChanges(TypedDict, total=False):
     retry: RetryLike | None
     unique_key: str
     unique_ttl: Duration | None
-    expires: Duration | Moment | None
+    expires: Duration | Timestamp | None
     dependencies: Sequence[str | HasId]
     metadata: Mapping[str, str] | None
     task_id: str | None
@@ -99,7 +99,7 @@ class SubmitOptions:
     """
 
     delay: Duration | None = None
-    schedule_at: Moment | None = None
+    schedule_at: Timestamp | None = None
     priority: PriorityLike = DEFAULT_PRIORITY
     queue: str = DEFAULT_QUEUE
     timeout: Duration | None = None
@@ -107,7 +107,7 @@ class SubmitOptions:
     retry: RetryLike | None = None
     unique_key: str = ""
     unique_ttl: Duration | None = None
-    expires: Duration | Moment | None = None
+    expires: Duration | Timestamp | None = None
     dependencies: Sequence[str | HasId] = ()
     metadata: Mapping[str, str] | None = None
     task_id: str | None = None
@@ -126,7 +126,7 @@ class SubmitOptions:
 
     def at(self, due_ms: int) -> SubmitOptions:
         """The same for a run at this moment, from which `expires` counts."""
-        return replace(self, schedule_at=moment_of(due_ms), expires=_expiry(self.expires, due_ms))
+        return replace(self, schedule_at=from_epoch_ms(due_ms), expires=_expiry(self.expires, due_ms))
 
     def task(self, task_type: str, payload: bytes, *, new_id: str, clock: Clock) -> Task:
         """The task as a client takes it. new_id: used unless the options carry an id. Raises BadRequest."""
@@ -154,12 +154,12 @@ class SubmitOptions:
 OPTION_NAMES = frozenset(field.name for field in fields(SubmitOptions))
 
 
-def _expiry(expires: Duration | Moment | None, from_ms: int) -> Moment | None:
+def _expiry(expires: Duration | Timestamp | None, from_ms: int) -> Timestamp | None:
     """A moment; a duration counts from there."""
     # Every ISO 8601 date has hyphens and no duration has.
     if expires is None or isinstance(expires, datetime) or (isinstance(expires, str) and "-" in expires):
         return expires
-    return moment_of(from_ms + duration_ms(expires, "expires"))
+    return from_epoch_ms(from_ms + duration_ms(expires, "expires"))
 
 
 def _id_text(task: str | HasId) -> str:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from tq.verbs import Delivery
 from tq.worker.context import TaskContext
 from tq.worker.definition import Definition
-from tq.worker.ending import CANCELLED, DONE, LEASE_LOST, RELEASED, TIMEOUT, Ending, cut
+from tq.worker.ending import CANCELLED, DONE, LEASE_LOST, RELEASED, TIMEOUT, AttemptResult, truncate_error
 
 
-class Run:
+class RunningAttempt:
     """Belongs to the main loop, but for `vehicle` and `stop_seen`, which its lane writes.
 
     key: (task_id, token); two leases of one task are two runs.
@@ -29,7 +29,7 @@ class Run:
         "stop_ms",
         "stop_reason",
         "stop_seen",
-        "vehicle",
+        "runner",
     )
 
     def __init__(self, delivery: Delivery, definition: Definition, context: TaskContext, now_ms: int) -> None:
@@ -43,7 +43,7 @@ class Run:
         self.stop_reason = ""
         self.stop_seen = False
         self.ended = False
-        self.vehicle: object = None
+        self.runner: object = None
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Note why it must stop. A lost lease overrides everything, else the first reason stands."""
@@ -54,7 +54,7 @@ class Run:
         self.stop_reason = reason
         self.context.mark_stopped(reason)
 
-    def final(self, ending: Ending) -> Ending:
+    def final_result(self, ending: AttemptResult) -> AttemptResult:
         """The ending to settle with: when it was told to stop, that is why it ended, however it looks.
 
         Only a release gives way to a result: work that was finished in time need not be done again.
@@ -63,7 +63,7 @@ class Run:
         if cause < 0 or (cause == RELEASED and ending.cause == DONE):
             return ending
         if cause == TIMEOUT and ending.error:
-            return Ending(TIMEOUT, error=cut(f"{self.stop_reason}\n\n{ending.error}"))
+            return AttemptResult(TIMEOUT, error=truncate_error(f"{self.stop_reason}\n\n{ending.error}"))
         if cause in (TIMEOUT, CANCELLED, LEASE_LOST):
-            return Ending(cause, error=self.stop_reason)
-        return Ending(cause, error=self.stop_reason, delay_ms=0)
+            return AttemptResult(cause, error=self.stop_reason)
+        return AttemptResult(cause, error=self.stop_reason, delay_ms=0)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tq import ids
-from tq.client.backlog import Backlog
+from tq.client.backlog import SendBufferProbe
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
 from tq.logs import get_logger
@@ -26,25 +26,25 @@ from tq.verbs import Abort, Delivery, Drain, Reply
 from tq.version import VERSION
 from tq.worker.app import App
 from tq.worker.consumer import ABANDONED_MAX, Consumer
-from tq.worker.counts import Counts
+from tq.worker.counts import WorkerCounts
 from tq.worker.definition import Definition, Kind
 from tq.worker.ending import DONE, RELEASED
-from tq.worker.lanes.lane import Lane
-from tq.worker.lanes.loops import LoopLane
-from tq.worker.lanes.processes import ProcessLane
-from tq.worker.lanes.threads import ThreadLane
-from tq.worker.settler import Key, Settler, Wire
-from tq.worker.upkeep import Upkeep
-from tq.worker.uplink import Dialing, Identity, Uplink
+from tq.worker.lanes.lane import Executor
+from tq.worker.lanes.loops import AsyncExecutor
+from tq.worker.lanes.processes import ProcessExecutor
+from tq.worker.lanes.threads import ThreadExecutor
+from tq.worker.settler import LeaseKey, Requester, ResultSender
+from tq.worker.upkeep import HeartbeatSender
+from tq.worker.uplink import BrokerConnection, ConnectOptions, WorkerIdentity
 
 if TYPE_CHECKING:
-    from tq.exposition import MetricsDoor
+    from tq.exposition import MetricsServer
 
 log = get_logger("worker")
 
 EXIT_OK = 0
 EXIT_FAILED = 70
-EXIT_AGAIN = 75
+EXIT_RESTART = 75
 EXIT_REFUSED = 77
 
 SETTLE_WAIT_S = 10.0
@@ -52,7 +52,7 @@ SETTLE_WAIT_S = 10.0
 it waits on: over a slow line large results take their time."""
 STOP_WAIT_S = 2.0
 """How long handlers told to stop may take to be gone or given up; both happen within 0.7 s."""
-BURST_LOOK_S = 0.1
+BURST_POLL_S = 0.1
 """How often a worker that is to end with its queues looks whether it is idle; only then it asks the broker."""
 METRICS_HOST = "0.0.0.0"
 """Whoever scrapes is another machine as a rule."""
@@ -84,7 +84,7 @@ class Worker:
         self,
         app: App,
         options: WorkerOptions,
-        dialing: Dialing,
+        dialing: ConnectOptions,
         *,
         clock: Clock | None = None,
         rng: random.Random | None = None,
@@ -102,8 +102,8 @@ class Worker:
         self._dialing = dialing
         self._registry = app.registry(options.kind)
         self._identity = _identity(self._registry, options)
-        self._settler = Settler(loop, rng, self._on_settled)
-        self._upkeep = Upkeep(loop, self._clock, self._on_lost)
+        self._settler = ResultSender(loop, rng, self._on_settled)
+        self._upkeep = HeartbeatSender(loop, self._clock, self._on_lost)
         self._consumer = Consumer(
             self._registry,
             loop=loop,
@@ -115,12 +115,12 @@ class Worker:
             worker_id=self._identity.worker_id,
         )
         self._lanes = self._make_lanes()
-        self._uplink = Uplink(self._identity, dialing, options.concurrency, self, rng)
+        self._uplink = BrokerConnection(self._identity, dialing, options.concurrency, self, rng)
         self._drain_asked = asyncio.Event()
         self._hand_back_asked = asyncio.Event()
         self._idle = asyncio.Event()
         self._settled = asyncio.Event()
-        self._metrics: MetricsDoor | None = None
+        self._metrics: MetricsServer | None = None
         self._exit_code = EXIT_OK
         self._delivered = 0
 
@@ -141,7 +141,7 @@ class Worker:
             self._exit_code = _exit_code_of(working.exception())
         else:
             await self._drain()
-        await self._uplink.say_goodbye()
+        await self._uplink.deregister()
         for task in (working, asked):
             task.cancel()
         await asyncio.wait([working, asked])
@@ -155,14 +155,14 @@ class Worker:
         """Take no new work, finish what runs within the grace, hand back the rest, end."""
         self._drain_asked.set()
 
-    def hand_back(self) -> None:
+    def stop_now(self) -> None:
         """Drain without the grace: stop what runs and hand it back now."""
         self._drain_asked.set()
         self._hand_back_asked.set()
 
     @property
-    def counts(self) -> Counts:
-        return Counts(
+    def counts(self) -> WorkerCounts:
+        return WorkerCounts(
             slots=self._options.concurrency,
             running=self._consumer.running,
             abandoned=self._consumer.abandoned,
@@ -173,22 +173,22 @@ class Worker:
             connected=int(self._uplink.is_registered),
             completed=self._consumer.ended_by(DONE),
             retried=self._consumer.retried,
-            failed_for_good=self._consumer.failed_for_good,
-            handed_back=self._consumer.ended_by(RELEASED),
+            dead_lettered=self._consumer.dead_lettered,
+            requeued=self._consumer.ended_by(RELEASED),
         )
 
     # ------------------------------------------------------------ the uplink's side (Session)
 
-    def holds(self) -> list[Key]:
+    def held_leases(self) -> list[LeaseKey]:
         return [*self._consumer.keys(), *self._settler.keys()]
 
-    def on_registered(self, wire: Wire, lost: list[Key]) -> None:
-        self._consumer.lose(lost)
-        self._settler.forget(set(lost))
+    def on_registered(self, wire: Requester, lost: list[LeaseKey]) -> None:
+        self._consumer.on_leases_lost(lost)
+        self._settler.discard(set(lost))
         self._settler.connect(wire)
         self._upkeep.connect(wire)
 
-    def on_link_lost(self) -> None:
+    def on_disconnected(self) -> None:
         self._settler.disconnect()
         self._upkeep.disconnect()
 
@@ -205,8 +205,8 @@ class Worker:
         log.info("drain_asked", push.reason or "the broker asks this worker to drain")
         self.drain()
 
-    def beat(self, wire: Wire, deadline: float) -> asyncio.Future[Reply]:
-        return self._upkeep.beat(wire, self._consumer.running, deadline)
+    def send_heartbeat(self, wire: Requester, deadline: float) -> asyncio.Future[Reply]:
+        return self._upkeep.send_heartbeat(wire, self._consumer.running, deadline)
 
     # ------------------------------------------------------------ inside
 
@@ -226,7 +226,7 @@ class Worker:
     async def _keep_timetable(self) -> None:
         """Submit periodic tasks, each time over a connection of its own."""
         from tq.client.aio import AsyncClient  # most workers never submit
-        from tq.worker.timetable import Timetable
+        from tq.worker.timetable import PeriodicSubmitter
 
         addresses, api_key, tls = self._dialing
 
@@ -235,22 +235,22 @@ class Worker:
                 list(map(str, addresses)), api_key=api_key, tls=tls or False, name=self._identity.worker_id
             )
 
-        await Timetable(self._app.definitions, connect, self._clock).run(self._rng)
+        await PeriodicSubmitter(self._app.definitions, connect, self._clock).run(self._rng)
 
-    def _make_lanes(self) -> Mapping[str, Lane]:
+    def _make_lanes(self) -> Mapping[str, Executor]:
         """The loop always, for the start-up hooks run on it; the others when a task needs them."""
         kinds = {definition.lane for definition in self._registry.values()}
         finished = self._consumer.finished
-        lanes: dict[str, Lane] = {"async": LoopLane(self._app, self._loop, finished)}
+        lanes: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished)}
         if "thread" in kinds:
-            lanes["thread"] = ThreadLane(self._app, self._loop, finished)
+            lanes["thread"] = ThreadExecutor(self._app, self._loop, finished)
         if "process" in kinds:
             if not self._options.app_path:
                 raise BadRequest(
                     "tasks of kind 'process' need the app's path, MODULE:APP: their children import it"
                 )
             options = self._options
-            lanes["process"] = ProcessLane(
+            lanes["process"] = ProcessExecutor(
                 options.app_path, options.kind, options.concurrency, self._loop, finished
             )
         return lanes
@@ -260,19 +260,19 @@ class Worker:
         self._uplink.set_capacity(0)
         grace_ends = self._loop.time() + self._options.grace_s
         await self._finish_runs(grace_ends)
-        seen = Backlog()
+        seen = SendBufferProbe()
         while self._settler.count:
             self._settled.clear()
-            self._uplink.gets_on(seen)  # how far they are now, for the second look
+            self._uplink.is_progressing(seen)  # how far they are now, for the second look
             try:
                 await asyncio.wait_for(self._settled.wait(), SETTLE_WAIT_S)
             except TimeoutError:
-                if self._uplink.gets_on(seen) and not self._hand_back_asked.is_set():
+                if self._uplink.is_progressing(seen) and not self._hand_back_asked.is_set():
                     continue
                 log.error(
                     "unsettled", "the broker did not take the last endings", endings=self._settler.count
                 )
-                self._exit_code = EXIT_AGAIN
+                self._exit_code = EXIT_RESTART
                 return
             # The broker may have handed out more before it heard of the drain: that has the grace too. What comes after the grace goes
             # back with the goodbye.
@@ -309,7 +309,7 @@ class Worker:
         """Drain once nothing runs and the broker, asked, has nothing more."""
         is_empty = False
         while not is_empty:
-            await asyncio.sleep(BURST_LOOK_S)
+            await asyncio.sleep(BURST_POLL_S)
             if self._uplink.is_registered and not self._consumer.running and not self._settler.count:
                 delivered = self._delivered
                 is_empty = await self._uplink.caught_up() and delivered == self._delivered
@@ -322,25 +322,25 @@ class Worker:
     def _on_settled(self) -> None:
         self._settled.set()
 
-    def _on_lost(self, keys: list[Key]) -> None:
-        self._consumer.lose(keys)
+    def _on_lost(self, keys: list[LeaseKey]) -> None:
+        self._consumer.on_leases_lost(keys)
 
     def _on_exhausted(self) -> None:
         if not self._drain_asked.is_set():
             log.critical(
                 "exhausted", f"{ABANDONED_MAX} handlers had to be abandoned; this process needs a fresh start"
             )
-            self._exit_code = EXIT_AGAIN
+            self._exit_code = EXIT_RESTART
             self.drain()
 
     async def _open_metrics(self) -> None:
         if self._options.metrics_port is None:
             return
         # The library costs 100 ms of start: only for those who want metrics.
-        from tq.exposition import MetricsDoor
+        from tq.exposition import MetricsServer
         from tq.worker.metrics import WorkerMetrics
 
-        self._metrics = MetricsDoor(WorkerMetrics(lambda: self.counts, self._consumer).registry)
+        self._metrics = MetricsServer(WorkerMetrics(lambda: self.counts, self._consumer).registry)
         _, port = await self._metrics.open(METRICS_HOST, self._options.metrics_port)
         log.info("metrics", f"metrics at http://{METRICS_HOST}:{port}/metrics", port=port)
 
@@ -363,12 +363,12 @@ def _exit_code_of(failure: BaseException | None) -> int:
     return EXIT_FAILED
 
 
-def _identity(registry: Mapping[str, Definition], options: WorkerOptions) -> Identity:
+def _identity(registry: Mapping[str, Definition], options: WorkerOptions) -> WorkerIdentity:
     if not registry:
         raise BadRequest("the app has no tasks; is the module that defines them imported?")
     named = {definition.options.queue for definition in registry.values()} | {DEFAULT_QUEUE}
     host, pid = socket.gethostname(), os.getpid()
-    return Identity(
+    return WorkerIdentity(
         session_id=ids.new_id(),
         worker_id=options.worker_id or f"{host}-{pid}",
         queues=options.queues or tuple(sorted(named)),

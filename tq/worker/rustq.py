@@ -29,7 +29,7 @@ from tq.worker.app import App
 from tq.worker.control import Fatal
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker
 from tq.worker.runtime import WorkerOptions as RuntimeOptions
-from tq.worker.uplink import Dialing
+from tq.worker.uplink import ConnectOptions
 
 STATUSES = {
     State.SCHEDULED: JobStatus.PENDING,
@@ -98,7 +98,7 @@ class BrokerEngine:
             return None
 
     def worker(self, handlers: Handlers, options: WorkerOptions) -> BrokerWorker:
-        dialing = Dialing(parse_addresses(self._address), self._api_key or "", self._tls)
+        dialing = ConnectOptions(parse_addresses(self._address), self._api_key or "", self._tls)
         return BrokerWorker(handlers, options, dialing, self._queue)
 
     async def close(self) -> None:
@@ -108,7 +108,9 @@ class BrokerEngine:
 class BrokerWorker:
     """See `tq.client.rustq.engine.WorkerEngine`. A `Worker` does the work; async handlers run on the caller's loop."""
 
-    def __init__(self, handlers: Handlers, options: WorkerOptions, dialing: Dialing, queue: str) -> None:
+    def __init__(
+        self, handlers: Handlers, options: WorkerOptions, dialing: ConnectOptions, queue: str
+    ) -> None:
         self._handlers = handlers
         self._dialing = dialing
         self._options = RuntimeOptions(
@@ -127,7 +129,7 @@ class BrokerWorker:
         try:
             exit_code = await asyncio.shield(running)
         except asyncio.CancelledError:
-            worker.hand_back()
+            worker.stop_now()
             await running
             raise
         if exit_code == EXIT_REFUSED:
@@ -145,8 +147,8 @@ class BrokerWorker:
         if self._worker is not None:
             now = self._worker.counts
             counts.active_tasks, counts.reconnects = now.running, now.reconnects
-            counts.completed, counts.handed_back = now.completed, now.handed_back
-            counts.retried, counts.set_aside = now.retried, now.failed_for_good
+            counts.completed, counts.handed_back = now.completed, now.requeued
+            counts.retried, counts.set_aside = now.retried, now.dead_lettered
         counts.available_slots = counts.max_concurrency - counts.active_tasks
         return counts
 

@@ -11,10 +11,10 @@ from tq.config import WorkerSection
 from tq.worker.app import App
 from tq.worker.definition import Kind
 from tq.worker.runtime import WorkerOptions
-from tq.worker.uplink import Dialing
+from tq.worker.uplink import ConnectOptions
 
 
-def options_of(section: WorkerSection, app_path: str) -> WorkerOptions:
+def worker_options(section: WorkerSection, app_path: str) -> WorkerOptions:
     """How the worker works. app_path: MODULE:APP, for the children of the process lane."""
     return WorkerOptions(
         concurrency=section.concurrency,
@@ -29,12 +29,12 @@ def options_of(section: WorkerSection, app_path: str) -> WorkerOptions:
     )
 
 
-def dialing_of(section: WorkerSection, app: App) -> Dialing:
+def connect_options(section: WorkerSection, app: App) -> ConnectOptions:
     """Where it connects and how: as configured, and for the rest as the App's own clients do. Raises BadRequest for an
     address or certificate that cannot be used."""
     own = app.dialing()
     tls = _tls(section) or own["tls"]
-    return Dialing(
+    return ConnectOptions(
         parse_addresses(section.broker_addrs or own["addresses"]),
         section.api_key or own["api_key"] or "",
         client_context() if tls is True else tls or None,

@@ -29,17 +29,17 @@ SETTLE_WAIT_S = 30.0
 BYTES_PER_S_MIN = 4 * 1024
 """But not while it may still be on its way: as slowly as this a broker takes in a frame."""
 
-Key = tuple[bytes, int]
+LeaseKey = tuple[bytes, int]
 """(task_id, token)"""
 
 
-class Wire(Protocol):
+class Requester(Protocol):
     """The one thing wanted of a link."""
 
     def request(self, request: Request, deadline: float = ...) -> asyncio.Future[Reply]: ...
 
 
-class Settler:
+class ResultSender:
     """Bounded by the worker's slots: a task whose ending waits here still holds its credit at the broker."""
 
     def __init__(
@@ -49,13 +49,13 @@ class Settler:
         self._loop = loop
         self._rng = rng
         self._on_empty = on_empty
-        self._wire: Wire | None = None
+        self._wire: Requester | None = None
         self._waiting: deque[SettleItem] = deque()
         self._under_way: list[SettleItem] = []
         self._flush_due = False
         self._failures = 0
         self._alone = 0
-        self._untold: set[Key] = set()
+        self._untold: set[LeaseKey] = set()
         """Sent before, and the answer did not come: the broker may have them."""
         self.settled = 0
         self.lost = 0
@@ -65,7 +65,7 @@ class Settler:
         """Endings not answered for."""
         return len(self._waiting) + len(self._under_way)
 
-    def keys(self) -> Iterable[Key]:
+    def keys(self) -> Iterable[LeaseKey]:
         """Of every ending not answered for."""
         return [(item.task_id, item.token) for item in (*self._under_way, *self._waiting)]
 
@@ -74,7 +74,7 @@ class Settler:
         self._waiting.append(item)
         self._flush_soon()
 
-    def connect(self, wire: Wire) -> None:
+    def connect(self, wire: Requester) -> None:
         """The session is registered over this link: send what waits."""
         self._wire = wire
         self._failures = 0
@@ -84,7 +84,7 @@ class Settler:
         """The link is gone. What was under way comes back by its future."""
         self._wire = None
 
-    def forget(self, lost: set[Key]) -> None:
+    def discard(self, lost: set[LeaseKey]) -> None:
         """The broker gave these to others; nobody wants to hear how they ended here."""
         for item in self._waiting.copy():
             if (item.task_id, item.token) in lost:

@@ -11,25 +11,25 @@ import os
 import signal
 import threading
 
-ENDS = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _fork = threading.local()
 """mask: what the forking thread had blocked before."""
 
 
-def end_forks_as_usual() -> None:
+def reset_signals_after_fork() -> None:
     """From now on a process that is forked ends by SIGTERM and SIGINT. To be called once."""
     os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_begin_anew)
 
 
-def overhear() -> None:
+def ignore_stop_signals() -> None:
     """Do nothing at either, and let no system call end early for it. On the main thread."""
-    for number in ENDS:
+    for number in STOP_SIGNALS:
         signal.signal(number, lambda number, frame: None)
         signal.siginterrupt(number, False)
 
 
 def _hold() -> None:
-    _fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, ENDS)
+    _fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
 
 def _let_go() -> None:

@@ -31,26 +31,26 @@ log = get_logger("worker")
 
 LEAD_MS = 15_000
 """So long before a moment the run after it is submitted: whoever stops right at the moment leaves no gap."""
-NAP_S = 30.0
+SLEEP_S_MAX = 30.0
 """Longest time without a look at the clock, which may be set meanwhile."""
-SPREAD_S = 5.0
+JITTER_S = 5.0
 """Workers do not all come at once."""
 RETRY_S = 5.0
 _NO_ARGUMENTS = pack_arguments((), {}, of="a periodic task")
 _RUNS = uuid.UUID("6f1d9a3e-6c0b-5d0e-9a53-3f5a5b1c7e42")
 
 
-class Entry:
+class PeriodicTask:
     """One periodic task. kept_ms: the moment of the last run that the broker has; 0 = it is not known."""
 
     def __init__(self, definition: Definition, cron: Cron) -> None:
         self.definition = definition
         self.cron = cron
-        self.kept_ms = 0
+        self.submitted_until_ms = 0
 
     def missing(self, now_ms: int) -> list[int]:
         """The moments whose runs the broker has to get now."""
-        found = [self.kept_ms or now_ms]
+        found = [self.submitted_until_ms or now_ms]
         while found[-1] <= now_ms + LEAD_MS:
             due_ms = self.cron.after(found[-1])
             # Of those that were missed the last one is made up for.
@@ -58,12 +58,12 @@ class Entry:
         return found[1:]
 
 
-class Timetable:
+class PeriodicSubmitter:
     def __init__(
         self, definitions: Iterable[Definition], connect: Callable[[], AsyncClient], clock: Clock
     ) -> None:
         """definitions: those with a `cron` are kept. connect: makes a client, which is closed after each use."""
-        self._entries = [Entry(each, each.cron) for each in definitions if each.cron is not None]
+        self._entries = [PeriodicTask(each, each.cron) for each in definitions if each.cron is not None]
         self._connect = connect
         self._clock = clock
         self._looked_ms = 0
@@ -72,15 +72,15 @@ class Timetable:
     async def run(self, rng: random.Random) -> None:
         """Until cancelled."""
         while True:
-            wait_s = await self.look()
-            await asyncio.sleep(min(wait_s, NAP_S) + rng.uniform(0, SPREAD_S))
+            wait_s = await self.submit_due()
+            await asyncio.sleep(min(wait_s, SLEEP_S_MAX) + rng.uniform(0, JITTER_S))
 
-    async def look(self) -> float:
+    async def submit_due(self) -> float:
         """Submit what the broker has not got yet; in how many seconds there is more to do."""
         now_ms = self._clock.now_ms()
         if now_ms < self._looked_ms:
             for entry in self._entries:  # the clock was set back
-                entry.kept_ms = 0
+                entry.submitted_until_ms = 0
         self._looked_ms = now_ms
         missing = [(entry, due_ms) for entry in self._entries for due_ms in entry.missing(now_ms)]
         if missing:
@@ -95,11 +95,11 @@ class Timetable:
                     log.warning("timetable", text, code=error.code)
                 return RETRY_S
             for entry, due_ms in missing:
-                entry.kept_ms = due_ms
+                entry.submitted_until_ms = due_ms
         self._said = ""
-        return max((min(entry.kept_ms for entry in self._entries) - LEAD_MS - now_ms) / 1000, 0)
+        return max((min(entry.submitted_until_ms for entry in self._entries) - LEAD_MS - now_ms) / 1000, 0)
 
-    def _task(self, entry: Entry, due_ms: int) -> Task:
+    def _task(self, entry: PeriodicTask, due_ms: int) -> Task:
         definition = entry.definition
         options = definition.options.at(due_ms).merged({"metadata": {"cron": str(entry.cron)}})
         run_id = ids.to_text(uuid.uuid5(_RUNS, f"{definition.name} {options.queue} {due_ms}").bytes)

@@ -14,23 +14,23 @@ from tq.clock import Clock
 from tq.errors import LeaseLost
 from tq.protocol.limits import BATCH_ITEMS_MAX
 from tq.verbs import SETTLED_OK, Delivery, Extend, Heartbeat, Reply, Settled
-from tq.worker.settler import Key, Wire
+from tq.worker.settler import LeaseKey, Requester
 
 
-class Upkeep:
+class HeartbeatSender:
     """The Reporter of this process's tasks. `report_progress` and `request_extension` come from any thread, the rest
     runs on the main loop."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, clock: Clock, on_lost: Callable[[list[Key]], None]
+        self, loop: asyncio.AbstractEventLoop, clock: Clock, on_lost: Callable[[list[LeaseKey]], None]
     ) -> None:
         """on_lost: told which leases were found to be lost."""
         self._loop = loop
         self._clock = clock
         self._on_lost = on_lost
-        self._wire: Wire | None = None
+        self._wire: Requester | None = None
         self._progress: dict[bytes, tuple[int, str]] = {}
-        self._deadlines: dict[Key, int] = {}
+        self._deadlines: dict[LeaseKey, int] = {}
         self._process = psutil.Process(os.getpid())
         self._process.cpu_percent()  # the first call only sets the mark the next one measures from
 
@@ -45,7 +45,7 @@ class Upkeep:
 
     # ------------------------------------------------------------ on the main loop
 
-    def connect(self, wire: Wire) -> None:
+    def connect(self, wire: Requester) -> None:
         """The session is registered over this link: repeat the deadlines that are to come."""
         self._wire = wire
         self._send_deadlines()
@@ -53,14 +53,14 @@ class Upkeep:
     def disconnect(self) -> None:
         self._wire = None
 
-    def forget(self, key: Key) -> None:
+    def discard(self, key: LeaseKey) -> None:
         """This run has ended."""
         if self._progress:
             self._progress.pop(key[0], None)
         if self._deadlines:
             self._deadlines.pop(key, None)
 
-    def beat(self, wire: Wire, running: int, deadline: float) -> asyncio.Future[Reply]:
+    def send_heartbeat(self, wire: Requester, running: int, deadline: float) -> asyncio.Future[Reply]:
         """Send one heartbeat, with the progress told since the last one. deadline: on the loop's clock."""
         told: list[tuple[bytes, int, str]] = []
         while self._progress and len(told) < BATCH_ITEMS_MAX:
@@ -76,7 +76,7 @@ class Upkeep:
             deadline,
         )
 
-    def _extend(self, key: Key, ms: int) -> None:
+    def _extend(self, key: LeaseKey, ms: int) -> None:
         self._deadlines[key] = self._clock.monotonic_ms() + ms
         self._send_deadlines()
 
@@ -88,7 +88,7 @@ class Upkeep:
         items = tuple((*key, max(1, deadline_ms - now_ms)) for key, deadline_ms in sent.items())
         self._wire.request(Extend(items)).add_done_callback(lambda done: self._extended(sent, done))
 
-    def _extended(self, sent: dict[Key, int], future: asyncio.Future[Reply]) -> None:
+    def _extended(self, sent: dict[LeaseKey, int], future: asyncio.Future[Reply]) -> None:
         if future.cancelled():
             return
         error = future.exception()

@@ -12,9 +12,9 @@ import ssl
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
-from tq.client.backlog import Backlog
-from tq.client.link import Link
-from tq.client.routing import Address, Rotation, back_off_s
+from tq.client.backlog import SendBufferProbe
+from tq.client.link import ClientConnection
+from tq.client.routing import Address, NodeSelector, back_off_s
 from tq.errors import NotLeader, Outcome, OutcomeUnknown, TqError
 from tq.logs import get_logger
 from tq.protocol.limits import BATCH_ITEMS_MAX
@@ -32,21 +32,21 @@ from tq.verbs import (
     Reply,
     SetCapacity,
 )
-from tq.worker.settler import Key, Wire
+from tq.worker.settler import LeaseKey, Requester
 
 log = get_logger("worker")
 
-REGISTER_WAIT_S = 10.0
+REGISTER_TIMEOUT_S = 10.0
 """An election fits; a node that does not answer within it is left for another."""
-MISSED_BEATS_MAX = 2
+MISSED_HEARTBEATS_MAX = 2
 """A heartbeat unanswered for so many intervals: the connection is dead, whatever TCP thinks."""
-GOODBYE_WAIT_S = 2.0
+DEREGISTER_TIMEOUT_S = 2.0
 PING_S, PING_ANSWER_S = 1.5, 2.0
 """Where there are other nodes to go to: how often a silent one is asked whether it is still there, and how long it has
 to answer. Together well within the grace in which another leader keeps this worker's leases."""
 
 
-class Identity(NamedTuple):
+class WorkerIdentity(NamedTuple):
     """Who registers. session_id: new for each start of the process, so that no two starts are ever confused."""
 
     session_id: bytes
@@ -59,7 +59,7 @@ class Identity(NamedTuple):
     version: str
 
 
-class Dialing(NamedTuple):
+class ConnectOptions(NamedTuple):
     """Where to connect and how."""
 
     addresses: tuple[Address, ...]
@@ -67,14 +67,14 @@ class Dialing(NamedTuple):
     tls: ssl.SSLContext | None
 
 
-class Session(Protocol):
+class ConnectionListener(Protocol):
     """What the uplink serves: the worker."""
 
-    def holds(self) -> list[Key]: ...
+    def held_leases(self) -> list[LeaseKey]: ...
 
-    def on_registered(self, wire: Wire, lost: list[Key]) -> None: ...
+    def on_registered(self, wire: Requester, lost: list[LeaseKey]) -> None: ...
 
-    def on_link_lost(self) -> None: ...
+    def on_disconnected(self) -> None: ...
 
     def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None: ...
 
@@ -82,25 +82,30 @@ class Session(Protocol):
 
     def on_drain(self, push: Drain) -> None: ...
 
-    def beat(self, wire: Wire, deadline: float) -> asyncio.Future[Reply]: ...
+    def send_heartbeat(self, wire: Requester, deadline: float) -> asyncio.Future[Reply]: ...
 
 
-class Uplink:
+class BrokerConnection:
     def __init__(
-        self, identity: Identity, dialing: Dialing, capacity: int, session: Session, rng: random.Random
+        self,
+        identity: WorkerIdentity,
+        dialing: ConnectOptions,
+        capacity: int,
+        session: ConnectionListener,
+        rng: random.Random,
     ) -> None:
         self._identity = identity
         self._dialing = dialing
         self._capacity = capacity
         self._session = session
         self._rng = rng
-        self._rotation = Rotation(dialing.addresses)
-        self._link: Link | None = None
+        self._rotation = NodeSelector(dialing.addresses)
+        self._link: ClientConnection | None = None
         self._lost: asyncio.Future[TqError] | None = None
         self._has_registered = False
         self._is_leaving = False
         self._pause_s = 0.0
-        self._seen = Backlog()
+        self._seen = SendBufferProbe()
         self._gets_on = False
         self._redirects = 0
         self.reconnects = 0
@@ -123,13 +128,13 @@ class Uplink:
             if self._is_leaving:
                 return
             log.warning("disconnected", f"{reason.text}; running tasks go on", address=str(address))
-            self._session.on_link_lost()
+            self._session.on_disconnected()
             await asyncio.sleep(self._pause_s)
             self._pause_s = 0.0
 
-    def gets_on(self, seen: Backlog) -> bool:
+    def is_progressing(self, seen: SendBufferProbe) -> bool:
         """Whether what is on its way to the broker, or from there, has moved since `seen` was asked with last."""
-        return self._link is not None and self._link.gets_on(seen)
+        return self._link is not None and self._link.is_progressing(seen)
 
     def set_capacity(self, capacity: int) -> None:
         """Tell the broker, now or with the next registration."""
@@ -153,23 +158,23 @@ class Uplink:
             return False
         return link is self._link
 
-    async def say_goodbye(self) -> None:
+    async def deregister(self) -> None:
         """Deregister: what is still held goes back uncharged. Waits at most GOODBYE_WAIT_S."""
         self._is_leaving = True
         link, self._link = self._link, None
         if link is None:
             return
         with suppress(TqError, TimeoutError):
-            async with asyncio.timeout(GOODBYE_WAIT_S):
+            async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
                 await link.request(Deregister())
         link.close()
         await link.wait_closed()
 
     # ------------------------------------------------------------ one connection
 
-    async def _register(self, address: Address) -> Link:
+    async def _register(self, address: Address) -> ClientConnection:
         lost: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
-        link = await Link.open(
+        link = await ClientConnection.open(
             address,
             role="worker",
             token=self._dialing.api_key,
@@ -179,9 +184,9 @@ class Uplink:
             on_closed=lambda error: None if lost.done() else lost.set_result(error),
         )
         identity = self._identity
-        holds, capacity = self._session.holds(), self._capacity
+        holds, capacity = self._session.held_leases(), self._capacity
         try:
-            async with asyncio.timeout(REGISTER_WAIT_S):
+            async with asyncio.timeout(REGISTER_TIMEOUT_S):
                 reply = await link.request(
                     Register(
                         session_id=identity.session_id,
@@ -208,9 +213,11 @@ class Uplink:
             self.set_capacity(self._capacity)  # it was changed while nobody could be told
         return link
 
-    def _on_registered(self, link: Link, lost: asyncio.Future[TqError], reply: Registered) -> None:
+    def _on_registered(
+        self, link: ClientConnection, lost: asyncio.Future[TqError], reply: Registered
+    ) -> None:
         self._link, self._lost = link, lost
-        self._rotation.worked()
+        self._rotation.connected()
         self._redirects = 0
         event = "reconnected" if self._has_registered else "ready"
         self.reconnects += self._has_registered
@@ -226,7 +233,7 @@ class Uplink:
         )
         self._session.on_registered(link, list(reply.lost))
 
-    async def _stay(self, link: Link) -> TqError:
+    async def _stay(self, link: ClientConnection) -> TqError:
         """Beat until the link is lost; says why it was."""
         assert self._lost is not None
         interval_s = self._identity.heartbeat_ms / 1000
@@ -238,17 +245,17 @@ class Uplink:
                 await asyncio.wait([self._lost], timeout=look_s)
                 if self._lost.done():
                     return self._lost.result()
-                self._gets_on = link.gets_on(self._seen)
+                self._gets_on = link.is_progressing(self._seen)
                 if loop.time() + look_s / 2 < beat_at:
                     self._ping(link, loop.time() + PING_ANSWER_S)
                     continue
                 beat_at = loop.time() + interval_s
-                beat = self._session.beat(link, loop.time() + MISSED_BEATS_MAX * interval_s)
+                beat = self._session.send_heartbeat(link, loop.time() + MISSED_HEARTBEATS_MAX * interval_s)
                 beat.add_done_callback(lambda done: self._on_beat(link, done))
         finally:
             self._link = None
 
-    def _ping(self, link: Link, deadline: float) -> None:
+    def _ping(self, link: ClientConnection, deadline: float) -> None:
         """A node that does not answer may have lost the lead without knowing: look for the one that has it."""
 
         def answered(done: asyncio.Future[Reply]) -> None:
@@ -261,7 +268,7 @@ class Uplink:
 
         link.request(Ping(), deadline).add_done_callback(answered)
 
-    def _on_beat(self, link: Link, done: asyncio.Future[Reply]) -> None:
+    def _on_beat(self, link: ClientConnection, done: asyncio.Future[Reply]) -> None:
         """A beat that was refused or not answered ends the connection; the next registration sets things right."""
         error = None if done.cancelled() else done.exception()
         if error is None or not link.is_open:
@@ -271,9 +278,9 @@ class Uplink:
         log.warning("heartbeat_failed", f"the heartbeat got no good answer: {error}")
         link.close()
 
-    def _is_under_way(self, link: Link) -> bool:
+    def _is_under_way(self, link: ClientConnection) -> bool:
         """Whether an answer that stays out may be: over a slow line it waits behind a large result, or task."""
-        return self._gets_on or link.gets_on(self._seen)
+        return self._gets_on or link.is_progressing(self._seen)
 
     def _on_push(self, push: Push) -> None:
         if isinstance(push, Deliver):

@@ -14,7 +14,7 @@ from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
 from tq.broker.replication import tail
 from tq.broker.replication.journal import FAMILIES, Journal
-from tq.broker.replication.records import Link, entry_key
+from tq.broker.replication.records import EntryId, entry_key
 from tq.broker.rocksdb.files import wal_files
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged
 
@@ -107,14 +107,14 @@ def journal_holds_no_more_than_its_tail_in_memory() -> None:
     journal.sync()
     journal.append(1, b"y")
 
-    assert not journal.is_near(1)
+    assert not journal.is_cached(1)
     assert journal.entry(1).data == b"x"
 
 
 def trimming_leaves_what_a_follower_may_still_need() -> None:
     marks = tail.TrimMarks()
     for index in range(1, 3 * tail.TRAILING_ENTRIES):
-        marks.note(Link(index, 1, 0), 10)
+        marks.note(EntryId(index, 1, 0), 10)
 
     chosen = marks.take(3 * tail.TRAILING_ENTRIES)
 

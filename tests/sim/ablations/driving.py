@@ -12,23 +12,23 @@ from tests.sim.broker import Broker
 from tests.sim.reproductions import test_tq_durability, test_tq_elections, test_tq_replication
 from tq.broker.replication import library
 from tq.broker.replication.core import RaftCore
-from tq.broker.replication.leading import Leading
+from tq.broker.replication.leading import LeaderRequests
 from tq.broker.replication.membership import Membership
-from tq.broker.replication.overrides import Overrides, Raft
-from tq.broker.replication.proposals import Proposals
+from tq.broker.replication.overrides import SyncObjAdapter, SyncObjOverrides
+from tq.broker.replication.proposals import PendingProposals
 from tq.broker.replication.raft import RaftLog
-from tq.broker.replication.reads import Reads
+from tq.broker.replication.reads import PendingReads
 from tq.broker.replication.replica import Replica
-from tq.broker.replication.sending import Sender
+from tq.broker.replication.sending import Replicator
 from tq.errors import BrokerUnavailable
 
 
-def _expire_as_refused(self: Proposals, now: float) -> None:
+def _expire_as_refused(self: PendingProposals, now: float) -> None:
     for index in [index for index, waiting in self._waiting.items() if waiting.deadline <= now]:
         self._waiting.pop(index).done(BrokerUnavailable("nobody answered in time"))
 
 
-def _confirm_alone(self: Reads, majority_seq: int, applied: int) -> None:
+def _confirm_alone(self: PendingReads, majority_seq: int, applied: int) -> None:
     waiting, self._waiting = self._waiting, []
     for read in waiting:
         read.done(read.commit_index)
@@ -75,7 +75,9 @@ DRIVING = (
         "entries leave at once, not with the next heartbeat",
         (
             edited(
-                Sender, "send_all", ("(is_due or progress.next_index <= self._journal.last.index)", "is_due")
+                Replicator,
+                "send_all",
+                ("(is_due or progress.next_index <= self._journal.last.index)", "is_due"),
             ),
         ),
         Scene(test_tq_replication.test_t17_an_entry_larger_than_a_message_travels_whole),
@@ -83,19 +85,19 @@ DRIVING = (
     Ablation(
         "D5",
         "proposals under way are bounded",
-        (edited(Proposals, "is_full", ("len(self._waiting) >= PROPOSALS_MAX", "False")),),
+        (edited(PendingProposals, "is_full", ("len(self._waiting) >= PROPOSALS_MAX", "False")),),
         Scene(scenes.proposals_under_way_are_bounded),
     ),
     Ablation(
         "D6",
         "what may come back is unknown",
-        (Change(Proposals, "expire", _expire_as_refused),),
+        (Change(PendingProposals, "expire", _expire_as_refused),),
         Seeds("I11 refused and there", ("isolate", "halves"), (3, 1), BUSY, 10.0),
     ),
     Ablation(
         "D6",
         "what a snapshot skips is unknown",
-        (Change(Proposals, "skipped", _nothing),),
+        (Change(PendingProposals, "skipped", _nothing),),
         Scene(
             test_tq_durability.test_t13_what_waits_on_a_leader_whose_log_a_snapshot_replaces_ends_as_unknown
         ),
@@ -103,7 +105,7 @@ DRIVING = (
     Ablation(
         "D7",
         "a read is confirmed by a majority",
-        (Change(Reads, "confirm", _confirm_alone),),
+        (Change(PendingReads, "confirm", _confirm_alone),),
         Seeds("I14 stale read", ("isolate", "pause"), (7, 8), BUSY, 10.0),
     ),
     Ablation(
@@ -111,7 +113,9 @@ DRIVING = (
         "a leader that hears no majority steps down",
         (
             edited(
-                Raft, "__init__", ("leaderFallbackTimeout=times.election_max", "leaderFallbackTimeout=30.0")
+                SyncObjAdapter,
+                "__init__",
+                ("leaderFallbackTimeout=times.election_max", "leaderFallbackTimeout=30.0"),
             ),
         ),
         Scene(test_core.test_leader_that_hears_no_majority_steps_down_within_the_longest_timeout),
@@ -119,13 +123,13 @@ DRIVING = (
     Ablation(
         "D9",
         "a leader that hands over takes nothing more",
-        (edited(Leading, "_refusal", ("if self._handing_to:", "if False:")),),
+        (edited(LeaderRequests, "_refusal", ("if self._handing_to:", "if False:")),),
         Scene(scenes.leader_that_hands_over_takes_nothing_more),
     ),
     Ablation(
         "D9",
         "who takes over has everything",
-        (edited(Leading, "hand_over", ("and progress.match == self._journal.last.index", "")),),
+        (edited(LeaderRequests, "hand_over", ("and progress.match == self._journal.last.index", "")),),
         Scene(scenes.target_stands_when_it_has_everything_and_not_before),
     ),
     Ablation(
@@ -149,7 +153,7 @@ DRIVING = (
     Ablation(
         "O1",
         "the library reads no commands",
-        (Change(Overrides, "_SyncObj__doApplyCommand", ABSENT),),
+        (Change(SyncObjOverrides, "_SyncObj__doApplyCommand", ABSENT),),
         Scene(
             test_tq_durability.test_t6_every_entry_is_told_once_whatever_it_looks_like_to_the_library,
             by=TypeError,
@@ -158,31 +162,37 @@ DRIVING = (
     Ablation(
         "O2 Z3",
         "the library loads no dump",
-        (Change(Overrides, "_SyncObj__loadDumpFile", ABSENT),),
+        (Change(SyncObjOverrides, "_SyncObj__loadDumpFile", ABSENT),),
         Scene(scenes.library_loads_no_dump),
     ),
     Ablation(
         "O3",
         "the library does not stand by itself",
-        (Change(Overrides, "_SyncObj__connectedToAnyone", ABSENT),),
+        (Change(SyncObjOverrides, "_SyncObj__connectedToAnyone", ABSENT),),
         Scene(test_tq_replication.test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing),
     ),
     Ablation(
         "O4",
         "the library reads no configuration",
-        (Change(Overrides, "_SyncObj__parseChangeClusterRequest", ABSENT),),
+        (Change(SyncObjOverrides, "_SyncObj__parseChangeClusterRequest", ABSENT),),
         Scene(scenes.library_reads_no_configuration),
     ),
     Ablation(
         "O5",
         "one change of members at a time",
-        (edited(Leading, "_objection", ("if self._membership.changed_at > self._applied():", "if False:")),),
+        (
+            edited(
+                LeaderRequests,
+                "_objection",
+                ("if self._membership.changed_at > self._applied():", "if False:"),
+            ),
+        ),
         Scene(test_tq_elections.test_t3_the_second_change_of_members_waits_for_the_first),
     ),
     Ablation(
         "O5",
         "two configurations that follow each other share a majority",
-        (edited(Leading, "_objection", ("if len(added) + len(removed) > 1:", "if False:")),),
+        (edited(LeaderRequests, "_objection", ("if len(added) + len(removed) > 1:", "if False:")),),
         Scene(scenes.two_voters_do_not_go_at_once),
     ),
     Ablation(
@@ -212,7 +222,7 @@ DRIVING = (
         "who votes was an observer before",
         (
             edited(
-                Leading,
+                LeaderRequests,
                 "_objection",
                 ("if node not in now.observers or not self._is_connected(node):", "if False:"),
                 ("if not self.has_caught_up(node):", "if False:"),
@@ -225,7 +235,7 @@ DRIVING = (
         "a step applies a bounded number of entries",
         (
             edited(
-                Overrides,
+                SyncObjOverrides,
                 "_SyncObj__getEntries",
                 ("min(count or APPLY_ENTRIES_MAX, APPLY_ENTRIES_MAX)", "10**9"),
             ),
@@ -255,7 +265,7 @@ DRIVING = (
         "who lost what it acknowledged gets no more",
         (
             edited(
-                Sender,
+                Replicator,
                 "on_ack",
                 ("progress.is_short = ack.next_index <= progress.match", "progress.is_short = False"),
             ),

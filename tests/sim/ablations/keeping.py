@@ -17,10 +17,10 @@ from tq.broker.replication.journal import Journal
 from tq.broker.replication.log_view import LogView
 from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.outbox import Outbox
-from tq.broker.replication.overrides import Overrides
+from tq.broker.replication.overrides import SyncObjOverrides
 from tq.broker.replication.raft import RaftLog
 from tq.broker.replication.replica import Replica
-from tq.broker.replication.sending import Sender
+from tq.broker.replication.sending import Replicator
 from tq.broker.replication.transfers import SnapshotSender
 from tq.broker.rocksdb import inspection, opening, wal
 from tq.broker.rocksdb.options import database_options
@@ -113,7 +113,7 @@ KEEPING = (
         (
             edited(
                 journal,
-                "walk",
+                "verified_entries",
                 ("if key != entry_key(last.index + 1):\n            raise", "if False:\n            raise"),
             ),
         ),
@@ -158,14 +158,14 @@ KEEPING = (
             Change(opening, "database_options", _with_default_recovery),
             edited(wal, "check_wals", ("if sequence != expected and", "if False and")),
             Change(inspection, "_compare", _accept),
-            Change(journal, "compare", _accept),
+            Change(journal, "check_sync_point", _accept),
         ),
         Scene(disk_scenes.bit_flipped_in_the_newest_log_is_refused),
     ),
     Ablation(
         "J8",
         "the witness knows how far the log was synced",
-        (Change(journal, "compare", _accept),),
+        (Change(journal, "check_sync_point", _accept),),
         Scene(disk_scenes.log_that_ends_sooner_than_it_was_synced_is_damage),
     ),
     Ablation(
@@ -188,7 +188,7 @@ KEEPING = (
         "the log is not held in memory",
         (
             edited(
-                tail.Tail,
+                tail.EntryCache,
                 "add",
                 ("while len(held) > TAIL_ENTRIES_MAX or self._bytes > TAIL_BYTES_MAX:", "while False:"),
             ),
@@ -198,7 +198,7 @@ KEEPING = (
     Ablation(
         "Z1 O9",
         "the library sends nothing by itself",
-        (Change(Overrides, "_SyncObj__sendAppendEntries", ABSENT),),
+        (Change(SyncObjOverrides, "_SyncObj__sendAppendEntries", ABSENT),),
         Scene(
             test_core.test_cluster_elects_a_leader_and_applies_everything_on_every_node_in_order,
             {"size": 3},
@@ -208,7 +208,11 @@ KEEPING = (
     Ablation(
         "Z1",
         "who waits for a snapshot is sent a heartbeat now and then",
-        (edited(Sender, "send_all", ("if not is_sent and is_due:", "for _ in range(1 if is_sent else 3):")),),
+        (
+            edited(
+                Replicator, "send_all", ("if not is_sent and is_due:", "for _ in range(1 if is_sent else 3):")
+            ),
+        ),
         Scene(
             test_tq_replication.test_t21_a_follower_that_needs_a_snapshot_while_one_is_made_hears_heartbeats_only
         ),
@@ -240,10 +244,10 @@ KEEPING = (
             edited(records, "unpack_entry", ("if zlib.crc32(", "if crc != crc and zlib.crc32(")),
             edited(
                 journal,
-                "walk",
+                "verified_entries",
                 ("if key != entry_key(last.index + 1):\n            raise", "if False:\n            raise"),
             ),
-            Change(journal, "compare", _accept),
+            Change(journal, "check_sync_point", _accept),
         ),
         Seeds("J4 damage not noticed", ("lose_end", "flip_bit"), (2,)),
     ),

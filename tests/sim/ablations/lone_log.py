@@ -13,7 +13,7 @@ from tests.sim.world import World
 from tq.broker.replication.journal import FAMILIES, Journal
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.messages import Message
-from tq.broker.replication.raft import Identity, RaftLog
+from tq.broker.replication.raft import NodeIdentity, RaftLog
 
 
 class LoneLog:
@@ -30,7 +30,7 @@ class LoneLog:
         self.fatal: list[BaseException] = []
         self.leads_at_start: bool | None = None
         self.log = RaftLog(
-            Identity("A", Configuration.of({"A": "A:1"}, {})),
+            NodeIdentity("A", Configuration.of({"A": "A:1"}, {})),
             journal,
             SimDiskThread(self.world, self.loop, self.disk, self._failed),
             self,

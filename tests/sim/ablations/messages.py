@@ -15,19 +15,19 @@ from tests.sim.schedule import LEADER, Fault
 from tq.broker.replication import handshake
 from tq.broker.replication.core import RaftCore
 from tq.broker.replication.elections import Elections
-from tq.broker.replication.guard import Guard
-from tq.broker.replication.leading import Leading
-from tq.broker.replication.peer_book import PeerBook
-from tq.broker.replication.sending import Sender
+from tq.broker.replication.guard import MessageHandler
+from tq.broker.replication.leading import LeaderRequests
+from tq.broker.replication.peer_book import PeerDisks
+from tq.broker.replication.sending import Replicator
 from tq.broker.replication.transfers import SnapshotReceiver
-from tq.broker.replication.trust import Trust
+from tq.broker.replication.trust import VoterIdentities
 
-_ON_APPEND = Guard._on_append
+_ON_APPEND = MessageHandler._on_append
 BUSY = {"latency": (0.0005, 0.03), "rate": 40.0, "nodes": 3}
 SLOW = {"latency": (0.0005, 0.1), "rate": 40.0, "nodes": 3}
 
 
-def _keep_nothing(self: Guard, append: Any) -> int:
+def _keep_nothing(self: MessageHandler, append: Any) -> int:
     """As the library does: whatever stands behind the entry a message names is cut off."""
     if append.prev_index < self._journal.last.index:
         self._truncate_from(max(append.prev_index, self._journal.base.index) + 1)
@@ -36,7 +36,7 @@ def _keep_nothing(self: Guard, append: Any) -> int:
     return self._journal.last.index
 
 
-def _believe_commit(self: Guard, peer: str, append: Any) -> None:
+def _believe_commit(self: MessageHandler, peer: str, append: Any) -> None:
     """As the library does: the leader's commit index is taken before anything is compared."""
     if self._is_heard(peer, append.term):
         self._follow(peer, append.term, min(append.commit, self._journal.last.index))
@@ -47,10 +47,10 @@ def _nothing(*_: object, **__: object) -> None:
     return None
 
 
-_ANYBODY = Change(Trust, "believes", lambda self, peer: True)
+_ANYBODY = Change(VoterIdentities, "believes", lambda self, peer: True)
 _ANY_EPOCH = edited(RaftCore, "_received", ("if epoch == self._epochs.get(peer):", "if True:"))
 _ANY_TERM = edited(
-    Guard,
+    MessageHandler,
     "_is_answer",
     ("return term == self._raft.term and self._raft.is_leader", "return self._raft.is_leader"),
 )
@@ -65,7 +65,7 @@ MESSAGES = (
     Ablation(
         "M1 ID1 ID2",
         "a node is its name and its disk",
-        (Change(PeerBook, "check", _nothing),),
+        (Change(PeerDisks, "check", _nothing),),
         Scene(test_wire.test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart),
     ),
     Ablation(
@@ -121,49 +121,49 @@ MESSAGES = (
     Ablation(
         "M3",
         "an observer deposes no leader",
-        (Change(Guard, "_follows_another", lambda self, peer: False),),
+        (Change(MessageHandler, "_follows_another", lambda self, peer: False),),
         Scene(test_guard.test_observer_neither_deposes_a_leader_nor_is_voted_for),
     ),
     Ablation(
         "M3",
         "votes come from voters",
-        (Change(Guard, "_is_voter", lambda self, peer: True),),
+        (Change(MessageHandler, "_is_voter", lambda self, peer: True),),
         Scene(test_guard.test_vote_of_one_node_counts_once_and_that_of_an_observer_never),
     ),
     Ablation(
         "M4",
         "a leader of an earlier term is not heard",
-        (edited(Guard, "_is_heard", ("if term < self._raft.term:", "if False:")),),
+        (edited(MessageHandler, "_is_heard", ("if term < self._raft.term:", "if False:")),),
         Scene(test_guard.test_older_term_is_told_so_and_changes_nothing),
     ),
     Ablation(
         "M4",
         "two leaders of one term stop the node",
-        (edited(Guard, "_is_heard", ("if term == self._raft.term:", "if False:")),),
+        (edited(MessageHandler, "_is_heard", ("if term == self._raft.term:", "if False:")),),
         Scene(test_guard.test_two_leaders_of_one_term_stop_the_node),
     ),
     Ablation(
         "M4",
         "terms within a message do not go back",
-        (edited(Guard, "_keep", ("if not term <= entry_term <= append.term:", "if False:")),),
+        (edited(MessageHandler, "_keep", ("if not term <= entry_term <= append.term:", "if False:")),),
         Scene(test_guard.test_entries_whose_terms_go_back_or_ahead_of_the_leaders_stop_the_node),
     ),
     Ablation(
         "M4",
         "what stands before must be the same",
-        (Change(Guard, "_mismatch", lambda self, append: 0),),
+        (Change(MessageHandler, "_mismatch", lambda self, append: 0),),
         Seeds("I2 log matching", ("isolate", "halves"), (4,), BUSY),
     ),
     Ablation(
         "M4",
         "a conflict is answered with the first entry of its term",
-        (edited(Guard, "_mismatch", ("while previous - 1 > commit and", "while False and")),),
+        (edited(MessageHandler, "_mismatch", ("while previous - 1 > commit and", "while False and")),),
         Scene(test_guard.test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round),
     ),
     Ablation(
         "M4",
         "a leader that names a committed entry with another term stops the node",
-        (edited(Guard, "_mismatch", ("if previous <= commit:", "if False:")),),
+        (edited(MessageHandler, "_mismatch", ("if previous <= commit:", "if False:")),),
         Scene(
             test_guard.test_leader_that_contradicts_a_committed_entry_stops_the_node,
             {"previous": 3, "entries": [], "prev_term": 2},
@@ -172,7 +172,7 @@ MESSAGES = (
     Ablation(
         "M4",
         "a committed entry is never cut",
-        (edited(Guard, "_keep", ("if index <= self._raft.commit_index:", "if False:")),),
+        (edited(MessageHandler, "_keep", ("if index <= self._raft.commit_index:", "if False:")),),
         Scene(
             test_guard.test_leader_that_contradicts_a_committed_entry_stops_the_node,
             {"previous": 2, "entries": [(2, b"other")], "prev_term": None},
@@ -181,37 +181,41 @@ MESSAGES = (
     Ablation(
         "M4",
         "equal index and term with another content stop the node",
-        (edited(Guard, "_mismatch", ("if held.crc != append.prev_crc:", "if False:")),),
+        (edited(MessageHandler, "_mismatch", ("if held.crc != append.prev_crc:", "if False:")),),
         Scene(test_guard.test_same_term_and_another_content_stops_the_node),
     ),
     Ablation(
         "M4",
         "what agrees is kept",
-        (Change(Guard, "_keep", _keep_nothing),),
+        (Change(MessageHandler, "_keep", _keep_nothing),),
         Seeds("I6 committed entry cut", ("reset", "flap"), (2, 1, 3), SLOW),
     ),
     Ablation(
         "M4",
         "commit never passes what is proven equal",
-        (Change(Guard, "_on_append", _believe_commit),),
+        (Change(MessageHandler, "_on_append", _believe_commit),),
         Seeds("raised:BrokenCluster", ("isolate", "halves"), (5,), BUSY),
     ),
     Ablation(
         "M5",
         "a rejection from before counts no more",
-        (edited(Sender, "on_ack", ("if ack.is_reject and ack.seq >= progress.fence:", "if ack.is_reject:")),),
+        (
+            edited(
+                Replicator, "on_ack", ("if ack.is_reject and ack.seq >= progress.fence:", "if ack.is_reject:")
+            ),
+        ),
         Scene(scenes.rejection_from_before_a_match_changes_nothing),
     ),
     Ablation(
         "M5",
         "the next entry to send never goes back by an older answer",
-        (edited(Sender, "on_ack", ("max(progress.next_index, match + 1)", "match + 1")),),
+        (edited(Replicator, "on_ack", ("max(progress.next_index, match + 1)", "match + 1")),),
         Scene(scenes.match_of_an_older_message_sends_nothing_twice),
     ),
     Ablation(
         "M5",
         "a follower that claims more than there is stops the leader",
-        (edited(Sender, "on_ack", ("if match > self._journal.last.index:", "if False:")),),
+        (edited(Replicator, "on_ack", ("if match > self._journal.last.index:", "if False:")),),
         Scene(test_guard.test_answer_that_claims_more_than_the_log_holds_stops_the_node),
     ),
     Ablation(
@@ -264,7 +268,7 @@ MESSAGES = (
         "an answer of a higher term deposes",
         (
             edited(
-                Guard,
+                MessageHandler,
                 "_is_answer",
                 ("if term > self._raft.term and self._is_member(peer):", "if False:"),
             ),
@@ -283,7 +287,7 @@ MESSAGES = (
     Ablation(
         "M8",
         "a snapshot of what is committed is not taken",
-        (edited(Guard, "_on_snapshot_chunk", ("if chunk.last_index <= commit:", "if False:")),),
+        (edited(MessageHandler, "_on_snapshot_chunk", ("if chunk.last_index <= commit:", "if False:")),),
         Scene(test_tq_replication.test_t20_a_snapshot_of_what_is_committed_changes_nothing),
     ),
     Ablation(
@@ -291,7 +295,7 @@ MESSAGES = (
         "a piece of a snapshot commits nothing",
         (
             edited(
-                Guard,
+                MessageHandler,
                 "_on_snapshot_chunk",
                 ("chunk.term, 0)", "chunk.term, self._journal.last.index)"),
             ),
@@ -301,7 +305,7 @@ MESSAGES = (
     Ablation(
         "M8",
         "the log stands still while a snapshot is installed",
-        (edited(Guard, "_on_append", ("if self._snapshots_in.is_installing:", "if False:")),),
+        (edited(MessageHandler, "_on_append", ("if self._snapshots_in.is_installing:", "if False:")),),
         Scene(scenes.log_stands_still_while_a_snapshot_is_installed),
     ),
     Ablation(
@@ -313,7 +317,7 @@ MESSAGES = (
     Ablation(
         "M9",
         "entries are taken by the leader only",
-        (edited(Leading, "_refusal", ("if not self._raft.is_leader:", "if False:")),),
+        (edited(LeaderRequests, "_refusal", ("if not self._raft.is_leader:", "if False:")),),
         Scene(test_core.test_followers_refuse_proposals_and_name_the_leader),
     ),
 )

@@ -10,7 +10,7 @@ from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.messages import (
     Ack,
     Append,
-    Beat,
+    LeaderHeartbeat,
     PreVote,
     PreVoteRequest,
     TermNotice,
@@ -118,7 +118,7 @@ def what_arrived_is_heard_before_time_is_looked_at() -> None:
     node.hear("L", append(1, 1, LINKS[0], []))
 
     node.now = node.core.next_due + 0.01
-    node.hear("L", Beat(1, 2, 0))
+    node.hear("L", LeaderHeartbeat(1, 2, 0))
 
     assert not node.sent(PreVoteRequest)
 
@@ -128,7 +128,10 @@ def deposed_leader_waits_a_whole_timeout() -> None:
     for _ in range(5):
         node.wait(0.5)
         node.hear(
-            "F", Ack(node.core.status.term, node.sent(Beat)[-1].seq, 1, is_match=False, is_reject=False)
+            "F",
+            Ack(
+                node.core.status.term, node.sent(LeaderHeartbeat)[-1].seq, 1, is_match=False, is_reject=False
+            ),
         )
     assert node.core.is_leader
     node.hear("F", TermNotice(node.core.status.term + 1))

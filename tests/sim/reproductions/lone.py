@@ -11,18 +11,18 @@ from tq.broker.replication.core import RaftCore
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.messages import Ack, Append, Message, PreVote, PreVoteRequest, SnapshotChunk, Vote
-from tq.broker.replication.ports import RaftTimes, SnapshotInfo
-from tq.broker.replication.records import BEGINNING, Link, pack_entry
+from tq.broker.replication.ports import RaftTimeouts, SnapshotInfo
+from tq.broker.replication.records import LOG_START, EntryId, pack_entry
 from tq.errors import TqError
 
-TIMES = RaftTimes()
+TIMES = RaftTimeouts()
 STEP_SECONDS = 0.05
 STEPS_MAX = 200
 Kind = TypeVar("Kind")
 Ended = int | TqError
 
 
-def chain(*entries: tuple[int, bytes], base: Link = BEGINNING) -> list[Link]:
+def chain(*entries: tuple[int, bytes], base: EntryId = LOG_START) -> list[EntryId]:
     """The links of entries (term, data) behind base, base first."""
     links = [base]
     for term, data in entries:
@@ -31,12 +31,12 @@ def chain(*entries: tuple[int, bytes], base: Link = BEGINNING) -> list[Link]:
 
 
 def append(
-    term: int, seq: int, previous: Link, entries: list[tuple[int, bytes]], *, commit: int = 0
+    term: int, seq: int, previous: EntryId, entries: list[tuple[int, bytes]], *, commit: int = 0
 ) -> Append:
     return Append(term, seq, previous.index, previous.term, previous.crc, commit, tuple(entries))
 
 
-def chunk(term: int, seq: int, link: Link, whole: bytes, data: bytes, *, offset: int = 0) -> SnapshotChunk:
+def chunk(term: int, seq: int, link: EntryId, whole: bytes, data: bytes, *, offset: int = 0) -> SnapshotChunk:
     """A piece of a snapshot that ends with `link` and consists of `whole`."""
     digest = sha256(whole).digest()
     return SnapshotChunk(term, seq, link.index, link.term, link.crc, len(whole), digest, b"", offset, data)
@@ -115,7 +115,7 @@ class Lone:
     def on_commit(self, index: int, data: bytes) -> None:
         self.told.append((index, data))
 
-    def on_installed(self, link: Link) -> None:
+    def on_installed(self, link: EntryId) -> None:
         """The copies know."""
 
     def on_role(self, role: str, leader: str, term: int) -> None:

@@ -12,7 +12,7 @@ from tests.sim.reproductions.lone import Lone, append, chain, chunk
 from tq.broker.replication.journal import FAMILIES, Journal
 from tq.broker.replication.memory_journal import MemoryJournal
 from tq.broker.replication.messages import unpack_message
-from tq.broker.replication.records import Link, entry_key
+from tq.broker.replication.records import EntryId, entry_key
 from tq.errors import OutcomeUnknown, ProtocolError, StoreDamaged
 
 ENTRIES = [(1, b"%d" % number) for number in range(10)]
@@ -55,7 +55,7 @@ def test_t9_a_snapshot_that_cannot_be_read_never_takes_the_place_of_the_state() 
 def test_t9_state_and_log_that_do_not_meet_keep_the_node_from_starting() -> None:
     journal = MemoryJournal()
     journal.set_term(3, "")
-    journal.reset(Link(50, 3, 1))
+    journal.reset(EntryId(50, 3, 1))
 
     with pytest.raises(StoreDamaged, match="what was between is lost"):
         Lone("F", "LG", journal=journal)
@@ -78,7 +78,7 @@ def test_t10_a_crash_while_the_log_is_trimmed_loses_nothing_of_its_end() -> None
 def test_t11_numbers_of_entries_have_eight_bytes() -> None:
     disk = database()
     journal = journal_on(disk)
-    journal.reset(Link(2**40, 1, 7))
+    journal.reset(EntryId(2**40, 1, 7))
 
     journal.append(1, b"x")
     journal.sync()
@@ -128,7 +128,7 @@ def test_t13_what_waits_on_a_leader_whose_log_a_snapshot_replaces_ends_as_unknow
     node.lead("F")
     ended = node.propose(b"x")
 
-    node.hear("G", chunk(5, 1, Link(30, 5, 1), b"state", b"state"))
+    node.hear("G", chunk(5, 1, EntryId(30, 5, 1), b"state", b"state"))
 
     assert [type(one) for one in ended] == [OutcomeUnknown]
     assert node.journal.base.index == 30

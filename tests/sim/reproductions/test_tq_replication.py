@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.sim.reproductions.lone import Lone, ack, append, chain, chunk
-from tq.broker.replication.messages import APPEND_BYTES_MAX, Ack, Append, Beat, SnapshotAck
-from tq.broker.replication.records import Link
+from tq.broker.replication.messages import APPEND_BYTES_MAX, Ack, Append, LeaderHeartbeat, SnapshotAck
+from tq.broker.replication.records import EntryId
 from tq.errors import OutcomeUnknown
 
 ENTRIES = [(1, b"%d" % number) for number in range(10)]
@@ -24,7 +24,7 @@ def test_t1_an_append_that_arrives_twice_cuts_nothing_off() -> None:
 
     node.hear("L", append(1, 2, LINKS[0], ENTRIES[:3]))
     node.hear("L", append(1, 3, LINKS[2], []))
-    node.hear("L", Beat(1, 4, 0))
+    node.hear("L", LeaderHeartbeat(1, 4, 0))
 
     assert node.journal.last == LINKS[-1]
 
@@ -48,7 +48,7 @@ def test_t7_a_snapshot_that_cannot_be_read_is_not_acknowledged_and_commits_nothi
     node = Lone("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES))
     node.out.clear()
-    link = Link(40, 2, 7)
+    link = EntryId(40, 2, 7)
 
     node.hear("G", chunk(2, 1, link, b"right", b"wrong"))
 
@@ -104,8 +104,8 @@ def test_t22_a_deposed_leader_commits_nothing_on_the_first_piece_of_a_snapshot()
     ended = [outcome for number in range(5) for outcome in [node.propose(b"%d" % number)]]
     before = node.commit
 
-    node.hear("G", chunk(9, 1, Link(5_000, 9, 1), b"the whole of it", b"the fir"))
-    node.hear("G", Beat(9, 2, 5_000))
+    node.hear("G", chunk(9, 1, EntryId(5_000, 9, 1), b"the whole of it", b"the fir"))
+    node.hear("G", LeaderHeartbeat(9, 2, 5_000))
 
     assert node.commit == before
     assert not any(ended), "nobody is told anything yet"

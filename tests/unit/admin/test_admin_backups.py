@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.admin.backups import BLOCK_BYTES, MANIFEST, NotABackup, copy, damages, read_backup
+from tq.admin.backups import BLOCK_BYTES, MANIFEST, NotABackup, copy, read_backup, verify_files
 
 CONTENT = {"store/CURRENT": b"MANIFEST-1\n", "store/000001.sst": bytes(BLOCK_BYTES + 7), "store/empty": b""}
 
@@ -32,13 +32,13 @@ def write_manifest(directory: Path, names: list[str], **other: object) -> None:
 
 
 def found_in(directory: Path) -> list[str]:
-    return list(damages(read_backup(directory), lambda step: None))
+    return list(verify_files(read_backup(directory), lambda step: None))
 
 
 def test_a_whole_backup_has_no_damage_and_every_byte_was_read(backup: Path) -> None:
     steps: list[int] = []
     found = read_backup(backup)
-    assert list(damages(found, steps.append)) == []
+    assert list(verify_files(found, steps.append)) == []
     assert sum(steps) == found.size == sum(len(content) for content in CONTENT.values())
     assert found.log_index == 42
 

@@ -8,8 +8,8 @@ import pytest
 from rich.console import Console
 
 from tq.admin import tables
-from tq.admin.layout import Grid, Lines, View, Word
-from tq.admin.paint import painted
+from tq.admin.layout import Grid, Styled, TextBlock, View
+from tq.admin.paint import render
 from tq.task import LIVE_STATES, STATUS_OF_STATE, Attempt, Cause, TaskView
 from tq.verbs import BackedUp, Cluster, Health, Member, QueueStats, Stats, TaskPage, Workers, WorkerView
 
@@ -33,7 +33,7 @@ def text_of(view: View, *, width: int = 200, is_terminal: bool = False) -> str:
         force_terminal=is_terminal,
         highlight=False,
         color_system="standard" if is_terminal else None,
-    ).print(painted(view))
+    ).print(render(view))
     return out.getvalue()
 
 
@@ -149,4 +149,4 @@ def test_workers_and_members_are_shown_with_what_matters() -> None:
 
 
 def test_a_word_and_lines_stand_by_themselves() -> None:
-    assert text_of([Word("a"), Lines("b\tc")]).split() == ["a", "b", "c"]
+    assert text_of([Styled("a"), TextBlock("b\tc")]).split() == ["a", "b", "c"]

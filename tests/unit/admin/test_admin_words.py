@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq.admin import values, words
-from tq.admin.arguments import GLOBAL_SWITCHES, GLOBAL_VALUES, SWITCHES, hoisted
+from tq.admin.arguments import GLOBAL_SWITCHES, GLOBAL_VALUES, SWITCHES, hoist_global_options
 from tq.admin.main import COMMANDS, make_app
 from tq.task import PAYLOAD_BYTES_MAX
 
@@ -64,7 +64,7 @@ def test_no_payload_can_move_the_cursor(content: bytes) -> None:
 
 @given(st.text(max_size=100))
 def test_no_name_can_move_the_cursor_or_start_a_line(text: str) -> None:
-    assert words.plain(text).isprintable()
+    assert words.escape_line(text).isprintable()
 
 
 def test_a_bar_is_as_long_as_its_part_and_never_empty_for_something() -> None:
@@ -93,7 +93,7 @@ def test_a_bar_is_as_long_as_its_part_and_never_empty_for_something() -> None:
     ],
 )
 def test_options_of_every_command_may_stand_anywhere(given: str, moved: str) -> None:
-    assert hoisted(given.split()) == moved.split()
+    assert hoist_global_options(given.split()) == moved.split()
 
 
 def test_the_options_without_a_value_are_known() -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.client.durations import duration_ms, duration_s, moment_ms, moment_of
+from tq.client.durations import duration_ms, duration_s, from_epoch_ms, to_epoch_ms
 from tq.errors import BadRequest
 
 
@@ -41,11 +41,11 @@ def test_text_of_milliseconds_reads_as_the_same(ms: int) -> None:
 
 def test_moment_with_any_zone_is_milliseconds_since_1970_utc() -> None:
     noon = datetime(2030, 1, 1, 12, tzinfo=UTC)
-    assert moment_ms(noon, "schedule_at") == 1_893_499_200_000
-    assert moment_ms(noon.astimezone(timezone(timedelta(hours=-5))), "schedule_at") == 1_893_499_200_000
-    assert moment_ms("2030-01-01T12:00:00Z", "schedule_at") == 1_893_499_200_000
-    assert moment_of(1_893_499_200_000) == noon
-    assert moment_of(0) is None
+    assert to_epoch_ms(noon, "schedule_at") == 1_893_499_200_000
+    assert to_epoch_ms(noon.astimezone(timezone(timedelta(hours=-5))), "schedule_at") == 1_893_499_200_000
+    assert to_epoch_ms("2030-01-01T12:00:00Z", "schedule_at") == 1_893_499_200_000
+    assert from_epoch_ms(1_893_499_200_000) == noon
+    assert from_epoch_ms(0) is None
 
 
 @pytest.mark.parametrize(
@@ -60,4 +60,4 @@ def test_moment_with_any_zone_is_milliseconds_since_1970_utc() -> None:
 )
 def test_what_is_no_moment_is_refused_saying_why(value: object, word: str) -> None:
     with pytest.raises(BadRequest, match=word):
-        moment_ms(value, "schedule_at")  # type: ignore[arg-type]
+        to_epoch_ms(value, "schedule_at")  # type: ignore[arg-type]

@@ -15,8 +15,8 @@ from tq.client.routing import (
     BACK_OFF_CAP_S,
     RESEND,
     Address,
-    Rotation,
-    Tries,
+    NodeSelector,
+    RetryState,
     back_off_s,
     parse_addresses,
 )
@@ -104,7 +104,7 @@ def test_address_written_out_reads_as_itself(pairs: list[tuple[str, int]]) -> No
 
 
 def test_every_node_is_tried_without_a_pause_before_the_first_pause() -> None:
-    rotation, seen, pauses = Rotation([A, B, C]), [], []
+    rotation, seen, pauses = NodeSelector([A, B, C]), [], []
     for _ in range(6):
         seen.append(rotation.current)
         pauses.append(rotation.failed(rotation.current, Half()))
@@ -115,15 +115,15 @@ def test_every_node_is_tried_without_a_pause_before_the_first_pause() -> None:
 
 
 def test_connection_that_worked_resets_the_pauses() -> None:
-    rotation = Rotation([A])
+    rotation = NodeSelector([A])
     first = rotation.failed(A, Half())
     assert rotation.failed(A, Half()) > first
-    rotation.worked()
+    rotation.connected()
     assert rotation.failed(A, Half()) == first
 
 
 def test_leader_hint_is_followed_also_outside_the_list_and_given_up_when_it_fails() -> None:
-    rotation = Rotation([A, B])
+    rotation = NodeSelector([A, B])
     rotation.redirect(A, "elsewhere:9")
     assert rotation.current == Address("elsewhere", 9)
     rotation.failed(rotation.current, Half())
@@ -133,11 +133,11 @@ def test_leader_hint_is_followed_also_outside_the_list_and_given_up_when_it_fail
 
 
 def test_leader_that_only_the_nodes_can_reach_is_looked_for_in_the_list() -> None:
-    rotation, asked = Rotation([A, B, C]), []
+    rotation, asked = NodeSelector([A, B, C]), []
     while rotation.current != C:
         asked.append(rotation.current)
         if rotation.current in (A, B):
-            rotation.worked()
+            rotation.connected()
             rotation.redirect(rotation.current, "inside:9")
         else:
             rotation.failed(rotation.current, Half())
@@ -147,13 +147,13 @@ def test_leader_that_only_the_nodes_can_reach_is_looked_for_in_the_list() -> Non
 
 @pytest.mark.parametrize("leader", ["", "not an address", "a:1"])
 def test_hint_that_leads_nowhere_new_means_the_next_node(leader: str) -> None:
-    rotation = Rotation([A, B])
+    rotation = NodeSelector([A, B])
     rotation.redirect(A, leader)
     assert rotation.current == B
 
 
 def test_late_failure_of_a_node_left_already_changes_nothing() -> None:
-    rotation = Rotation([A, B, C])
+    rotation = NodeSelector([A, B, C])
     rotation.leave(A)
     rotation.leave(A)
     assert rotation.current == B
@@ -192,20 +192,20 @@ def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() ->
 def test_rejected_request_is_never_sent_again(kind: type[verbs.Request]) -> None:
     error = InvalidStatus("no")
     with pytest.raises(InvalidStatus) as caught:
-        Tries(kind).pause_s(error, Half())
+        RetryState(kind).pause_s(error, Half())
     assert caught.value is error
 
 
 @pytest.mark.parametrize("kind", RESEND)
 def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(kind: type[verbs.Request]) -> None:
-    tries = Tries(kind)
+    tries = RetryState(kind)
     assert 2.0 <= tries.pause_s(QueueFull("full", retry_after_ms=2000), Half()) <= 2.2
     assert 0 < tries.pause_s(BrokerUnavailable("gone"), Half()) < 1
 
 
 @pytest.mark.parametrize("kind", RESEND)
 def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[verbs.Request]) -> None:
-    tries, error = Tries(kind), OutcomeUnknown("lost")
+    tries, error = RetryState(kind), OutcomeUnknown("lost")
     if RESEND[kind].safe:
         assert tries.pause_s(error, Half()) > 0
     else:
@@ -215,17 +215,17 @@ def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[verbs.
 
 
 def test_fresh_leader_hint_is_followed_at_once_and_a_second_one_after_a_pause() -> None:
-    tries = Tries(verbs.Submit)
+    tries = RetryState(verbs.Submit)
     assert tries.pause_s(NotLeader(leader="b:2"), Half()) == 0
     assert tries.pause_s(NotLeader(leader="a:1"), Half()) > 0
 
 
 def test_not_leader_without_a_hint_waits() -> None:
-    assert Tries(verbs.Submit).pause_s(NotLeader(), Half()) > 0
+    assert RetryState(verbs.Submit).pause_s(NotLeader(), Half()) > 0
 
 
 def test_leader_is_looked_for_several_times_a_second_while_one_is_elected_and_less_often_later() -> None:
-    tries = Tries(verbs.Submit)
+    tries = RetryState(verbs.Submit)
     pauses = [tries.pause_s(NotLeader(), Half()) for _ in range(40)]
     soon = [pause for place, pause in enumerate(pauses) if sum(pauses[:place]) < 2.4]
     assert max(soon) <= 0.2
@@ -238,22 +238,22 @@ def test_leader_is_looked_for_several_times_a_second_while_one_is_elected_and_le
     )
 )
 def test_change_that_may_have_happened_once_is_never_called_undone(kinds: list[type[TqError]]) -> None:
-    tries = Tries(verbs.Submit)
+    tries = RetryState(verbs.Submit)
     for kind in kinds:
         tries.pause_s(kind("x"), Half())
-    gave_up = tries.gave_up(BrokerUnavailable("nobody there"))
+    gave_up = tries.timeout_error(BrokerUnavailable("nobody there"))
     assert (gave_up.outcome is Outcome.UNKNOWN) == (OutcomeUnknown in kinds)
 
 
 def test_read_that_was_not_answered_is_unavailable_because_it_changes_nothing() -> None:
-    tries = Tries(verbs.GetStats)
+    tries = RetryState(verbs.GetStats)
     tries.pause_s(OutcomeUnknown("lost"), Half())
-    assert tries.gave_up().outcome is Outcome.UNAVAILABLE
+    assert tries.timeout_error().outcome is Outcome.UNAVAILABLE
 
 
 @pytest.mark.parametrize("kind", [verbs.Cancel, verbs.Submit])
 def test_rejection_after_an_unanswered_change_leaves_its_outcome_unknown(kind: type[verbs.Request]) -> None:
-    tries = Tries(kind)
+    tries = RetryState(kind)
     tries.pause_s(OutcomeUnknown("lost"), Half())
 
     with pytest.raises(OutcomeUnknown, match="lost.*PERMISSION_DENIED"):

@@ -11,8 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq import ids
-from tq.client.batches import SUBMIT_BYTES_MAX, cut_short, packed_bytes_max, specs_of, submits, texts_of
-from tq.client.gathering import Gathering
+from tq.client.batches import (
+    SUBMIT_BYTES_MAX,
+    chunk_submits,
+    packed_bytes_max,
+    submit_error,
+    submitted_ids,
+    to_specs,
+)
+from tq.client.gathering import SubmitBatcher
 from tq.client.info import TaskInfo
 from tq.client.task import Task
 from tq.errors import BadRequest, OutcomeUnknown, PayloadTooLarge, QueueFull, TaskFailed, TqError
@@ -47,7 +54,7 @@ def counting(count: int) -> bytes:
 
 
 def spec_of(task: Task) -> TaskSpec:
-    return specs_of([task], 1, zeros)[0]
+    return to_specs([task], 1, zeros)[0]
 
 
 def test_task_with_every_option_becomes_the_spec_of_the_wire() -> None:
@@ -139,9 +146,9 @@ def test_tasks_that_say_the_same_are_equal_and_show_no_payload() -> None:
 
 
 def test_same_task_a_thousand_times_is_a_thousand_tasks_unless_it_has_an_id() -> None:
-    specs = specs_of([Task("t")] * 1000, 1_700_000_000_000, counting_unique)
+    specs = to_specs([Task("t")] * 1000, 1_700_000_000_000, counting_unique)
     assert len({spec.task_id for spec in specs}) == 1000
-    assert len({spec.task_id for spec in specs_of([Task("t", task_id=ID)] * 3, 1, zeros)}) == 1
+    assert len({spec.task_id for spec in to_specs([Task("t", task_id=ID)] * 3, 1, zeros)}) == 1
 
 
 def counting_unique(count: int) -> bytes:
@@ -150,7 +157,7 @@ def counting_unique(count: int) -> bytes:
 
 def test_fresh_ids_are_uuids_of_version_seven_with_the_time_in_front() -> None:
     for fill in (b"\x00", b"\xff", b"\xa5"):
-        spec = specs_of([Task("t")], 1_700_000_000_123, lambda count, fill=fill: fill * count)[0]  # type: ignore[misc]
+        spec = to_specs([Task("t")], 1_700_000_000_123, lambda count, fill=fill: fill * count)[0]  # type: ignore[misc]
         made = uuid.UUID(bytes=spec.task_id)
         assert (made.version, made.variant) == (7, uuid.RFC_4122)
         assert int.from_bytes(spec.task_id[:6], "big") == 1_700_000_000_123
@@ -159,34 +166,34 @@ def test_fresh_ids_are_uuids_of_version_seven_with_the_time_in_front() -> None:
 @pytest.mark.parametrize("wrong", ["mail", None, TaskSpec(b"short", "t")])
 def test_what_is_no_task_is_refused_naming_its_position(wrong: object) -> None:
     with pytest.raises(BadRequest, match=r"tasks\[1\]"):
-        specs_of([Task("t"), wrong], 1, zeros)  # type: ignore[list-item]
+        to_specs([Task("t"), wrong], 1, zeros)  # type: ignore[list-item]
 
 
 def test_spec_with_an_id_is_taken_as_it_is() -> None:
     spec = TaskSpec(ids.from_text(ID), "t")
-    assert specs_of([spec], 1, zeros) == [spec]
+    assert to_specs([spec], 1, zeros) == [spec]
 
 
 def test_list_is_cut_by_count_and_by_bytes_keeping_order() -> None:
     many = [TaskSpec(ids.new_id(), "t")] * (BATCH_ITEMS_MAX + 1)
-    assert [len(submit.tasks) for submit in submits(many)] == [BATCH_ITEMS_MAX, 1]
+    assert [len(submit.tasks) for submit in chunk_submits(many)] == [BATCH_ITEMS_MAX, 1]
     half = bytes(SUBMIT_BYTES_MAX // 2)
     large = [TaskSpec(bytes([at]) * 16, "t", half) for at in range(3)]
-    assert [submit.tasks for submit in submits(large)] == [(spec,) for spec in large]
-    assert list(submits([])) == []
+    assert [submit.tasks for submit in chunk_submits(large)] == [(spec,) for spec in large]
+    assert list(chunk_submits([])) == []
 
 
 def test_list_is_cut_where_there_are_too_many_dependencies() -> None:
     depends = TaskSpec(b"1" * 16, "t", dependencies=(b"0" * 16,) * DEPENDENCIES_MAX)
     in_one = BATCH_DEPENDENCIES_MAX // DEPENDENCIES_MAX
     specs = [depends] * (in_one + 1) + [TaskSpec(b"2" * 16, "t")] * 5
-    assert [len(submit.tasks) for submit in submits(specs)] == [in_one, 6]
+    assert [len(submit.tasks) for submit in chunk_submits(specs)] == [in_one, 6]
 
 
 def test_submits_that_leave_together_have_no_more_dependencies_than_a_broker_takes() -> None:
     depends = Submit((TaskSpec(b"1" * 16, "t", dependencies=(b"0" * 16,) * DEPENDENCIES_MAX),))
-    gathering = Gathering()
-    while gathering.takes(depends, Patient()):
+    gathering = SubmitBatcher()
+    while gathering.try_add(depends, Patient()):
         pass
     count = sum(len(spec.dependencies) for spec in gathering.specs)
     assert BATCH_DEPENDENCIES_MAX - 2 * DEPENDENCIES_MAX < count <= BATCH_DEPENDENCIES_MAX
@@ -203,7 +210,7 @@ class Patient:
 
 def test_task_of_the_largest_payload_goes_alone() -> None:
     small, large = TaskSpec(b"1" * 16, "t"), TaskSpec(b"2" * 16, "t", bytes(PAYLOAD_BYTES_MAX))
-    assert [len(submit.tasks) for submit in submits([small, large, small])] == [1, 1, 1]
+    assert [len(submit.tasks) for submit in chunk_submits([small, large, small])] == [1, 1, 1]
 
 
 @given(
@@ -250,27 +257,29 @@ def test_estimate_of_bytes_is_never_below_what_is_packed(specs: list[TaskSpec]) 
 
 
 def test_id_of_an_existing_task_takes_the_place_of_the_new_one() -> None:
-    specs = specs_of([Task("t"), Task("t")], 1, counting)
+    specs = to_specs([Task("t"), Task("t")], 1, counting)
     holder = ids.from_text(ID)
-    texts = texts_of(Submit(tuple(specs)), Submitted(1, b"\3\3", (Existing(1, holder, 1),)))
+    texts = submitted_ids(Submit(tuple(specs)), Submitted(1, b"\3\3", (Existing(1, holder, 1),)))
     assert texts == [ids.to_text(specs[0].task_id), ID]
 
 
 def test_error_of_a_list_says_what_became_of_each_part() -> None:
-    submit = Submit(tuple(specs_of([Task("t")] * 2, 1, counting)))
-    full = cut_short(QueueFull("full", retry_after_ms=7), submit, 4, 9)
+    submit = Submit(tuple(to_specs([Task("t")] * 2, 1, counting)))
+    full = submit_error(QueueFull("full", retry_after_ms=7), submit, 4, 9)
     assert (
         full.text
         == "tasks [4] to [5] were not accepted; the 4 before them were; the 3 after them were not sent: full"
     )
     assert isinstance(full, QueueFull) and full.retry_after_ms == 7
-    lost = cut_short(OutcomeUnknown("lost"), submit, 0, 2)
+    lost = submit_error(OutcomeUnknown("lost"), submit, 0, 2)
     assert lost.text == "tasks [0] to [1] may have been accepted, all or none of them: lost"
 
 
 def test_error_of_one_task_names_its_id() -> None:
     submit = Submit((TaskSpec(ids.from_text(ID), "t"),))
-    assert cut_short(OutcomeUnknown("lost"), submit, 0, 1).text == f"task {ID} may have been accepted: lost"
+    assert (
+        submit_error(OutcomeUnknown("lost"), submit, 0, 1).text == f"task {ID} may have been accepted: lost"
+    )
 
 
 # ---------------------------------------------------------------- what is seen

@@ -16,8 +16,8 @@ import pytest
 from tq.broker.replication import journal as journal_module
 from tq.broker.replication import tail
 from tq.broker.replication.journal import ENTRIES, FAMILIES, STATE, STATE_KEY, Journal
-from tq.broker.replication.ports import Behind
-from tq.broker.replication.records import BEGINNING, Entry, Link, entry_key, pack_entry
+from tq.broker.replication.ports import LogSlice
+from tq.broker.replication.records import LOG_START, Entry, EntryId, entry_key, pack_entry
 from tq.broker.rocksdb.database import Database
 from tq.errors import StoreDamaged
 
@@ -240,12 +240,12 @@ def test_log_that_is_trimmed_while_it_is_read_for_a_new_node_is_not_taken_for_da
         before = sys.gettrace()
         sys.settrace(at_each_line)
         try:
-            found = journal.read_behind(0, entries_max=2, bytes_max=1000)
+            found = journal.read_after(0, entries_max=2, bytes_max=1000)
         finally:
             sys.settrace(before)
         assert journal.first_index > 50
 
-    assert found == Behind(BEGINNING, ((1, b"entry 1"), (1, b"entry 2")))
+    assert found == LogSlice(LOG_START, ((1, b"entry 1"), (1, b"entry 2")))
 
 
 @pytest.mark.usefixtures("small_windows")
@@ -266,7 +266,7 @@ def test_reset_goes_on_behind_the_base(tmp_path: Path) -> None:
     filled(tmp_path / "j", 5)
     for base in (50, 20):
         with opened(tmp_path / "j") as journal:
-            journal.reset(Link(base, 7, 0))
+            journal.reset(EntryId(base, 7, 0))
             assert (journal.first_index, journal.last_index, journal.last_term) == (base + 1, base, 7)
             assert journal.append(8, b"next") == base + 1
             journal.sync()
@@ -297,7 +297,7 @@ def put_row(index: int, record: bytes | None) -> Callable[[Database], None]:
     return change
 
 
-LINK_2, RECORD_2 = pack_entry(Link(1, 1, 99), 1, b"not what entry 1 leads to")
+LINK_2, RECORD_2 = pack_entry(EntryId(1, 1, 99), 1, b"not what entry 1 leads to")
 
 
 @pytest.mark.parametrize(

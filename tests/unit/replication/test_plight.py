@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from tq.broker.replication.membership import Configuration, Node
-from tq.broker.replication.plight import plight
+from tq.broker.replication.membership import Configuration, MemberSpec
+from tq.broker.replication.plight import diagnose_no_leader
 
 THREE = Configuration.of({"n1": "", "n2": "", "n3": ""}, {})
 MISSING = "n2 cannot be reached, and 2 of the 3 nodes that vote must be up"
@@ -19,7 +19,7 @@ def told(
     holds_nothing: bool = False,
 ) -> tuple[str, ...]:
     """By n1."""
-    return plight(
+    return diagnose_no_leader(
         configuration, "n1", connected=connected, refusals=refusals or {}, holds_nothing=holds_nothing
     )
 
@@ -48,8 +48,10 @@ def test_node_that_waits_to_be_taken_in_says_how_a_new_cluster_begins() -> None:
 
 
 def test_node_with_another_directory_than_the_cluster_knows_says_that_it_cannot_lead() -> None:
-    alone = Configuration.made({"n1": Node("", disk="uuid/1")})
-    assert plight(alone, "n1", connected=(), refusals={}, holds_nothing=False, disk="uuid/1") == ()
-    said = plight(alone, "n1", connected=(), refusals={}, holds_nothing=False, disk="uuid/2")
+    alone = Configuration.from_specs({"n1": MemberSpec("", disk="uuid/1")})
+    assert (
+        diagnose_no_leader(alone, "n1", connected=(), refusals={}, holds_nothing=False, disk="uuid/1") == ()
+    )
+    said = diagnose_no_leader(alone, "n1", connected=(), refusals={}, holds_nothing=False, disk="uuid/2")
     assert len(said) == 1
     assert "another data directory" in said[0]

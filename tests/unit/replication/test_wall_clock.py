@@ -16,8 +16,8 @@ def test_one_wrong_clock_of_three_changes_nothing_and_is_told(off_ms: int) -> No
     right_ms = own.now_ms()
     own.step_wall(off_ms)
     clock = ClusterClock(own)
-    clock.told("n2", right_ms)
-    clock.told("n3", right_ms + 5)
+    clock.on_peer_time("n2", right_ms)
+    clock.on_peer_time("n3", right_ms + 5)
     own.advance(100)
 
     assert abs(clock.now_ms() - right_ms - 100) <= 5
@@ -27,8 +27,8 @@ def test_one_wrong_clock_of_three_changes_nothing_and_is_told(off_ms: int) -> No
 def test_another_ones_wrong_clock_changes_nothing_either() -> None:
     own = ManualClock()
     clock = ClusterClock(own)
-    clock.told("n2", own.now_ms() + YEAR_MS)
-    clock.told("n3", own.now_ms())
+    clock.on_peer_time("n2", own.now_ms() + YEAR_MS)
+    clock.on_peer_time("n3", own.now_ms())
 
     assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
 
@@ -37,7 +37,7 @@ def test_another_ones_wrong_clock_changes_nothing_either() -> None:
 def test_of_two_that_differ_the_earlier_one_counts(off_ms: int) -> None:
     own = ManualClock()
     clock = ClusterClock(own)
-    clock.told("n2", own.now_ms() + off_ms)
+    clock.on_peer_time("n2", own.now_ms() + off_ms)
 
     assert clock.now_ms() == own.now_ms() + min(off_ms, 0)
 
@@ -46,11 +46,11 @@ def test_clock_that_is_set_right_counts_again_once_the_others_were_too() -> None
     own = ManualClock()
     clock = ClusterClock(own)
     for peer in ("n2", "n3"):
-        clock.told(peer, own.now_ms())
+        clock.on_peer_time(peer, own.now_ms())
     own.step_wall(YEAR_MS)
     assert clock.now_ms() == own.now_ms() - YEAR_MS
     for peer in ("n2", "n3"):
-        clock.told(peer, own.now_ms())
+        clock.on_peer_time(peer, own.now_ms())
 
     assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
 
@@ -59,7 +59,7 @@ def test_small_differences_and_old_words_leave_a_node_its_own_clock() -> None:
     own = ManualClock()
     clock = ClusterClock(own)
     for peer in ("n2", "n3"):
-        clock.told(peer, own.now_ms() - TOLERANCE_MS)
+        clock.on_peer_time(peer, own.now_ms() - TOLERANCE_MS)
     assert clock.now_ms() == own.now_ms()
     own.advance(FRESH_MS)
     own.step_wall(-YEAR_MS)
@@ -71,11 +71,11 @@ def test_small_differences_and_old_words_leave_a_node_its_own_clock() -> None:
 def test_words_that_waited_while_the_node_was_stopped_do_not_set_it_back(stopped_ms: int) -> None:
     own = ManualClock()
     clock = ClusterClock(own)
-    clock.told("n2", own.now_ms())
+    clock.on_peer_time("n2", own.now_ms())
     for _ in range(3):
         own.advance(stopped_ms)
         for said_ms in range(own.now_ms() - stopped_ms, own.now_ms(), 2_000):
-            clock.told("n2", said_ms)
+            clock.on_peer_time("n2", said_ms)
 
             assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
 
@@ -83,9 +83,9 @@ def test_words_that_waited_while_the_node_was_stopped_do_not_set_it_back(stopped
 def test_peer_that_stays_behind_is_believed() -> None:
     own = ManualClock()
     clock = ClusterClock(own)
-    clock.told("n2", own.now_ms())
+    clock.on_peer_time("n2", own.now_ms())
     for _ in range(3):
         own.advance(2_000)
-        clock.told("n2", own.now_ms() - YEAR_MS)
+        clock.on_peer_time("n2", own.now_ms() - YEAR_MS)
 
     assert clock.now_ms() == own.now_ms() - YEAR_MS

@@ -20,7 +20,7 @@ from rocksdict import Cache
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.files import manifest_number, manifest_path, wal_files
 from tq.broker.rocksdb.framing import records
-from tq.broker.rocksdb.inspection import inspect
+from tq.broker.rocksdb.inspection import check_integrity
 from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.wal import check_wals
 from tq.errors import StoreDamaged
@@ -288,7 +288,7 @@ def test_missing_database_is_not_made_when_one_must_be_there(tmp_path: Path) -> 
 
 def test_inspection_counts_every_row_it_read(killed: tuple[Path, int], copy: Path) -> None:
     seen: dict[str, int] = {}
-    inspect(str(copy), FAMILIES, Cache(1024**2), on_verified=seen.__setitem__)
+    check_integrity(str(copy), FAMILIES, Cache(1024**2), on_verified=seen.__setitem__)
 
     assert seen == {"rows": KEPT_ROWS, "last": 1}
 

@@ -14,7 +14,7 @@ from tq.broker.replication.journal import Journal
 from tq.broker.rocksdb.crc32c import crc32c
 from tq.broker.rocksdb.files import wal_files
 from tq.broker.rocksdb.framing import end_of_records
-from tq.broker.rocksdb.room import ROOM_BYTES
+from tq.broker.rocksdb.room import PREALLOCATED_BYTES
 from tq.broker.rocksdb.witness import FILE_NAME
 from tq.errors import StoreDamaged
 
@@ -44,7 +44,7 @@ class Killed:
             journal.append(1, entry(index))
             journal.sync()
             if index == SYNCED // 2:
-                journal.sync_witness()
+                journal.flush_sync_marker()
                 self.old_witness = (path / FILE_NAME).read_bytes()
                 self.old_end = end_of_records(wal_files(str(path))[-1][1])
         self.log = wal_files(str(path))[-1][1]
@@ -88,7 +88,7 @@ class Killed:
 def test_syncs_do_not_change_the_length_of_a_log(tmp_path: Path) -> None:
     killed = Killed(tmp_path / "journal", b"last")
 
-    assert len(killed.before) == len(killed.after) == ROOM_BYTES
+    assert len(killed.before) == len(killed.after) == PREALLOCATED_BYTES
 
 
 @pytest.mark.parametrize("piece", [SECTOR_BYTES, PAGE_BYTES])
@@ -102,7 +102,7 @@ def test_of_a_torn_write_nothing_is_left_and_before_it_nothing_is_lost(
     synced = [entry(index) for index in range(1, SYNCED + 1)]
     changed = [
         place
-        for place in range(0, ROOM_BYTES, piece)
+        for place in range(0, PREALLOCATED_BYTES, piece)
         if killed.before[place : place + piece] != killed.after[place : place + piece]
     ]
     for _ in range(CASES):
@@ -170,7 +170,7 @@ def test_a_disk_without_enough_space_keeps_what_it_has(
 
     killed = Killed(tmp_path / "journal", b"last")
 
-    assert len(killed.after) < ROOM_BYTES // 2
+    assert len(killed.after) < PREALLOCATED_BYTES // 2
 
 
 def test_checksum_is_crc32c() -> None:

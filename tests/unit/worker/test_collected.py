@@ -6,17 +6,17 @@ import ast
 import asyncio
 import gc
 
-from tq.worker.ending import ERROR, Ending, ending_of_error
+from tq.worker.ending import ERROR, AttemptResult, result_from_exception
 
 
 def test_ending_of_a_collected_handler_does_not_break_the_parser_that_it_interrupts() -> None:
-    endings: list[Ending] = []
+    endings: list[AttemptResult] = []
 
     async def attempt(_cycle: list[object]) -> None:
         try:
             await asyncio.sleep(0)
         except BaseException as error:  # noqa: BLE001  as `invoke` does
-            endings.append(ending_of_error(error))
+            endings.append(result_from_exception(error))
 
     gc.collect()
     cycle: list[object] = []

@@ -8,9 +8,9 @@ import typer
 
 from tq import documents
 from tq.admin import tables
-from tq.admin.layout import Facts
-from tq.admin.screen import Result, look, show
-from tq.admin.session import EXIT_REFUSED, ask, changing, options_of
+from tq.admin.layout import KeyValues
+from tq.admin.screen import Result, run_query, show
+from tq.admin.session import EXIT_REFUSED, call, connected_for_write, options_of
 from tq.clock import SystemClock
 from tq.verbs import AddNode, Cluster, Health, RemoveNode, Stats, TransferLeadership, Workers
 
@@ -29,7 +29,7 @@ def pause(
 ) -> None:
     """Hand out nothing from a queue until it is resumed. Running tasks go on."""
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         client.pause_queue(queue, reason)
     show(_queue(queue, is_paused=True), options)
 
@@ -37,14 +37,14 @@ def pause(
 def resume(context: typer.Context, queue: Queue) -> None:
     """Hand out from a paused queue again."""
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         client.resume_queue(queue)
     show(_queue(queue, is_paused=False), options)
 
 
 def workers(context: typer.Context) -> None:
     """Show the connected workers: what they serve, how busy they are, when they were last heard."""
-    look(options_of(context), lambda client: _workers(Workers(client.workers())))
+    run_query(options_of(context), lambda client: _workers(Workers(client.workers())))
 
 
 def drain_worker(
@@ -55,32 +55,32 @@ def drain_worker(
 ) -> None:
     """Have a worker finish what it runs and go. It is handed nothing more; `workers` shows it draining till it is gone."""
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         sessions = client.drain_worker(worker)
-    facts = Facts([("worker", worker), ("status", "draining"), ("sessions", ", ".join(sessions))])
+    facts = KeyValues([("worker", worker), ("status", "draining"), ("sessions", ", ".join(sessions))])
     show(Result({"worker": worker, "sessions": list(sessions), "status": "draining"}, [facts]), options)
 
 
 def stats(context: typer.Context) -> None:
     """Show counts and ages, in all and queue by queue."""
-    look(options_of(context), lambda client: _stats(client.stats()))
+    run_query(options_of(context), lambda client: _stats(client.stats()))
 
 
 def queue_depth(context: typer.Context) -> None:
     """Show waiting tasks as bars, by priority and by queue."""
-    look(options_of(context), lambda client: _depths(client.stats()))
+    run_query(options_of(context), lambda client: _depths(client.stats()))
 
 
 def health(context: typer.Context) -> None:
     """Say whether the broker is well; exit code 1 when it is not."""
-    result = look(options_of(context), lambda client: _health(client.health()))
-    if not result.is_well:
+    result = run_query(options_of(context), lambda client: _health(client.health()))
+    if not result.is_healthy:
         raise typer.Exit(EXIT_REFUSED)
 
 
 def cluster_status(context: typer.Context) -> None:
     """Show the members, who leads and who lags."""
-    look(options_of(context), _standing)
+    run_query(options_of(context), _standing)
 
 
 def transfer_leadership(
@@ -119,13 +119,13 @@ def remove_node(
 def _change(context: typer.Context, request: AddNode | RemoveNode | TransferLeadership) -> None:
     """Ask for it and show the cluster as it is then."""
     options = options_of(context)
-    with changing(options) as client:
-        reply = ask(client, request, Cluster)
+    with connected_for_write(options) as client:
+        reply = call(client, request, Cluster)
     show(_cluster(reply), options)
 
 
 def _queue(queue: str, *, is_paused: bool) -> Result:
-    facts = Facts([("queue", queue), ("status", "paused" if is_paused else "running")])
+    facts = KeyValues([("queue", queue), ("status", "paused" if is_paused else "running")])
     return Result({"queue": queue, "paused": is_paused}, [facts])
 
 
@@ -148,7 +148,7 @@ def _standing(client: Client) -> Result:
     if reply.leader:
         return result
     problems = client.health().problems
-    facts = Facts([("problem", problem) for problem in problems])
+    facts = KeyValues([("problem", problem) for problem in problems])
     return Result({**result.document, "problems": list(problems)}, [*result.view, facts])
 
 
@@ -157,4 +157,4 @@ def _cluster(reply: Cluster) -> Result:
 
 
 def _health(reply: Health) -> Result:
-    return Result(documents.of_health(reply), tables.of_health(reply), is_well=reply.status == "healthy")
+    return Result(documents.of_health(reply), tables.of_health(reply), is_healthy=reply.status == "healthy")

@@ -10,10 +10,10 @@ import typer
 
 from tq import documents
 from tq.admin import backups, offline, tables, words
-from tq.admin.layout import Facts, Lines, Part
+from tq.admin.layout import KeyValues, Part, TextBlock
 from tq.admin.progress import progress
 from tq.admin.screen import Result, show
-from tq.admin.session import Options, changing, options_of, refuse, refuse_watch, say
+from tq.admin.session import Options, connected_for_write, failure, options_of, print_message, reject_watch
 
 DAMAGES_SHOWN_MAX = 100
 
@@ -26,7 +26,7 @@ def backup(
 ) -> None:
     """Write a consistent copy of all tasks, on the broker's own disk, while it works."""
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         # The broker's working directory is nobody's business; with the broker elsewhere the path is still its own.
         reply = client.backup(os.path.abspath(directory))
     show(Result(documents.of_backup(reply), tables.of_backup(reply)), options)
@@ -40,15 +40,15 @@ def verify(
 ) -> None:
     """Read every byte of a backup or of a data directory and say what is damaged. Exit code 1 if anything is."""
     options = options_of(context)
-    refuse_watch(options)
+    reject_watch(options)
     if not directory.is_dir():
-        raise refuse(f"{directory} is not a directory")
+        raise failure(f"{directory} is not a directory")
     # Hashes show that nothing changed since the backup was made, the rows that it was whole when it was made.
     found = _damages(_read(directory)) if backups.is_backup(directory) else []
     found = found or _damages_of_rows(directory)
     _show_verdict(directory, found, options)
     if found:
-        raise refuse(f"{directory} is damaged")
+        raise failure(f"{directory} is damaged")
 
 
 def restore(
@@ -67,22 +67,22 @@ def restore(
 ) -> None:
     """Make a data directory from a backup, after checking it. A broker started on it has the backup's tasks."""
     options = options_of(context)
-    refuse_watch(options)
+    reject_watch(options)
     found = _read(directory)
     if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
-        raise refuse(
+        raise failure(
             f"{data_dir} is not empty; nothing was changed. Name a directory that is empty or not there yet"
         )
     damages = _damages(found)
     if damages:
         _show_verdict(directory, damages, options)
-        raise refuse(f"{directory} is damaged; nothing was restored")
+        raise failure(f"{directory} is damaged; nothing was restored")
     try:
         with progress("copying", found.size) as advance:
             backups.copy(found, data_dir, advance)
-        offline.begin_behind(data_dir, found.log_index, is_node=cluster)
+        offline.finish_restore(data_dir, found.log_index, is_node=cluster)
     except (OSError, backups.NotABackup, offline.OfflineFailed) as error:
-        raise refuse(f"{error}; {data_dir} is not complete, remove it") from error
+        raise failure(f"{error}; {data_dir} is not complete, remove it") from error
     document: documents.Document = {
         "data_dir": str(data_dir),
         "index": found.log_index,
@@ -95,37 +95,37 @@ def restore(
         ("files", words.number(len(found.files))),
         ("size", words.size(found.size)),
     ]
-    show(Result(document, [Facts(facts)]), options)
+    show(Result(document, [KeyValues(facts)]), options)
 
 
 def _read(directory: Path) -> backups.Backup:
     try:
         return backups.read_backup(directory)
     except (OSError, backups.NotABackup) as error:
-        raise refuse(str(error)) from error
+        raise failure(str(error)) from error
 
 
 def _damages(backup: backups.Backup) -> list[str]:
     with progress("verifying", backup.size) as advance:
-        return list(backups.damages(backup, advance))
+        return list(backups.verify_files(backup, advance))
 
 
 def _damages_of_rows(directory: Path) -> list[str]:
     try:
-        return offline.damages(directory)
+        return offline.verify_rows(directory)
     except offline.OfflineFailed as error:
-        raise refuse(str(error)) from error
+        raise failure(str(error)) from error
 
 
 def _show_verdict(directory: Path, damages: list[str], options: Options) -> None:
     shown = damages[:DAMAGES_SHOWN_MAX]
     if len(damages) > len(shown):
-        say(f"tq-admin: {len(damages) - len(shown)} more damages are not shown")
+        print_message(f"tq-admin: {len(damages) - len(shown)} more damages are not shown")
     parts: list[Part] = [
-        Facts([("directory", str(directory)), ("verdict", "damaged" if damages else "good")])
+        KeyValues([("directory", str(directory)), ("verdict", "damaged" if damages else "good")])
     ]
     if shown:
-        parts.append(Lines("\n".join(shown), "damages"))
+        parts.append(TextBlock("\n".join(shown), "damages"))
     document: documents.Document = {
         "directory": str(directory),
         "status": "damaged" if damages else "good",

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from tq.admin.layout import Lines
+from tq.admin.layout import TextBlock
 from tq.admin.screen import Result, show
-from tq.admin.session import options_of, refuse_watch
+from tq.admin.session import options_of, reject_watch
 
 KEY_BYTES_MAX = 72
 """bcrypt ignores what comes after."""
@@ -32,12 +32,12 @@ def hash_key(
     The key is never shown.
     """
     options = options_of(context)
-    refuse_watch(options)
+    reject_watch(options)
     content = _key(key)
     import bcrypt
 
     text = bcrypt.hashpw(content, bcrypt.gensalt(cost)).decode()
-    show(Result({"key_hash": text}, [Lines(text)]), options)
+    show(Result({"key_hash": text}, [TextBlock(text)]), options)
 
 
 def _key(given: str | None) -> bytes:

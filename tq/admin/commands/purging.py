@@ -9,10 +9,10 @@ import typer
 
 from tq import verbs
 from tq.admin import values, words
-from tq.admin.layout import Facts
+from tq.admin.layout import KeyValues
 from tq.admin.progress import progress
 from tq.admin.screen import Result, show
-from tq.admin.session import ask, changing, options_of, refuse, say
+from tq.admin.session import call, connected_for_write, failure, options_of, print_message
 from tq.errors import TqError
 from tq.task import STATUS_OF_STATE
 
@@ -41,14 +41,16 @@ def purge(
     """Forget tasks for good; those that wait are cancelled first. Counts them and asks before it does."""
     options = options_of(context)
     request = verbs.Purge(status, older_than, queue, task_type)
-    with changing(options) as client:
-        count = ask(client, verbs.ListTasks(status, task_type, queue, limit=1), verbs.TaskPage).total
+    with connected_for_write(options) as client:
+        count = call(client, verbs.ListTasks(status, task_type, queue, limit=1), verbs.TaskPage).total
         if count and not yes:
             _confirm(_question(request, count))
         purged = _purge(client, request, count) if count else 0
     document = {"status": STATUS_OF_STATE[status], "purged": purged}
     show(
-        Result(document, [Facts([("status", STATUS_OF_STATE[status]), ("purged", words.number(purged))])]),
+        Result(
+            document, [KeyValues([("status", STATUS_OF_STATE[status]), ("purged", words.number(purged))])]
+        ),
         options,
     )
 
@@ -65,10 +67,10 @@ def _question(request: verbs.Purge, count: int) -> str:
 
 def _confirm(question: str) -> None:
     if not sys.stdin.isatty():
-        say(question)
+        print_message(question)
         raise typer.BadParameter("nobody is there to ask; add --yes")
     if not typer.confirm(question, err=True):
-        raise refuse("nothing was purged")
+        raise failure("nothing was purged")
 
 
 def _purge(client: Client, request: verbs.Purge, count: int) -> int:
@@ -77,9 +79,9 @@ def _purge(client: Client, request: verbs.Purge, count: int) -> int:
     with progress("purging", count) as advance:
         for _ in range(STEPS_MAX):
             try:
-                step = ask(client, request, verbs.Purged)
+                step = call(client, request, verbs.Purged)
             except (TqError, KeyboardInterrupt):
-                say(f"tq-admin: {words.number(purged)} tasks were purged before this")
+                print_message(f"tq-admin: {words.number(purged)} tasks were purged before this")
                 raise
             purged += step.purged
             advance(step.purged)

@@ -11,10 +11,10 @@ import typer
 
 from tq import ids, verbs
 from tq.admin import words
-from tq.admin.layout import Facts, Lines
+from tq.admin.layout import KeyValues, TextBlock
 from tq.admin.progress import progress
 from tq.admin.screen import Result, show
-from tq.admin.session import ask, changing, has_task, options_of, refuse, say
+from tq.admin.session import call, connected_for_write, failure, has_task, options_of, print_message
 from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.values import usage_errors
 from tq.clock import SystemClock
@@ -57,7 +57,7 @@ def adopt(
     longest delay.
     """
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         adoption = _adoption(client, queue, redis_url, amqp_url, types, is_dry=dry_run)
         try:
             import asyncio  # brings in the TLS library, which `--help` does without
@@ -66,12 +66,12 @@ def adopt(
         except (TqError, KeyboardInterrupt):
             if not dry_run:
                 moved = words.number(adoption.counts["moved"])
-                say(f"tq-admin: {moved} jobs were moved before this; run it again")
+                print_message(f"tq-admin: {moved} jobs were moved before this; run it again")
             raise
     _show(context, adoption)
     if adoption.types_left:
         left = ", ".join(sorted(adoption.types_left)[:TYPES_SHOWN_MAX])
-        say(
+        print_message(
             f"tq-admin: jobs of types that no message in the queue has were left: {left}; if they are of this queue,"
             " run it again with --types"
         )
@@ -87,7 +87,7 @@ def _adoption(
             from tq.client.rustq.adoption import Adoption
             from tq.client.rustq.amqp import Link
         except ImportError as error:
-            raise refuse(f"{error}; adopting needs `pip install 'tq[rustq]'`") from error
+            raise failure(f"{error}; adopting needs `pip install 'tq[rustq]'`") from error
         from tq.client.rustq.names import names_of
         from tq.client.rustq.plugins import storage_of
 
@@ -113,12 +113,12 @@ async def _run(adoption: Adoption, *, may_share: bool) -> None:
     try:
         consumers = await adoption.consumers()
         if consumers is None and not adoption.job_types:
-            raise refuse(
+            raise failure(
                 f"RabbitMQ has no queue {adoption.names.main!r}; `rabbitmqctl list_queues` shows those it has."
                 " If it was deleted, name its job types with --types"
             )
         if consumers and not may_share:
-            raise refuse(
+            raise failure(
                 f"{consumers} consumers are connected to {adoption.names.main!r}; stop them first, or add --force"
             )
         with progress("adopting", None) as advance:
@@ -130,16 +130,16 @@ async def _run(adoption: Adoption, *, may_share: bool) -> None:
 
 
 def _submit(client: Client, tasks: Sequence[Task]) -> int:
-    from tq.client.batches import submits
+    from tq.client.batches import chunk_submits
 
     specs = [task.spec_with(ids.new_id()) for task in tasks]
-    return sum(len(ask(client, request, verbs.Submitted).existing) for request in submits(specs))
+    return sum(len(call(client, request, verbs.Submitted).existing) for request in chunk_submits(specs))
 
 
 def _import(client: Client, tasks: Sequence[EndedTask]) -> int:
-    from tq.client.batches import imports
+    from tq.client.batches import chunk_imports
 
-    return sum(ask(client, request, verbs.Changed).skipped for request in imports(tasks))
+    return sum(call(client, request, verbs.Changed).skipped for request in chunk_imports(tasks))
 
 
 def _known(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
@@ -159,6 +159,6 @@ def _show(context: typer.Context, adoption: Adoption) -> None:
         "queue": adoption.names.main, "dry_run": adoption.is_dry, **counts, "refused_jobs": refused,
     }  # fmt: skip
     facts = [(count.name, f"{words.number(counts[count.name]):>8}  {count.meaning}") for count in COUNTS]
-    heading = Lines("nothing was changed; this is what would be done" if adoption.is_dry else "", "")
-    parts = [Facts([("queue", adoption.names.main), *facts]), *refused_jobs(refused)]
+    heading = TextBlock("nothing was changed; this is what would be done" if adoption.is_dry else "", "")
+    parts = [KeyValues([("queue", adoption.names.main), *facts]), *refused_jobs(refused)]
     show(Result(document, [heading, *parts] if adoption.is_dry else parts), options_of(context))

@@ -18,10 +18,10 @@ import typer
 
 from tq import ids, verbs
 from tq.admin import words
-from tq.admin.layout import Facts, Lines, Part
+from tq.admin.layout import KeyValues, Part, TextBlock
 from tq.admin.progress import progress
 from tq.admin.screen import Result, show
-from tq.admin.session import ask, changing, has_task, options_of, refuse, refuse_watch
+from tq.admin.session import call, connected_for_write, failure, has_task, options_of, reject_watch
 from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.errors import BadRequest
 from tq.retry import EXPONENTIAL, RetryPolicy
@@ -40,7 +40,7 @@ DEFAULT_DELAY_S = 30
 DELAY_MS_MAX = 3_600_000
 WAITING, IDLE = "waiting", "idle"
 STATE_OF_KIND = {"dead": DEAD_LETTER, "completed": COMPLETED, "cancelled": CANCELLED}
-MEANINGS = {
+COUNT_DESCRIPTIONS = {
     "queue": "jobs that wait",
     "running": "jobs that somebody ran; they run again",
     "orphan_rows": "rows that wait and that no queue knows",
@@ -52,7 +52,7 @@ MEANINGS = {
     "moved": "jobs that are tasks now",
     "already_there": "jobs that were tasks before",
 }
-BY_HAND = ("misused_keys", "rows_nobody_runs", "payloads_stackduck_cannot_read")
+MANUAL_FINDINGS = ("misused_keys", "rows_nobody_runs", "payloads_stackduck_cannot_read")
 """Findings that no broker puts right."""
 RedisUrl = Annotated[
     str, typer.Option("--redis-url", envvar="TQ_STACKDUCK_REDIS_URL", metavar="U", help="Its Redis.")
@@ -77,16 +77,18 @@ def adopt(
     """
     options = options_of(context)
     counts: Counter[str] = Counter()
-    with changing(options) as client, progress("adopting", None) as advance:
+    with connected_for_write(options) as client, progress("adopting", None) as advance:
         adopter = Adopter(client, counts, is_dry=dry_run)
         for batch in _batches(_lines("read", redis_url, database_url, counts)):
-            adopter.take(batch)
+            adopter.adopt_batch(batch)
             advance(len(batch))
-    shown = {name: counts[name] for name in MEANINGS}
-    facts = [(name, f"{words.number(shown[name]):>8}  {meaning}") for name, meaning in MEANINGS.items()]
-    parts: list[Part] = [Facts(facts)]
+    shown = {name: counts[name] for name in COUNT_DESCRIPTIONS}
+    facts = [
+        (name, f"{words.number(shown[name]):>8}  {meaning}") for name, meaning in COUNT_DESCRIPTIONS.items()
+    ]
+    parts: list[Part] = [KeyValues(facts)]
     if dry_run:
-        parts.insert(0, Lines("nothing was changed", ""))
+        parts.insert(0, TextBlock("nothing was changed", ""))
     parts += refused_jobs(adopter.refused)
     show(Result({"dry_run": dry_run, **shown, "refused_jobs": adopter.refused}, parts), options)
 
@@ -94,7 +96,7 @@ def adopt(
 def check(context: typer.Context, redis_url: RedisUrl, database_url: DatabaseUrl) -> None:
     """Compare StackDuck's Redis with its PostgreSQL and name what one has and the other has not. Exit code 1 if anything."""
     options = options_of(context)
-    refuse_watch(options)
+    reject_watch(options)
     counts: Counter[str] = Counter()
     document: dict[str, Any] = {}
     for line in _lines("check", redis_url, database_url, counts):
@@ -104,16 +106,16 @@ def check(context: typer.Context, redis_url: RedisUrl, database_url: DatabaseUrl
     named += [f"unreadable: {text}" for text in document.get("unreadable", [])]
     facts = [(name.replace("_", " "), words.number(number)) for name, number in counts.items()]
     shown = {**counts, "findings": findings, "unreadable_members": document.get("unreadable", [])}
-    found = [Lines("\n".join(named), "findings")] if named else []
-    show(Result(shown, [Facts(facts), *found]), options)
+    found = [TextBlock("\n".join(named), "findings")] if named else []
+    show(Result(shown, [KeyValues(facts), *found]), options)
     if named:
-        left = sum(len(findings[name]) for name in BY_HAND)
+        left = sum(len(findings[name]) for name in MANUAL_FINDINGS)
         text = f"findings: {len(named)}"
         if len(named) > left:
             text += f"; put right by a broker on these stores: {len(named) - left}"
         if left:
             text += f"; left to you: {left} (rename or delete such keys, set such rows to Queued, mend such payloads)"
-        raise refuse(text)
+        raise failure(text)
 
 
 class Adopter:
@@ -126,8 +128,8 @@ class Adopter:
         self.refused: dict[str, str] = {}
         """Job id -> why no task can be it; REFUSED_SHOWN_MAX of them."""
 
-    def take(self, jobs: Sequence[dict[str, Any]]) -> None:
-        from tq.client.batches import imports, submits
+    def adopt_batch(self, jobs: Sequence[dict[str, Any]]) -> None:
+        from tq.client.batches import chunk_imports, chunk_submits
 
         waiting = self._fitting([_waiting(job) for job in jobs if job["kind"] == WAITING])
         ended = self._fitting([_ended(job) for job in jobs if job["kind"] in STATE_OF_KIND])
@@ -140,18 +142,18 @@ class Adopter:
             task_ids = [task.task_id for task in waiting] + [task.task_id for task in ended]
             self._count(0, sum(has_task(self._client, each) for each in task_ids))
             return
-        for submit in submits(waiting):
+        for submit in chunk_submits(waiting):
             self._submit(submit)
-        for request in imports(ended):
-            changed = ask(self._client, request, verbs.Changed)
+        for request in chunk_imports(ended):
+            changed = call(self._client, request, verbs.Changed)
             self._count(changed.done, changed.skipped)
 
     def _fitting(self, tasks: list[Each]) -> list[Each]:
-        from tq.client.fitting import misfit
+        from tq.client.fitting import validation_problem
 
         fitting = []
         for task in tasks:
-            reason = misfit(task)
+            reason = validation_problem(task)
             if not reason:
                 fitting.append(task)
                 continue
@@ -167,7 +169,7 @@ class Adopter:
         """In halves, if the broker never takes so many at once; what it refuses a single one for, which could be a task,
         concerns them all and is raised."""
         try:
-            existing = len(ask(self._client, submit, verbs.Submitted).existing)
+            existing = len(call(self._client, submit, verbs.Submitted).existing)
         except BadRequest:
             half = len(submit.tasks) // 2
             if not half:
@@ -244,7 +246,7 @@ def _lines(command: str, redis_url: str, database_url: str, counts: Counter[str]
         for line in tool.stdout:
             said = json.loads(line)
             if said["event"] == "refused":
-                raise refuse(said["text"])
+                raise failure(said["text"])
             if said["event"] == "done":
                 counts.update(said["counts"])
                 if command == "check":
@@ -255,7 +257,7 @@ def _lines(command: str, redis_url: str, database_url: str, counts: Counter[str]
         reason = last[0] if last else "the stores could not be read"
         if not last or "ModuleNotFoundError" in reason:
             reason += "; StackDuck's stores need `pip install 'tq[stackduck]'`"
-        raise refuse(reason)
+        raise failure(reason)
 
 
 def _batches(lines: Iterator[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:

@@ -8,9 +8,17 @@ import typer
 
 from tq import documents, ids, verbs
 from tq.admin import tables, values
-from tq.admin.layout import Facts
+from tq.admin.layout import KeyValues
 from tq.admin.screen import Result, show
-from tq.admin.session import EXIT_INTERRUPTED, Options, ask, changing, options_of, refuse, say
+from tq.admin.session import (
+    EXIT_INTERRUPTED,
+    Options,
+    call,
+    connected_for_write,
+    failure,
+    options_of,
+    print_message,
+)
 from tq.clock import SystemClock
 from tq.errors import OutcomeUnknown, TqError
 from tq.task import (
@@ -97,7 +105,7 @@ def submit(
             unique_ttl=None,
             metadata={},
         )
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         task_id = _submit(client, spec, options, is_shown=not wait)
         if wait:
             _wait(client, task_id, options)
@@ -107,7 +115,7 @@ def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool)
     """Submit it and return its id, or that of the task that exists."""
     name = ids.to_text(spec.task_id)
     try:
-        submitted = ask(client, verbs.Submit((spec,)), verbs.Submitted)
+        submitted = call(client, verbs.Submit((spec,)), verbs.Submitted)
     except (OutcomeUnknown, KeyboardInterrupt) as error:
         # With its id a second try is safe; without it, it could become a second task.
         text = error.text if isinstance(error, TqError) else "interrupted"
@@ -116,24 +124,26 @@ def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool)
     if submitted.existing:
         task_id, created_ms = submitted.existing[0].task_id, submitted.existing[0].created_ms
         name = ids.to_text(task_id)
-        say(f"tq-admin: task {name} exists already")
+        print_message(f"tq-admin: task {name} exists already")
     if is_shown:
-        facts = Facts([("task", name), ("status", tables.status(STATUS_OF_STATE[state]))])
+        facts = KeyValues([("task", name), ("status", tables.status(STATUS_OF_STATE[state]))])
         try:
             show(Result(documents.of_submitted(task_id, state, created_ms), [facts]), options)
         except typer.Exit:
-            say(f"tq-admin: the task is {name}")  # stdout did not take it, and without its id it is lost
+            print_message(
+                f"tq-admin: the task is {name}"
+            )  # stdout did not take it, and without its id it is lost
             raise
     return name
 
 
 def _wait(client: Client, task_id: str, options: Options) -> None:
-    say(f"tq-admin: waiting for task {task_id}")
+    print_message(f"tq-admin: waiting for task {task_id}")
     try:
         (task,) = client.wait_for_tasks([task_id])
     except KeyboardInterrupt as error:
-        say(f"tq-admin: interrupted; task {task_id} goes on")
+        print_message(f"tq-admin: interrupted; task {task_id} goes on")
         raise typer.Exit(EXIT_INTERRUPTED) from error
     show(Result(documents.of_task(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
     if task.view.state != COMPLETED:
-        raise refuse(f"task {task_id} is {task.status}")
+        raise failure(f"task {task_id} is {task.status}")

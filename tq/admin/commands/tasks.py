@@ -8,9 +8,9 @@ import typer
 
 from tq import documents, ids, verbs
 from tq.admin import tables, values
-from tq.admin.layout import Facts
-from tq.admin.screen import Result, look, show
-from tq.admin.session import ask, changing, options_of
+from tq.admin.layout import KeyValues
+from tq.admin.screen import Result, run_query, show
+from tq.admin.session import call, connected_for_write, options_of
 from tq.clock import SystemClock
 from tq.task import RETRIES_MAX, TaskView
 
@@ -20,7 +20,7 @@ TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, he
 def status(context: typer.Context, task_id: TaskId) -> None:
     """Show one task: where it stands and why, its attempts, its payload and its result."""
     request = verbs.GetTask(task_id, with_payload=True)
-    look(options_of(context), lambda client: _task(ask(client, request, TaskView)))
+    run_query(options_of(context), lambda client: _task(call(client, request, TaskView)))
 
 
 def list_tasks(
@@ -45,7 +45,7 @@ def list_tasks(
 ) -> None:
     """List tasks, newest first."""
     request = verbs.ListTasks(status or 0, task_type, queue, limit, offset, cursor)
-    look(options_of(context), lambda client: _page(ask(client, request, verbs.TaskPage)))
+    run_query(options_of(context), lambda client: _page(call(client, request, verbs.TaskPage)))
 
 
 def cancel(
@@ -57,7 +57,7 @@ def cancel(
 ) -> None:
     """End a task that waits; with --force one that runs too."""
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         word = client.cancel_task(ids.to_text(task_id), force=force)
     show(_changed(task_id, word), options)
 
@@ -72,7 +72,7 @@ def retry(
 ) -> None:
     """Put a dead-lettered or cancelled task back on its queue, its counters reset."""
     options = options_of(context)
-    with changing(options) as client:
+    with connected_for_write(options) as client:
         word = client.retry_task(ids.to_text(task_id), max_retries=max_retries)
     show(_changed(task_id, word), options)
 
@@ -88,5 +88,5 @@ def _page(page: verbs.TaskPage) -> Result:
 def _changed(task_id: bytes, word: str) -> Result:
     name = ids.to_text(task_id)
     return Result(
-        {"task_id": name, "status": word}, [Facts([("task", name), ("status", tables.status(word))])]
+        {"task_id": name, "status": word}, [KeyValues([("task", name), ("status", tables.status(word))])]
     )

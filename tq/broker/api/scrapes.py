@@ -10,7 +10,7 @@ from tq.broker.api.status_map import status_of
 from tq.broker.observe import Observer
 from tq.broker.service import Service
 from tq.errors import TqError
-from tq.exposition import REQUEST_WAIT_S, Refusal
+from tq.exposition import REQUEST_WAIT_S, ScrapeRejection
 from tq.logs import get_logger
 from tq.verbs import GetStats
 
@@ -24,7 +24,7 @@ class ScrapeGate:
         self._service = service
         self._observer = observer
 
-    async def __call__(self, authorization: str, address: str) -> Refusal | None:
+    async def __call__(self, authorization: str, address: str) -> ScrapeRejection | None:
         try:
             # An answer that comes later than the request may take would find the connection closed.
             who = await recognise(
@@ -35,5 +35,5 @@ class ScrapeGate:
         except TqError as error:
             self._observer.rejections[error.code] += 1
             _log.debug("request_refused", error.text, code=error.code)
-            return Refusal(HTTPStatus(status_of(error).http), error.text)
+            return ScrapeRejection(HTTPStatus(status_of(error).http), error.text)
         return None

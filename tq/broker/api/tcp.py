@@ -21,17 +21,17 @@ _log = get_logger("tcp")
 
 BACKLOG = 1_024
 """Connections the kernel may hold for us while the loop is busy; a fleet that reconnects at once is that large."""
-COMPLAINTS_MAX = 20
+PEER_WARNINGS_MAX = 20
 """Lines about bad peers from one sweep to the next; the rest is counted."""
 EVICTABLE_MS = 250
 """A connection that has not said hello by then makes room for a new one when the door is full: clients say it at once."""
 RECOUNT_SHIFT = 6
 """Unfinished frames may pass their limit by a 64th before they are counted again: a count is a look at every connection."""
-CUT_MS = 1_000
+ABORT_WAIT_MS = 1_000
 """An aborted socket is gone at the next turn of the loop; this only bounds a defect."""
 
 
-class TcpDoor:
+class TcpServer:
     """Every TCP connection of a broker. All methods run on the event loop.
 
     now_ms: the monotonic clock.
@@ -95,7 +95,7 @@ class TcpDoor:
         address = self._server.sockets[0].getsockname()
         return str(address[0]), int(address[1])
 
-    def join(self) -> TcpConnection:
+    def create_protocol(self) -> TcpConnection:
         """The protocol of a connection that somebody else has accepted."""
         self._sweeper.start()
         return TcpConnection(self)
@@ -107,7 +107,7 @@ class TcpDoor:
 
     # ------------------------------------------------------------ called by the connections
 
-    def arrived(self, connection: TcpConnection) -> None:
+    def on_connected(self, connection: TcpConnection) -> None:
         """Keep it or send it away. Those being told that there is no room do not count, and are bounded too."""
         refusal = self._admission.refuse_connection(self.observer.connections_open)
         if refusal is not None and self._makes_room():
@@ -124,7 +124,7 @@ class TcpDoor:
         else:
             connection.close(refusal, "too_many_connections")
 
-    def spoke(self, connection: TcpConnection) -> None:
+    def on_hello(self, connection: TcpConnection) -> None:
         """It has said hello."""
         self._silent.pop(connection, None)
 
@@ -133,34 +133,34 @@ class TcpDoor:
         longest = next(iter(self._silent), None)
         if longest is None or self._silent[longest] > self.now_ms() - EVICTABLE_MS:
             return False
-        longest.give_way()
+        longest.evict()
         return True
 
-    def departed(self, connection: TcpConnection, reason: str) -> None:
+    def on_closing(self, connection: TcpConnection, reason: str) -> None:
         """One no longer counts; its socket may take a moment longer."""
         self._silent.pop(connection, None)
         self.observer.connections_open -= 1
         self.observer.connections_closed[reason] += 1
 
-    def left(self, connection: TcpConnection) -> None:
+    def on_closed(self, connection: TcpConnection) -> None:
         self._connections.discard(connection)
         self._tell_watcher()
 
-    def took(self, read_bytes: int) -> None:
+    def reserve_bytes(self, read_bytes: int) -> None:
         """So many more bytes of requests are under way. From the limit on, whoever is read next is read no further."""
         self._bytes_in_flight += read_bytes
         if self._bytes_in_flight > self.limits.bytes_in_flight_total_max:
             self.is_full = True
 
-    def gave_back(self, read_bytes: int) -> None:
+    def release_bytes(self, read_bytes: int) -> None:
         """So many are answered, or of no interest any more."""
         self._bytes_in_flight -= read_bytes
         if self.is_full and self._bytes_in_flight <= self.limits.bytes_in_flight_total_max >> 1:
             self.is_full = False
             for connection in self._connections:
-                connection.pace()
+                connection.update_flow_control()
 
-    def waits_for_more(self, read_bytes: int) -> None:
+    def on_partial_frame(self, read_bytes: int) -> None:
         """So much has come that made no frame whole. When that is too much of all connections, who holds most goes.
 
         Frames that have become whole are not taken off the sum, which every request would pay for: it is counted anew when
@@ -174,7 +174,7 @@ class TcpDoor:
         if self._unfinished_bytes > most:
             largest = max(self._connections, key=lambda connection: connection.unfinished_bytes)
             self._unfinished_bytes -= largest.unfinished_bytes
-            largest.give_up_frame()
+            largest.reject_partial_frame()
         # While the sum stays near the limit, counting must not be done for every byte.
         self._recount_bytes = most if self._unfinished_bytes > most else most + (most >> RECOUNT_SHIFT)
 
@@ -189,10 +189,10 @@ class TcpDoor:
             self._loop.call_soon(self._flush)
         self._unflushed.append(connection)
 
-    def may_complain(self) -> bool:
+    def may_log_warning(self) -> bool:
         """Whether one more bad peer may have its line in the log; a flood of them must not flood that, too."""
         self._complaints += 1
-        return self._complaints <= COMPLAINTS_MAX
+        return self._complaints <= PEER_WARNINGS_MAX
 
     def _flush(self) -> None:
         unflushed, self._unflushed = self._unflushed, []
@@ -203,8 +203,8 @@ class TcpDoor:
     # ------------------------------------------------------------ once a second
 
     def _each_second(self) -> None:
-        if self._complaints > COMPLAINTS_MAX:
-            text = f"{self._complaints - COMPLAINTS_MAX} more connections were complained of"
+        if self._complaints > PEER_WARNINGS_MAX:
+            text = f"{self._complaints - PEER_WARNINGS_MAX} more connections were complained of"
             _log.warning("complaints_dropped", text)
         self._complaints = 0
         self.service.sweep()
@@ -217,7 +217,7 @@ class TcpDoor:
             self._server.close()
             self._server = None
 
-    def announce(self, push: Push) -> None:
+    def broadcast(self, push: Push) -> None:
         """Push to every connection."""
         for connection in self._connections:
             connection.push(push)
@@ -225,19 +225,19 @@ class TcpDoor:
     def expel_strangers(self) -> None:
         """Let go of everybody whose key was withdrawn or changed."""
         for connection in list(self._connections):
-            connection.expel()
+            connection.close_if_revoked()
 
     async def answered(self, time_out_ms: int) -> bool:
         """Wait until every request is answered and handed to its socket; False when time ran out first."""
         return await self._watch(self._is_quiet, time_out_ms)
 
-    def say_goodbye(self, error: TqError) -> None:
+    def close_connections(self, error: TqError) -> None:
         """Tell everybody why it ends here; they hang up, or are cut after `linger_ms`."""
         self.stop_accepting()
         for connection in list(self._connections):
             connection.close(error, "broker_stopped")
 
-    async def emptied(self, time_out_ms: int) -> bool:
+    async def wait_disconnected(self, time_out_ms: int) -> bool:
         """Wait until everybody has hung up; False when time ran out first."""
         return await self._watch(self._is_empty, time_out_ms)
 
@@ -248,7 +248,7 @@ class TcpDoor:
             _log.info("connections_cut", f"{len(self._connections)} peers did not hang up in time")
         for connection in list(self._connections):
             connection.abort()
-        await self._watch(self._is_empty, CUT_MS)
+        await self._watch(self._is_empty, ABORT_WAIT_MS)
         self._sweeper.stop()
 
     def _is_quiet(self) -> bool:

@@ -26,7 +26,7 @@ from tq.protocol.events import CloseReceived, Event, Failed, HelloReceived, Requ
 from tq.verbs import Claim, GetTask, Push, Reply
 
 if TYPE_CHECKING:
-    from tq.broker.api.tcp import TcpDoor
+    from tq.broker.api.tcp import TcpServer
 
 _log = get_logger("tcp")
 
@@ -71,7 +71,7 @@ class TcpConnection(asyncio.Protocol):
         "_written_bytes",
     )
 
-    def __init__(self, door: TcpDoor) -> None:
+    def __init__(self, door: TcpServer) -> None:
         self._door = door
         self._core = Connection(Role.BROKER, door.encoder)
         self._transport: asyncio.Transport  # set by connection_made, before all else
@@ -96,7 +96,7 @@ class TcpConnection(asyncio.Protocol):
         self._host, self._peer = _address_of(self._transport)
         limits = self._door.limits
         self._transport.set_write_buffer_limits(limits.out_high_bytes, limits.out_low_bytes)
-        self._door.arrived(self)
+        self._door.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
         if self._stage >= _LINGERING:
@@ -108,7 +108,7 @@ class TcpConnection(asyncio.Protocol):
         if events:
             self._take(events)
         else:
-            self._door.waits_for_more(len(data))
+            self._door.on_partial_frame(len(data))
         self._flush()
 
     def eof_received(self) -> None:
@@ -121,16 +121,16 @@ class TcpConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._stuck_since_ms = self._door.now_ms()
         self._sent_mark = self._taken_bytes()
-        self.pace()
+        self.update_flow_control()
 
     def resume_writing(self) -> None:
         self._stuck_since_ms = -1
-        self.pace()
+        self.update_flow_control()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._depart("peer_left" if error is None else "broken")
         self._stage = _GONE
-        self._door.left(self)
+        self._door.on_closed(self)
 
     # ------------------------------------------------------------ requests in, answers out
 
@@ -138,7 +138,7 @@ class TcpConnection(asyncio.Protocol):
         door = self._door
         read = _Read(self._heard_bytes)
         self._bytes_in_flight += read.bytes
-        door.took(read.bytes)
+        door.reserve_bytes(read.bytes)
         self._heard_bytes = 0
         self._heard_ms = door.now_ms()
         for event in events:
@@ -153,7 +153,7 @@ class TcpConnection(asyncio.Protocol):
             if self._stage >= _LINGERING:
                 return
         self._count_off(read)
-        self.pace()
+        self.update_flow_control()
 
     def _act(self, event: Event) -> None:
         """Everything that is rarer than a request."""
@@ -177,7 +177,7 @@ class TcpConnection(asyncio.Protocol):
             self._core.send_reply(request_id, reply)
             self._schedule_flush()
             if not self._is_reading:
-                self.pace()
+                self.update_flow_control()
 
     def push(self, push: Push) -> None:
         if self._stage == _OPEN:
@@ -197,14 +197,14 @@ class TcpConnection(asyncio.Protocol):
         read.unanswered -= 1
         if not read.unanswered and self._stage < _LINGERING:
             self._bytes_in_flight -= read.bytes
-            self._door.gave_back(read.bytes)
+            self._door.release_bytes(read.bytes)
 
-    def pace(self) -> None:
+    def update_flow_control(self) -> None:
         """Read the socket or leave it, by what is owed. Once left, half must be answered before it is read again."""
         limits, shift = self._door.limits, 0 if self._is_reading else 1
         is_full = (
             self._bytes_in_flight > limits.bytes_in_flight_max >> shift
-            or self._core.owed_replies >= limits.requests_in_flight_max >> shift
+            or self._core.pending_replies >= limits.requests_in_flight_max >> shift
             or self._door.is_full
             or self._stuck_since_ms >= 0
             or self._stage == _CHECKING
@@ -219,7 +219,7 @@ class TcpConnection(asyncio.Protocol):
     # ------------------------------------------------------------ hello
 
     def _greet(self, hello: HelloReceived) -> None:
-        self._door.spoke(self)
+        self._door.on_hello(self)
         self._name = hello.name or hello.role
         self._stage = _CHECKING
         self._door.service.authenticate(hello.token, self._welcome, self._host)
@@ -237,7 +237,7 @@ class TcpConnection(asyncio.Protocol):
         self._stage, self._since_ms = _OPEN, self._door.now_ms()
         self._core.accept_hello(self._door.node_id)
         self._schedule_flush()
-        self.pace()
+        self.update_flow_control()
 
     # ------------------------------------------------------------ sending
 
@@ -270,7 +270,7 @@ class TcpConnection(asyncio.Protocol):
     @property
     def unanswered_count(self) -> int:
         """Requests whose answer the peer still expects from this connection."""
-        return self._core.owed_replies if self._stage == _OPEN else 0
+        return self._core.pending_replies if self._stage == _OPEN else 0
 
     @property
     def unfinished_bytes(self) -> int:
@@ -317,8 +317,8 @@ class TcpConnection(asyncio.Protocol):
     def _depart(self, reason: str) -> None:
         if self._stage < _LINGERING:
             self._stage, self._since_ms = _LINGERING, self._door.now_ms()
-            self._door.gave_back(self._bytes_in_flight)
-            self._door.departed(self, reason)
+            self._door.release_bytes(self._bytes_in_flight)
+            self._door.on_closing(self, reason)
             if self._caller is not None:
                 self._door.service.disconnected(self)
 
@@ -327,19 +327,19 @@ class TcpConnection(asyncio.Protocol):
         self._depart(reason)
         self.abort()
 
-    def expel(self) -> None:
+    def close_if_revoked(self) -> None:
         """Close it when its key is no longer what it was; a peer whose key still holds does not notice."""
         if self._caller is not None and not self._door.service.knows(self._caller):
             self.close(
                 AuthenticationFailed("the key was withdrawn or changed; connect again"), "key_withdrawn"
             )
 
-    def give_up_frame(self) -> None:
+    def reject_partial_frame(self) -> None:
         """All that is held of unfinished frames is too much, and most of it is this one's."""
         text = "the broker holds as many unfinished requests as it may; try again, or send smaller batches"
         self._give_up(BrokerUnavailable(text, retry_after_ms=BUSY_RETRY_MS), "unfinished")
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Somebody else needs the place of one that has not even said hello."""
         self._depart("made_room")
         self.abort()
@@ -359,7 +359,7 @@ class TcpConnection(asyncio.Protocol):
                 self._give_up(*self._lateness())
         elif self._stuck_since_ms >= 0:
             self._check_progress(now_ms)
-        elif self._core.owed_replies or not self._is_reading:
+        elif self._core.pending_replies or not self._is_reading:
             self._heard_ms = now_ms  # who waits for our answer need not speak, and we do not listen to all
         else:
             allowed_ms = limits.idle_ms + self._heard_bytes * 1000 // limits.receive_bytes_per_s_min
@@ -387,7 +387,7 @@ class TcpConnection(asyncio.Protocol):
         self.close(error, reason)
 
     def _complain(self, event: str, error: TqError) -> None:
-        if self._door.may_complain():
+        if self._door.may_log_warning():
             _log.warning(event, error.text, code=error.code, **self.description)
 
 

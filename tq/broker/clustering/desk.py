@@ -11,8 +11,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 
 from tq.broker.backend import Answer
-from tq.broker.clustering.links import Links
-from tq.broker.clustering.seat import Seat
+from tq.broker.clustering.links import PeerClients
+from tq.broker.clustering.seat import ClusterView
 from tq.errors import BrokerUnavailable, TqError
 from tq.verbs import (
     AddNode,
@@ -24,17 +24,17 @@ from tq.verbs import (
     TransferLeadership,
 )
 
-ASKING_SECONDS = 1.0
+STATUS_TIMEOUT_SECONDS = 1.0
 """How long the others have to answer for themselves."""
-HEARING_SECONDS = 0.05
-HEARINGS_MAX = 20
+LEADER_POLL_SECONDS = 0.05
+LEADER_POLLS_MAX = 20
 UNREACHABLE = "unreachable"
 TASKS_MAX = 100
 """Questions and changes under way."""
 
 
-class Desk:
-    def __init__(self, seat: Seat, links: Links) -> None:
+class ClusterAdmin:
+    def __init__(self, seat: ClusterView, links: PeerClients) -> None:
         self._seat = seat
         self._links = links
         self._tasks: set[Task[None]] = set()
@@ -46,7 +46,7 @@ class Desk:
             self._begin(self._gather, answer)
 
     def change(self, request: AddNode | RemoveNode | TransferLeadership, answer: Answer) -> None:
-        if not self._seat.leads:
+        if not self._seat.is_leader:
             answer(self._seat.not_leader())
         elif isinstance(request, AddNode):
             self._begin(partial(self._add, request), answer)
@@ -70,11 +70,11 @@ class Desk:
     async def _transfer(self, request: TransferLeadership) -> Cluster:
         await self._seat.transfer(request.node_id)
         # This node leads no more, and has not heard from the one that does; the others may have.
-        for _ in range(HEARINGS_MAX):
+        for _ in range(LEADER_POLLS_MAX):
             cluster = await self._gather()
             if cluster.leader:
                 break
-            await asyncio.sleep(HEARING_SECONDS)
+            await asyncio.sleep(LEADER_POLL_SECONDS)
         return cluster
 
     def _begin(self, work: Callable[[], Coroutine[None, None, Cluster]], answer: Answer) -> None:
@@ -88,7 +88,7 @@ class Desk:
     async def _gather(self) -> Cluster:
         """Everybody's word for themselves, beside what is known here."""
         peers = self._seat.peers
-        asked = [self._links.ask(peer, GetCluster(own=True), ASKING_SECONDS) for peer in peers]
+        asked = [self._links.call(peer, GetCluster(own=True), STATUS_TIMEOUT_SECONDS) for peer in peers]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         told = dict(zip(peers, map(_cluster_in, answers), strict=True))
         here = self._seat.view()

@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from tq.broker.backend import Answer, Backend, Capabilities, Peer
-from tq.broker.clustering.gate import HERE, level_of
-from tq.broker.clustering.links import Links
-from tq.broker.clustering.seat import Seat
-from tq.broker.clustering.sessions import Sessions, goes_by_session
-from tq.broker.clustering.watches import Watches
+from tq.broker.clustering.gate import NODE_LOCAL, read_consistency
+from tq.broker.clustering.links import PeerClients
+from tq.broker.clustering.seat import ClusterView
+from tq.broker.clustering.sessions import ForwardedSessions, needs_session
+from tq.broker.clustering.watches import ForwardedWatches
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TooManyConnections, TqError
 from tq.task import TaskSpec
 from tq.verbs import (
@@ -58,13 +58,13 @@ REPEATABLE: frozenset[type[Request]] = frozenset(
 """What may be sent again when nobody knows whether it happened: reads, and what has the same effect twice."""
 RETRY_SECONDS = 0.05
 """How often what waits for a leader is tried again."""
-LAST_WORDS_SECONDS = 1.0
+OLD_LEADER_GRACE_SECONDS = 1.0
 """How long a leader that was deposed has to answer what it was asked before."""
 WAITING_MAX = 10_000
 """Requests that wait for a leader; more are refused at once."""
 
 
-class Errand:
+class ForwardedRequest:
     """One request on its way to the leader. deadline: on the loop's clock; later it is not tried again.
 
     doubt: the answer to an earlier try of a write, which may have happened.
@@ -86,11 +86,17 @@ class Errand:
         self.answer(error)
 
 
-class Forwarding:
+class ForwardingBackend:
     """Serves `Backend` in front of the node's own."""
 
     def __init__(
-        self, own: Backend, seat: Seat, links: Links, loop: AbstractEventLoop, *, patience_s: float
+        self,
+        own: Backend,
+        seat: ClusterView,
+        links: PeerClients,
+        loop: AbstractEventLoop,
+        *,
+        timeout_s: float,
     ) -> None:
         """own: the node's backend, which says NotLeader where it must. patience_s: how long a request may wait for a
         leader."""
@@ -98,16 +104,16 @@ class Forwarding:
         self._seat = seat
         self._links = links
         self._loop = loop
-        self._patience_s = patience_s
-        self._waiting: list[Errand] = []
+        self._patience_s = timeout_s
+        self._waiting: list[ForwardedRequest] = []
         self._timer: TimerHandle | None = None
         self._leader = ""
         self._dropping: TimerHandle | None = None
         self._is_stopped = False
-        self._sessions = Sessions(own, seat, links)
-        self._watches = Watches(send=self._watch)
+        self._sessions = ForwardedSessions(own, seat, links)
+        self._watches = ForwardedWatches(send=self._watch)
         links.on_push = self._watches.pushed
-        links.on_ended = lambda _: self._watches.follow()
+        links.on_ended = lambda _: self._watches.resubscribe()
 
     # ------------------------------------------------------------ the port
 
@@ -127,14 +133,14 @@ class Forwarding:
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
         verb = type(request)
-        if verb in HERE or level_of(request) == LOCAL:
+        if verb in NODE_LOCAL or read_consistency(request) == LOCAL:
             self._own.handle(peer, request, answer)
         elif isinstance(request, Watch):
             self._watches.watch(peer, request, answer)
         else:
             wait_s = request.wait_ms / 1000 if isinstance(request, GetTask) else 0.0
             deadline = self._loop.time() + self._patience_s + wait_s
-            self._try(Errand(peer, request, answer, deadline))
+            self._try(ForwardedRequest(peer, request, answer, deadline))
 
     def disconnected(self, peer: Peer) -> None:
         self._watches.forget(peer)
@@ -159,11 +165,11 @@ class Forwarding:
         """Somebody leads, or nobody is known to (empty)."""
         is_new, self._leader = leader != self._leader, leader
         if leader and is_new and not self._is_stopped:
-            self._watches.follow()
+            self._watches.resubscribe()
             # The one before says by itself what became of its requests, unless it hangs or is cut off.
             if self._dropping is not None:
                 self._dropping.cancel()
-            self._dropping = self._loop.call_later(LAST_WORDS_SECONDS, self._drop, leader)
+            self._dropping = self._loop.call_later(OLD_LEADER_GRACE_SECONDS, self._drop, leader)
 
     def _drop(self, but: str) -> None:
         self._links.drop(but)
@@ -171,19 +177,19 @@ class Forwarding:
 
     # ------------------------------------------------------------ on the way
 
-    def _try(self, errand: Errand) -> None:
+    def _try(self, errand: ForwardedRequest) -> None:
         leader = self._seat.leader
         answered: Answer = partial(self._answered, errand)
-        if goes_by_session(errand.request):
+        if needs_session(errand.request):
             self._sessions.send(errand.peer, errand.request, answered)
-        elif self._seat.leads:
+        elif self._seat.is_leader:
             self._own.handle(errand.peer, errand.request, answered)
         elif leader and leader != self._seat.node_id:
             self._links.request(leader, errand.request, answered)
         else:
             answered(self._seat.not_leader())
 
-    def _answered(self, errand: Errand, reply: Reply | TqError) -> None:
+    def _answered(self, errand: ForwardedRequest, reply: Reply | TqError) -> None:
         if not isinstance(reply, TqError):
             errand.answer(reply)
         elif self._may_go_again(errand, reply):
@@ -198,7 +204,7 @@ class Forwarding:
         else:
             errand.fail(reply)
 
-    def _may_go_again(self, errand: Errand, error: TqError) -> bool:
+    def _may_go_again(self, errand: ForwardedRequest, error: TqError) -> bool:
         if self._is_stopped or len(self._waiting) >= WAITING_MAX or self._loop.time() >= errand.deadline:
             return False
         if isinstance(error, OutcomeUnknown):
@@ -208,14 +214,14 @@ class Forwarding:
     def _try_all(self) -> None:
         self._timer = None
         waiting, self._waiting = self._waiting, []
-        is_led = self._seat.leads or self._seat.leader not in ("", self._seat.node_id)
+        is_led = self._seat.is_leader or self._seat.leader not in ("", self._seat.node_id)
         # Said once for all: to find out for each of thousands would hold up the very election they wait for.
         refusal = None if is_led else self._seat.not_leader()
         for errand in waiting:
-            if refusal is None or goes_by_session(errand.request):
+            if refusal is None or needs_session(errand.request):
                 self._try(errand)
             else:
                 self._answered(errand, refusal)
 
     def _watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
-        self._try(Errand(peer, request, answer, self._loop.time() + self._patience_s))
+        self._try(ForwardedRequest(peer, request, answer, self._loop.time() + self._patience_s))

@@ -12,8 +12,8 @@ from asyncio import Task
 from collections.abc import Sequence
 
 from tq.broker.backend import Answer, Backend, Capabilities, Peer
-from tq.broker.clustering.desk import Desk
-from tq.broker.clustering.seat import Seat
+from tq.broker.clustering.desk import ClusterAdmin
+from tq.broker.clustering.seat import ClusterView
 from tq.errors import BrokerUnavailable, TqError
 from tq.task import TaskSpec
 from tq.verbs import (
@@ -33,24 +33,24 @@ from tq.verbs import (
     TransferLeadership,
 )
 
-HERE: frozenset[type[Request]] = frozenset({GetCluster, GetHealth, Backup, Ping})
+NODE_LOCAL: frozenset[type[Request]] = frozenset({GetCluster, GetHealth, Backup, Ping})
 """Answered by the node that is asked, whoever leads."""
 _LEVELLED: frozenset[type[Request]] = frozenset({GetTask, ListTasks, GetStats})
 """Reads that name their consistency."""
-_LOOKED_AT = HERE | _LEVELLED | {AddNode, RemoveNode, TransferLeadership}
+_LOOKED_AT = NODE_LOCAL | _LEVELLED | {AddNode, RemoveNode, TransferLeadership}
 CONFIRMING_MAX = 1_000
 """Linearizable reads that wait for their confirmation."""
 
 
-def level_of(request: Request) -> int:
+def read_consistency(request: Request) -> int:
     """LOCAL, LEADER or LINEARIZABLE; writes and what has no choice are the leader's."""
     return request.consistency if isinstance(request, GetTask | ListTasks | GetStats) else LEADER
 
 
-class LeaderGate:
+class LeaderCheck:
     """Serves `Backend` in front of the native one."""
 
-    def __init__(self, native: Backend, seat: Seat, desk: Desk) -> None:
+    def __init__(self, native: Backend, seat: ClusterView, desk: ClusterAdmin) -> None:
         self._native = native
         self._seat = seat
         self._desk = desk
@@ -74,7 +74,7 @@ class LeaderGate:
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
         if type(request) in _LOOKED_AT:
             self._look_at(peer, request, answer)
-        elif self._seat.leads:
+        elif self._seat.is_leader:
             self._native.handle(peer, request, answer)
         else:
             answer(self._seat.not_leader())
@@ -91,14 +91,14 @@ class LeaderGate:
 
     def _look_at(self, peer: Peer, request: Request, answer: Answer) -> None:
         """What is rarer than tasks and their ends, and not simply the leader's."""
-        level = level_of(request)
+        level = read_consistency(request)
         if isinstance(request, GetCluster):
             self._desk.show(request, answer)
         elif isinstance(request, AddNode | RemoveNode | TransferLeadership):
             self._desk.change(request, answer)
-        elif type(request) in HERE or level == LOCAL:
+        elif type(request) in NODE_LOCAL or level == LOCAL:
             self._native.handle(peer, request, answer)
-        elif not self._seat.leads:
+        elif not self._seat.is_leader:
             answer(self._seat.not_leader())
         elif level == LINEARIZABLE:
             self._confirm(peer, request, answer)

@@ -17,22 +17,22 @@ from tq.protocol.events import CloseReceived, Event, Failed, PushReceived, Reply
 from tq.verbs import Ping, Push, Reply, Request
 from tq.version import VERSION
 
-BEAT_SECONDS = 1.0
+PING_SECONDS = 1.0
 """How often a silent link is asked whether anybody is there."""
-SILENT_BEATS_MAX = 3
+MISSED_PINGS_MAX = 3
 """So many without a word end the link."""
 UNSENT_MAX = 10_000
 """Requests that wait for the connection to be made."""
 
 
-class PeerLink(asyncio.Protocol):
+class PeerClient(asyncio.Protocol):
     def __init__(
         self,
         name: str,
         peer: str,
         *,
         on_push: Callable[[Push], None],
-        on_ended: Callable[[PeerLink], None],
+        on_ended: Callable[[PeerClient], None],
     ) -> None:
         """name: this node's. on_ended: called once, after everything that waited was answered."""
         self.peer = peer
@@ -91,7 +91,7 @@ class PeerLink(asyncio.Protocol):
             return
         self._core.start_hello("client", name=self._name, software=f"tq {VERSION}")
         self._flush()
-        self._beat_timer = self._loop.call_later(BEAT_SECONDS, self._beat)
+        self._beat_timer = self._loop.call_later(PING_SECONDS, self._beat)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.fail(self._gone())
@@ -141,12 +141,12 @@ class PeerLink(asyncio.Protocol):
 
     def _beat(self) -> None:
         self._silent_beats += 1
-        if self._silent_beats > SILENT_BEATS_MAX:
+        if self._silent_beats > MISSED_PINGS_MAX:
             self.fail(
-                BrokerUnavailable(f"{self.peer} has said nothing for {SILENT_BEATS_MAX * BEAT_SECONDS:g} s")
+                BrokerUnavailable(f"{self.peer} has said nothing for {MISSED_PINGS_MAX * PING_SECONDS:g} s")
             )
             return
-        self._beat_timer = self._loop.call_later(BEAT_SECONDS, self._beat)
+        self._beat_timer = self._loop.call_later(PING_SECONDS, self._beat)
         if self._core.is_open:
             self._send(Ping(), _heard)
 

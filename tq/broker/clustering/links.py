@@ -7,16 +7,16 @@ from asyncio import Future, Task
 from collections.abc import Callable
 
 from tq.broker.backend import Answer
-from tq.broker.clustering.link import PeerLink
-from tq.broker.clustering.seat import Seat
+from tq.broker.clustering.link import PeerClient
+from tq.broker.clustering.seat import ClusterView
 from tq.errors import BrokerUnavailable, TqError
 from tq.verbs import Push, Reply, Request
 
 
-class Links:
-    def __init__(self, seat: Seat) -> None:
+class PeerClients:
+    def __init__(self, seat: ClusterView) -> None:
         self._seat = seat
-        self._shared: dict[str, PeerLink] = {}
+        self._shared: dict[str, PeerClient] = {}
         self._opening: set[Task[None]] = set()
         self._is_closed = False
         self.on_push: Callable[[str, Push], None] = _unheard
@@ -35,7 +35,7 @@ class Links:
             )
         link.request(request, answer)
 
-    async def ask(self, peer: str, request: Request, seconds: float) -> Reply:
+    async def call(self, peer: str, request: Request, seconds: float) -> Reply:
         """The same for somebody who awaits. Raises the error, BrokerUnavailable when none comes in time."""
         waiter: Future[Reply | TqError] = asyncio.get_running_loop().create_future()
 
@@ -54,10 +54,10 @@ class Links:
         return reply
 
     def open(
-        self, peer: str, *, on_push: Callable[[Push], None], on_ended: Callable[[PeerLink], None]
-    ) -> PeerLink:
+        self, peer: str, *, on_push: Callable[[Push], None], on_ended: Callable[[PeerClient], None]
+    ) -> PeerClient:
         """A link of one's own. It takes requests at once; those wait until it is connected."""
-        link = PeerLink(self._seat.node_id, peer, on_push=on_push, on_ended=on_ended)
+        link = PeerClient(self._seat.node_id, peer, on_push=on_push, on_ended=on_ended)
         if self._is_closed:
             link.close()
             return link
@@ -77,16 +77,16 @@ class Links:
             task.cancel()
         self.drop()
 
-    async def _connect(self, link: PeerLink) -> None:
+    async def _connect(self, link: PeerClient) -> None:
         try:
-            await self._seat.visit(link.peer, link)
+            await self._seat.open_tunnel(link.peer, link)
         except TqError as error:
             link.fail(error)
         except asyncio.CancelledError:
             link.fail(BrokerUnavailable("the broker is stopping"))
             raise
 
-    def _shared_ended(self, peer: str, link: PeerLink) -> None:
+    def _shared_ended(self, peer: str, link: PeerClient) -> None:
         if self._shared.get(peer) is link:
             del self._shared[peer]
         self.on_ended(peer)

@@ -10,19 +10,25 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterator
 
 from tq import documents
-from tq.broker.clustering.links import Links
-from tq.broker.clustering.seat import Seat
+from tq.broker.clustering.links import PeerClients
+from tq.broker.clustering.seat import ClusterView
 from tq.broker.feed import Feed, Fields
 from tq.errors import TqError
 from tq.ids import to_text
 from tq.verbs import GetSeries, GetStats, ListWorkers, Reply, Series, Stats, Workers, WorkerView
 
-PULSE_SECONDS = 1.0
+RELAY_SECONDS = 1.0
 
 
-class Pulse:
+class StatsRelay:
     def __init__(
-        self, feed: Feed, seat: Seat, links: Links, loop: AbstractEventLoop, *, now_ms: Callable[[], int]
+        self,
+        feed: Feed,
+        seat: ClusterView,
+        links: PeerClients,
+        loop: AbstractEventLoop,
+        *,
+        now_ms: Callable[[], int],
     ) -> None:
         """Begins at once; `stop` ends it."""
         self._feed = feed
@@ -32,13 +38,13 @@ class Pulse:
         self._now_ms = now_ms
         self._workers: dict[bytes, WorkerView] | None = None
         self._latest: documents.Document = {}
-        self._timer: TimerHandle = loop.call_later(PULSE_SECONDS, self._beat)
+        self._timer: TimerHandle = loop.call_later(RELAY_SECONDS, self._beat)
 
     def stop(self) -> None:
         self._timer.cancel()
 
     def _beat(self) -> None:
-        self._timer = self._loop.call_later(PULSE_SECONDS, self._beat)
+        self._timer = self._loop.call_later(RELAY_SECONDS, self._beat)
         leader = self._seat.leader
         if not self._feed.is_followed or not leader or leader == self._seat.node_id:
             self._workers = None

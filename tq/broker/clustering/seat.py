@@ -9,14 +9,14 @@ from tq.errors import NotLeader
 from tq.verbs import Cluster
 
 
-class Seat(Protocol):
+class ClusterView(Protocol):
     """`replication.cluster.ClusterMember` serves it."""
 
     @property
     def node_id(self) -> str: ...
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node takes writes, and its state holds everything that was acknowledged."""
         ...
 
@@ -41,7 +41,7 @@ class Seat(Protocol):
         """
         ...
 
-    async def visit(self, node: str, visitor: asyncio.Protocol) -> None:
+    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
         """Connect visitor to a peer, both proved to each other. Raises BrokerUnavailable."""
         ...
 

@@ -7,9 +7,9 @@ let go: it comes back, to this node or another, and registers again with what it
 from __future__ import annotations
 
 from tq.broker.backend import Answer, Backend, Peer
-from tq.broker.clustering.link import PeerLink
-from tq.broker.clustering.links import Links
-from tq.broker.clustering.seat import Seat
+from tq.broker.clustering.link import PeerClient
+from tq.broker.clustering.links import PeerClients
+from tq.broker.clustering.seat import ClusterView
 from tq.errors import NotLeader
 from tq.verbs import Claim, Deregister, Extend, Heartbeat, Register, Request, SetCapacity, Settle
 
@@ -18,17 +18,17 @@ _OF_SESSIONS: frozenset[type[Request]] = frozenset(
 )
 
 
-def goes_by_session(request: Request) -> bool:
+def needs_session(request: Request) -> bool:
     """Whether it needs the session of the peer that asks."""
     return type(request) in _OF_SESSIONS and not (isinstance(request, Settle) and request.is_by_id)
 
 
-class Sessions:
-    def __init__(self, own: Backend, seat: Seat, links: Links) -> None:
+class ForwardedSessions:
+    def __init__(self, own: Backend, seat: ClusterView, links: PeerClients) -> None:
         self._own = own
         self._seat = seat
         self._links = links
-        self._links_of: dict[Peer, PeerLink] = {}
+        self._links_of: dict[Peer, PeerClient] = {}
 
     def send(self, peer: Peer, request: Request, answer: Answer) -> None:
         """To where the peer's session is. A registration opens it at whoever leads."""
@@ -37,7 +37,7 @@ class Sessions:
         link = self._links_of.get(peer)
         if link is not None:
             link.request(request, answer)
-        elif self._seat.leads or not isinstance(request, Register):
+        elif self._seat.is_leader or not isinstance(request, Register):
             # Registered here while this node led; or nowhere, and the node's own backend says so.
             self._own.handle(peer, request, answer)
         else:
@@ -58,13 +58,13 @@ class Sessions:
 
     def _settle_down(self, peer: Peer) -> None:
         leader = self._seat.leader
-        if self._seat.leads or not leader or leader == self._seat.node_id:
+        if self._seat.is_leader or not leader or leader == self._seat.node_id:
             return
         self._links_of[peer] = self._links.open(
             leader, on_push=peer.push, on_ended=lambda link: self._ended(peer, link)
         )
 
-    def _ended(self, peer: Peer, link: PeerLink) -> None:
+    def _ended(self, peer: Peer, link: PeerClient) -> None:
         if self._links_of.get(peer) is link:
             del self._links_of[peer]
             peer.dismiss(

@@ -12,7 +12,7 @@ from tq.task import TaskView
 from tq.verbs import Push, Reply, TaskEnded, Watch, Watching
 
 
-class Watches:
+class ForwardedWatches:
     """The peer that the leader sees, for a local leader as for one behind a link."""
 
     def __init__(self, *, send: Callable[[Peer, Watch, Answer], None]) -> None:
@@ -49,7 +49,7 @@ class Watches:
             if not peers:
                 del self._peers[task_id]
 
-    def follow(self) -> None:
+    def resubscribe(self) -> None:
         """Whoever told of the tasks tells no more: watch again, at whoever leads. One round is under way at a time."""
         if self._is_stopped:
             return
@@ -80,7 +80,7 @@ class Watches:
         self.push(push)
 
     def dismiss(self, error: TqError) -> None:
-        self.follow()
+        self.resubscribe()
 
     # ------------------------------------------------------------ inside
 
@@ -90,7 +90,7 @@ class Watches:
         if isinstance(reply, Watching):
             self._tell(reply.ended)
             if not self._following and self._is_behind:
-                self.follow()
+                self.resubscribe()
 
     def _tell(self, views: Sequence[TaskView]) -> None:
         for view in views:

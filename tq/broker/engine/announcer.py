@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from tq import documents
-from tq.broker.engine.roster import Roster
+from tq.broker.engine.roster import WorkerRegistry
 from tq.broker.feed import Feed, Fields
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.heads import Head
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.heads import LiveTask
 from tq.broker.machine.sessions import Session
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 from tq.ids import to_text
 from tq.task import COMPLETED, IN_PROGRESS, STATUS_OF_STATE
 from tq.verbs import Series, Stats
@@ -27,11 +27,16 @@ REGISTERED, DISCONNECTED, CAPACITY, DRAINING, GONE, LOST = (
 number of slots, or none; it said goodbye; it was given up."""
 
 
-class Announcer:
+class EventPublisher:
     """Speaks for the engine. Events carry the entries' time."""
 
     def __init__(
-        self, feed: Feed, state: State, roster: Roster, *, log_worker: Callable[[Session, str], None]
+        self,
+        feed: Feed,
+        state: MachineState,
+        roster: WorkerRegistry,
+        *,
+        log_worker: Callable[[Session, str], None],
     ) -> None:
         """log_worker: writes a line about a worker and its change."""
         self._log_worker = log_worker
@@ -39,7 +44,7 @@ class Announcer:
         self._state = state
         self._roster = roster
 
-    def entry(self, outcome: Outcome) -> None:
+    def publish_task_updates(self, outcome: ApplyResult) -> None:
         """Tell of every task this entry changed, its last status each. To be called after the entry, before the next."""
         now_ms, feed = self._state.clock_ms, self._feed
         if feed.is_wanted(now_ms):
@@ -48,7 +53,7 @@ class Announcer:
             heads = [head for head in outcome.changed if head.task_id in watched]
             feed.publish(now_ms, "task_update", self._task_updates(outcome, heads))
 
-    def worker(self, session_id: bytes, change: str) -> None:
+    def publish_worker_update(self, session_id: bytes, change: str) -> None:
         """Tell of a worker, the log too. One that is gone or lost is told of while its session still stands."""
         now_ms = self._state.clock_ms
         session = self._state.sessions.get(session_id)
@@ -76,7 +81,7 @@ class Announcer:
     def wants_stats(self) -> bool:
         return self._feed.is_followed
 
-    def stats(self, now_ms: int, stats: Stats, latest: Series) -> None:
+    def publish_stats(self, now_ms: int, stats: Stats, latest: Series) -> None:
         """Tell the numbers of the whole; while nobody listens they are not even worked out.
 
         latest: the minute that runs now, alone.
@@ -84,11 +89,11 @@ class Announcer:
         fields = {**documents.of_stats(stats), **documents.of_latest(latest)}
         self._feed.publish(now_ms, "stats", (fields,))
 
-    def _task_updates(self, outcome: Outcome, heads: list[Head]) -> Iterator[Fields]:
+    def _task_updates(self, outcome: ApplyResult, heads: list[LiveTask]) -> Iterator[Fields]:
         index, archived = self._state.index, outcome.archived
         failed = {head.seq: attempt for head, attempt in outcome.attempts}
         for head in heads:
-            hold = head.hold
+            hold = head.lease
             if hold is not None and head.state == IN_PROGRESS and hold.token != index:
                 continue  # its lease was extended: nothing that anybody sees
             attempt = failed.get(head.seq)
@@ -101,7 +106,7 @@ class Announcer:
                 record = archived.get(head.task_id)
                 if record is not None:
                     worker_id, error = record.worker_id, error or record.reason
-            kind = head.terms.kind
+            kind = head.policy.kind
             yield {
                 "task_id": to_text(head.task_id),
                 "task_type": kind.task_type,

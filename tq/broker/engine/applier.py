@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from tq.broker.engine.entries import pack_writes, unpack_ended, unpack_metadata, unpack_row
 from tq.broker.machine.commands import Command
-from tq.broker.machine.effects import Outcome
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.heads import EndedRecord
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
@@ -28,13 +28,13 @@ from tq.broker.tables import Table
 from tq.errors import StoreDamaged
 from tq.task import TaskSpec
 
-KEEP_SECONDS = 0.008
+FLUSH_AGE_SECONDS = 0.008
 """From this age on what is kept goes with the next entry."""
-KEEP_ROWS = 512
+FLUSH_ROWS = 512
 """So many rows go with the next entry at once: preparing them holds the loop for about a millisecond."""
-KEEP_SECONDS_MAX = 0.020
+FLUSH_DELAY_SECONDS_MAX = 0.020
 """The longest anything is kept when there is no next entry."""
-ROWS_PER_LAP = 128
+RECOVERY_CHUNK_ROWS = 128
 """Rows read between two pauses: a millisecond's work."""
 SYNC_ENTRIES = 5_000
 """Entries applied before the store is synced and the log behind it may be trimmed."""
@@ -44,7 +44,7 @@ Row: TypeAlias = tuple[Table, Any, Any]
 """table, key, record; as `machine.effects.Outcome.writes`. META's row ends with the last sequence given out."""
 
 
-def rest(seconds: float) -> None:
+def yield_cpu(seconds: float) -> None:
     """Give the processor to whoever waits for it; 0 = not at all. Holds the event loop, so only before it serves."""
     if seconds:
         time.sleep(seconds)
@@ -59,7 +59,7 @@ class _Batch(NamedTuple):
     archived: dict[bytes, EndedRecord | None]
 
 
-class Written:
+class WriteBuffer:
     """The store as it will be when every batch has been written."""
 
     def __init__(self, store: Store) -> None:
@@ -74,7 +74,7 @@ class Written:
         """The store holds all that was applied so far; sequence: the last one given out."""
         self._handed_over_seq = sequence
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: ApplyResult) -> None:
         """One more entry was applied."""
         if not self._is_open:
             self._is_open = True
@@ -90,11 +90,11 @@ class Written:
         archived.update(outcome.archived)
 
     @property
-    def kept_rows(self) -> int:
+    def buffered_rows(self) -> int:
         """Rows that wait to be handed over."""
         return len(self._batches[-1].rows) if self._is_open else 0
 
-    def leave(self) -> list[Row]:
+    def seal_batch(self) -> list[Row]:
         """The rows that wait, to be handed over now; at least one must."""
         self._is_open = False
         rows = self._batches[-1].rows
@@ -104,7 +104,7 @@ class Written:
         _, _, (_, _, self._handed_over_seq) = rows[-1]
         return rows
 
-    def arrived(self) -> None:
+    def on_batch_written(self) -> None:
         """The oldest batch is in the store."""
         self._batches.popleft()
 
@@ -182,8 +182,8 @@ class Applier:
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         """on_synced: told the index up to which the store is durable."""
-        self.written = Written(store)
-        self.machine = Machine(self.written)
+        self.buffer = WriteBuffer(store)
+        self.machine = Machine(self.buffer)
         self._store = store
         self._disk = disk
         self._loop = loop
@@ -203,67 +203,67 @@ class Applier:
         restore = self.machine.restore
         for table in RESTORE_ORDER:
             rows = self._store.scan(table)
-            while lap := list(islice(rows, ROWS_PER_LAP)):
+            while lap := list(islice(rows, RECOVERY_CHUNK_ROWS)):
                 for key, value in lap:
                     restore(table, *unpack_row(table, key, value))
-                rest(rest_s)
-        self.machine.restored()
+                yield_cpu(rest_s)
+        self.machine.finish_restore()
         self._synced = self.machine.state.index
         return self._synced
 
-    def apply(self, index: int, now_ms: int, commands: list[Command]) -> Outcome:
+    def apply(self, index: int, now_ms: int, commands: list[Command]) -> ApplyResult:
         outcome = self.machine.apply(index, now_ms, commands)
         if not self._is_live:
             # While the log is replayed entries follow each other faster than the disk thread turns.
             self._store.write(pack_writes(outcome.writes))
             return outcome
-        if not self.written.kept_rows:
+        if not self.buffer.buffered_rows:
             self._kept_since = self._loop.time()
             if self._timer is None:
-                self._timer = self._loop.call_later(KEEP_SECONDS_MAX, self._time_is_up)
-        self.written.add(outcome)
+                self._timer = self._loop.call_later(FLUSH_DELAY_SECONDS_MAX, self._time_is_up)
+        self.buffer.add(outcome)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
         return outcome
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         """How many of these have neither an id nor a unique key that a task has; reads the store for those."""
-        heads, unique = self.machine.state.heads, self.machine.state.unique
+        heads, unique = self.machine.state.live_tasks, self.machine.state.unique
         fresh = [
             spec.task_id for spec in tasks if spec.task_id not in heads and spec.unique_key not in unique
         ]
-        return len(fresh) - len(set(self.written.known(fresh)))
+        return len(fresh) - len(set(self.buffer.known(fresh)))
 
-    def proposed(self) -> None:
+    def flush_if_due(self) -> None:
         """An entry is on its way to the disk, and the loop has time: hand over what is old or large enough."""
-        rows = self.written.kept_rows
-        if rows >= KEEP_ROWS or (rows and self._loop.time() - self._kept_since >= KEEP_SECONDS):
-            self.hand_over()
+        rows = self.buffer.buffered_rows
+        if rows >= FLUSH_ROWS or (rows and self._loop.time() - self._kept_since >= FLUSH_AGE_SECONDS):
+            self.flush()
 
-    def hand_over(self) -> None:
+    def flush(self) -> None:
         """Give the disk thread all that was kept back. What is given to it after this sees it written."""
-        if self.written.kept_rows:
-            self._disk.call(self._store.prepare(pack_writes(self.written.leave())), self._arrived)
+        if self.buffer.buffered_rows:
+            self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._arrived)
 
     def stop(self) -> None:
         """Hand over the rest; nothing is applied after this."""
         if self._timer is not None:
             self._timer.cancel()
-        self.hand_over()
+        self.flush()
 
     def _time_is_up(self) -> None:
         self._timer = None
-        self.hand_over()
+        self.flush()
 
     def _arrived(self, result: None | Exception) -> None:
         if isinstance(result, Exception):
             self._on_fatal(result)
             return
-        self.written.arrived()
+        self.buffer.on_batch_written()
 
     def checkpoint(self, directory: str, done: Callable[[int | Exception], None]) -> None:
         """Copy the store to a directory that does not exist yet; done is told the entry the copy ends with."""
-        self.hand_over()
+        self.flush()
         index = self.machine.state.index
 
         def copied(result: None | Exception) -> None:
@@ -271,10 +271,10 @@ class Applier:
 
         self._disk.call(lambda: self._store.checkpoint(directory), copied)
 
-    def go_live(self) -> None:
+    def finish_replay(self) -> None:
         """The log is replayed; from here on batches are written on the disk thread."""
         self._is_live = True
-        self.written.begin(self.machine.state.sequence)
+        self.buffer.begin(self.machine.state.sequence)
 
     def sync(self) -> None:
         """Begin making the store durable up to the entry applied last; on_synced tells when it is."""
@@ -282,7 +282,7 @@ class Applier:
         if self._is_syncing or index == self._synced:
             return
         self._is_syncing = True
-        self.hand_over()
+        self.flush()
 
         def synced(result: None | Exception) -> None:
             self._is_syncing = False

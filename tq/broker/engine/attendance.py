@@ -13,10 +13,18 @@ from typing import TypeVar
 
 from tq.broker.backend import Answer, Peer
 from tq.broker.compat.stackduck.names import QUEUE as JOBS_QUEUE
-from tq.broker.engine.announcer import CAPACITY, DISCONNECTED, DRAINING, GONE, LOST, REGISTERED, Announcer
-from tq.broker.engine.deliveries import Deliveries
-from tq.broker.engine.proposer import Proposer, ignore
-from tq.broker.engine.roster import Roster, leads_no_more, not_registered
+from tq.broker.engine.announcer import (
+    CAPACITY,
+    DISCONNECTED,
+    DRAINING,
+    GONE,
+    LOST,
+    REGISTERED,
+    EventPublisher,
+)
+from tq.broker.engine.deliveries import TaskDispatcher
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.roster import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.engine.waiters import Waiters
 from tq.broker.machine.commands import (
     ChangeCapacity,
@@ -28,7 +36,7 @@ from tq.broker.machine.commands import (
     OpenSession,
     SettleTasks,
 )
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 from tq.errors import TqError
 from tq.task import BLOCKED, PENDING, Cause
 from tq.verbs import (
@@ -54,16 +62,16 @@ from tq.verbs import (
 _Key = TypeVar("_Key")
 
 
-class Attendance:
+class WorkerHandlers:
     def __init__(
         self,
         loop: AbstractEventLoop,
         proposer: Proposer,
-        roster: Roster,
-        deliveries: Deliveries,
-        announcer: Announcer,
+        roster: WorkerRegistry,
+        deliveries: TaskDispatcher,
+        announcer: EventPublisher,
         waiters: Waiters,
-        state: State,
+        state: MachineState,
         *,
         leads: Callable[[], bool],
         grace_ms: int,
@@ -95,10 +103,10 @@ class Attendance:
             _count_off(self._arriving, peer)
             if isinstance(reply, Registered) and not self._leads():
                 # The next leader committed it, and has the session with nobody at it: the worker must come there.
-                reply = leads_no_more()
+                reply = stepped_down_error()
             if isinstance(reply, Registered):
                 self._roster.attach(request.session_id, peer, request.heartbeat_ms)
-                self._announcer.worker(request.session_id, REGISTERED)
+                self._announcer.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)
                 if is_gone:
                     self.disconnected(peer)
@@ -121,7 +129,7 @@ class Attendance:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             session = self._state.sessions.get(session_id)
-            self._roster.beat(session_id, request, session.held if session is not None else ())
+            self._roster.record_heartbeat(session_id, request, session.held if session is not None else ())
             answer(Done())
 
     def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
@@ -137,8 +145,8 @@ class Attendance:
 
     def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
         """End a job in the name of the session without slots that holds it, at whichever node; any other lease needs its token."""
-        head = self._state.heads.get(item.task_id)
-        hold = head.hold if head is not None and head.terms.kind.queue == JOBS_QUEUE else None
+        head = self._state.live_tasks.get(item.task_id)
+        hold = head.lease if head is not None and head.policy.kind.queue == JOBS_QUEUE else None
         if hold is None or self._state.sessions[hold.session_id].capacity:
             answer(Settled(bytes([SETTLED_LEASE_LOST])))
             return
@@ -171,7 +179,7 @@ class Attendance:
 
         def changed(reply: Reply | TqError) -> None:
             if not isinstance(reply, TqError):
-                self._announcer.worker(session_id, CAPACITY if request.capacity else DRAINING)
+                self._announcer.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
             answer(reply)
 
         self._propose(ChangeCapacity(session_id, request.capacity), changed)
@@ -180,7 +188,7 @@ class Attendance:
         def drained(reply: Reply | TqError) -> None:
             if isinstance(reply, Drained):
                 for session_id in reply.session_ids:
-                    self._announcer.worker(session_id, DRAINING)
+                    self._announcer.publish_worker_update(session_id, DRAINING)
             answer(reply)
 
         self._propose(DrainSessions(request.worker), drained)
@@ -189,7 +197,7 @@ class Attendance:
         session_id = self._session_of(peer, answer)
         if session_id is None:
             return
-        owed = self._deliveries.take_owed(peer, request.limit)
+        owed = self._deliveries.take_unsent(peer, request.limit)
         if owed:
             # Leased before, and not sent yet. To lease more first would turn their order around.
             answer(Claimed(tuple(owed)))
@@ -207,17 +215,17 @@ class Attendance:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             self._deliveries.end_claim(session_id)
-            self._announcer.worker(session_id, GONE)
+            self._announcer.publish_worker_update(session_id, GONE)
             self._close(session_id, Cause.RELEASED, answer)
 
-    def sweep(self) -> None:
+    def close_lost_sessions(self) -> None:
         """Give up the workers that are lost. To be called a few times a second on the node that leads."""
         # One may have come in behind our back: a registration whose fate was unknown was committed after all.
-        self.expect_absent()
-        for session_id in self._roster.lost():
+        self.start_grace_periods()
+        for session_id in self._roster.take_lost():
             self._close_lost(session_id)
 
-    def expect_absent(self) -> None:
+    def start_grace_periods(self) -> None:
         """Give every session that nobody has been seen at the grace for its worker to come."""
         for session_id in self._state.sessions:
             if self._roster.presence(session_id) is None:
@@ -227,16 +235,16 @@ class Attendance:
     def _close_lost(self, session_id: bytes) -> None:
         """Its worker is given up: its tasks go back. Unless it is just coming back."""
         if session_id in self._registering:
-            self._roster.keep(session_id)
+            self._roster.cancel_close(session_id)
             return
-        self._announcer.worker(session_id, LOST)
-        self._close(session_id, self._cause_of_loss(session_id), ignore)
+        self._announcer.publish_worker_update(session_id, LOST)
+        self._close(session_id, self._cause_of_loss(session_id), ignore_reply)
 
     def _cause_of_loss(self, session_id: bytes) -> Cause:
         """Tasks whose worker was lost three times are dead letters. Not so those that waited at a broker which was lost itself, for a client
         without slots: such a one (StackDuck's) cannot come back, and may never have seen them."""
         presence, session = self._roster.presence(session_id), self._state.sessions.get(session_id)
-        has_come = presence is not None and presence.has_come
+        has_come = presence is not None and presence.has_connected
         return Cause.RELEASED if session and not session.capacity and not has_come else Cause.LEASE_LOST
 
     def disconnected(self, peer: Peer) -> None:
@@ -245,7 +253,7 @@ class Attendance:
         session_id = self._roster.session_of(peer)
         self._roster.release(peer)
         if session_id is not None:
-            self._announcer.worker(session_id, DISCONNECTED)
+            self._announcer.publish_worker_update(session_id, DISCONNECTED)
             self._deliveries.end_claim(session_id)
             self._suspend(session_id)
 
@@ -257,14 +265,14 @@ class Attendance:
         after that would be applied after it, and the worker would sit there without slots for good.
         """
         if session_id not in self._registering:
-            self._propose(ChangeCapacity(session_id, 0), ignore)
+            self._propose(ChangeCapacity(session_id, 0), ignore_reply)
 
     def _close(self, session_id: bytes, cause: Cause, answer: Answer) -> None:
         def closed(reply: Reply | TqError) -> None:
             if isinstance(reply, TqError):
-                self._roster.keep(session_id)
+                self._roster.cancel_close(session_id)
             else:
-                self._roster.forget(session_id)
+                self._roster.remove(session_id)
             answer(reply)
 
         self._propose(CloseSession(session_id, int(cause)), closed)
@@ -275,7 +283,7 @@ class Attendance:
     def _session_of(self, peer: Peer, answer: Answer) -> bytes | None:
         session_id = self._roster.session_of(peer)
         if session_id is None:
-            answer(not_registered())
+            answer(not_registered_error())
         return session_id
 
 

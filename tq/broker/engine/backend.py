@@ -12,24 +12,24 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.engine.announcer import Announcer
+from tq.broker.engine.announcer import EventPublisher
 from tq.broker.engine.applier import Applier
-from tq.broker.engine.attendance import Attendance
-from tq.broker.engine.backups import Backups
-from tq.broker.engine.chronicle import Chronicle
-from tq.broker.engine.deliveries import Deliveries
+from tq.broker.engine.attendance import WorkerHandlers
+from tq.broker.engine.backups import BackupRunner
+from tq.broker.engine.chronicle import TaskLogger
+from tq.broker.engine.deliveries import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.operating import Operating
-from tq.broker.engine.proposer import Proposer, ignore
-from tq.broker.engine.purges import Purges
-from tq.broker.engine.reader import Reader
-from tq.broker.engine.reads import Reads
-from tq.broker.engine.roster import Roster
-from tq.broker.engine.standing import Standing
-from tq.broker.engine.standstill import Standstill
-from tq.broker.engine.succession import begin_to_lead, lead_no_more, rearm
-from tq.broker.engine.tallies import Tallies
-from tq.broker.engine.timekeeper import Timekeeper
+from tq.broker.engine.operating import AdminHandlers
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.purges import Purger
+from tq.broker.engine.reader import TaskReader
+from tq.broker.engine.reads import ReadBatcher
+from tq.broker.engine.roster import WorkerRegistry
+from tq.broker.engine.standing import HealthReporter
+from tq.broker.engine.standstill import StallDetector
+from tq.broker.engine.succession import on_elected, on_step_down, renew_leases
+from tq.broker.engine.tallies import TaskCounters
+from tq.broker.engine.timekeeper import Ticker
 from tq.broker.engine.waiters import Waiters
 from tq.broker.feed import Feed
 from tq.broker.machine.commands import (
@@ -38,7 +38,7 @@ from tq.broker.machine.commands import (
     SubmitTasks,
     Tick,
 )
-from tq.broker.machine.effects import Outcome
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.measures import Measures
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.storage.disk import DiskThread
@@ -74,7 +74,7 @@ from tq.verbs import (
 )
 
 SWEEP_SECONDS = 0.25
-RETIRE_SECONDS = 60.0
+RETENTION_INTERVAL_SECONDS = 60.0
 STATS_SECONDS = 1.0
 """How often listeners of the feed get the numbers of the whole."""
 SYNC_SECONDS = 5.0
@@ -94,7 +94,7 @@ class EngineSettings(NamedTuple):
     wal_sync_interval_ms: int = 0
     durability: str = "strict"
     node_id: str = "node1"
-    rest_s: float = 0.0
+    recovery_pause_s: float = 0.0
 
 
 class NativeBackend:
@@ -129,20 +129,22 @@ class NativeBackend:
             log,
             stamp=self._now_ms,
             apply=self._applier.apply,
-            proposed=self._applier.proposed,
+            proposed=self._applier.flush_if_due,
             act=self._act,
             on_fatal=on_fatal,
             wait_ms=settings.wal_sync_interval_ms,
             elapsed_ns=clock.monotonic_ns,
         )
-        self._tallies = Tallies(self._state)
-        self._roster = Roster(clock, grace_ms=settings.grace_ms)
-        propose = partial(self._proposer.add, answer=ignore)
-        self._deliveries = Deliveries(loop, self._applier.written, self._roster, clock, propose=propose)
-        self._chronicle = Chronicle(clock)
-        self._announcer = Announcer(feed, self._state, self._roster, log_worker=self._chronicle.worker)
+        self._tallies = TaskCounters(self._state)
+        self._roster = WorkerRegistry(clock, grace_ms=settings.grace_ms)
+        propose = partial(self._proposer.add, answer=ignore_reply)
+        self._deliveries = TaskDispatcher(loop, self._applier.buffer, self._roster, clock, propose=propose)
+        self._chronicle = TaskLogger(clock)
+        self._announcer = EventPublisher(
+            feed, self._state, self._roster, log_worker=self._chronicle.log_worker
+        )
         self._waiters = Waiters()
-        self._attendance = Attendance(
+        self._attendance = WorkerHandlers(
             loop,
             self._proposer,
             self._roster,
@@ -153,22 +155,20 @@ class NativeBackend:
             leads=lambda: self._leads,
             grace_ms=settings.grace_ms,
         )
-        self._standstill = Standstill(loop, self._roster, self._now_ms)
-        self._reads = reads = Reads(disk, self._applier.hand_over, clock.monotonic_ns)
-        self._operating = Operating(
+        self._standstill = StallDetector(loop, self._roster, self._now_ms)
+        self._reads = reads = ReadBatcher(disk, self._applier.flush, clock.monotonic_ns)
+        self._operating = AdminHandlers(
             *(store, reads, self._state, self._roster, self._proposer, clock, loop),
             tallies=self._tallies,
             now_ms=self._now_ms,
             durability=settings.durability,
         )
         dead_letters = self._operating.dead_letters
-        self._reader = Reader(
+        self._reader = TaskReader(
             loop, store, reads, self._applier.machine, self._waiters, self._roster, dead_letters
         )
-        self._timekeeper = Timekeeper(
-            loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick
-        )
-        self._purges = Purges(
+        self._timekeeper = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
+        self._purges = Purger(
             *(store, reads, self._state, self._proposer),
             now_ms=self._now_ms,
             later=loop.call_later,
@@ -177,9 +177,9 @@ class NativeBackend:
         )
         self._chores: list[TimerHandle] = []
         self._is_stopped = self._is_started = self._leads = False
-        self.standing = Standing(settings.node_id, log, self._state, self._health)
+        self.standing = HealthReporter(settings.node_id, log, self._state, self._health)
         self.checkpoint = self._applier.checkpoint
-        self._backups = Backups(loop, self.checkpoint)
+        self._backups = BackupRunner(loop, self.checkpoint)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Request], Callable[[Peer, Any, Answer], None]]:
@@ -219,7 +219,7 @@ class NativeBackend:
 
     @property
     def depth(self) -> int:
-        return self._state.waiting + self._proposer.new_under_way
+        return self._state.waiting + self._proposer.unapplied_tasks
 
     def measures(self) -> Measures:
         """What there is to measure, for the exporter; costs a walk over the pairs of queue and task type."""
@@ -230,39 +230,39 @@ class NativeBackend:
         )
 
     def new_among(self, tasks: Sequence[TaskSpec]) -> int:
-        return self._applier.new_among(tasks)
+        return self._applier.count_new(tasks)
 
     async def start(self) -> None:
         """Recover: rebuild from the store, replay what the log holds beyond it, expect the workers back.
 
         Raises StoreDamaged when store and log do not fit together.
         """
-        applied = self._applier.recover(self._settings.rest_s)
-        await self._log.start(applied, self._proposer.committed)
-        self._applier.go_live()
-        self._tallies.go_live()
-        self._operating.go_live()
+        applied = self._applier.recover(self._settings.recovery_pause_s)
+        await self._log.start(applied, self._proposer.on_commit)
+        self._applier.finish_replay()
+        self._tallies.finish_replay()
+        self._operating.finish_replay()
         self._is_started = True
-        self.lead(self._log.is_leader)
+        self.on_leadership_change(self._log.is_leader)
         self._every(SWEEP_SECONDS, self._sweep)
-        self._every(RETIRE_SECONDS, self._retire)
+        self._every(RETENTION_INTERVAL_SECONDS, self._retire)
         self._every(SYNC_SECONDS, self._applier.sync)
-        self._every(STATS_SECONDS, self._operating.turn)
+        self._every(STATS_SECONDS, self._operating.sample)
         self._every(STATS_SECONDS, self._tell_stats)
-        self._every(STATS_SECONDS, self._chronicle.turn)
+        self._every(STATS_SECONDS, self._chronicle.flush_suppressed)
 
-    def lead(self, leads: bool) -> None:
+    def on_leadership_change(self, leads: bool) -> None:
         """Told by a cluster's log. A new leader gives every session the grace to come; an old one forgets them."""
         if not self._is_started or self._is_stopped or leads == self._leads:
             return
         self._leads = leads
         if not leads:
-            lead_no_more(self._roster, self._deliveries, self._waiters)
+            on_step_down(self._roster, self._deliveries, self._waiters)
             return
         self._entry_clock = EntryClock(self._clock, self._state.clock_ms)
-        self._standstill.begin()
-        begin_to_lead(self._state, self._attendance, self._proposer, now_ms=self._now_ms())
-        self._timekeeper.look()
+        self._standstill.reset()
+        on_elected(self._state, self._attendance, self._proposer, now_ms=self._now_ms())
+        self._timekeeper.reschedule()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
         self._handlers[type(request)](peer, request, answer)
@@ -275,7 +275,7 @@ class NativeBackend:
             self._tick(partial(done.set_result, None))
             await done
             due_ms = self._applier.machine.next_due_ms()
-        self._purges.retire()
+        self._purges.enforce_retention()
 
     def disconnected(self, peer: Peer) -> None:
         self._attendance.disconnected(peer)
@@ -343,23 +343,23 @@ class NativeBackend:
     def _tell_stats(self) -> None:
         # A follower knows no workers; its node asks the leader.
         if self._leads and self._announcer.wants_stats:
-            self._announcer.stats(self._now_ms(), self._operating.stats(), self._operating.latest())
+            self._announcer.publish_stats(self._now_ms(), self._operating.stats(), self._operating.latest())
 
-    def _act(self, outcome: Outcome) -> None:
+    def _act(self, outcome: ApplyResult) -> None:
         if outcome.effects:
-            self._deliveries.act(outcome)
+            self._deliveries.perform_effects(outcome)
         if outcome.ended and self._waiters.any():
-            self._reader.tell(outcome)
-        notable = self._tallies.entry(outcome)
-        self._operating.entry(outcome, notable)
+            self._reader.notify_waiters(outcome)
+        notable = self._tallies.record(outcome)
+        self._operating.on_applied(outcome, notable)
         if (notable or outcome.attempts) and self._log.is_leader:
-            self._chronicle.entry(outcome, notable)
-        self._announcer.entry(outcome)
-        self._timekeeper.look()
+            self._chronicle.log_tasks(outcome, notable)
+        self._announcer.publish_task_updates(outcome)
+        self._timekeeper.reschedule()
 
     def _retire(self) -> None:
         if self._leads:
-            self._purges.retire()
+            self._purges.enforce_retention()
 
     def _next_due_ms(self) -> int | None:
         """Followers wait for the leader's ticks."""
@@ -368,15 +368,15 @@ class NativeBackend:
     def _sweep(self) -> None:
         if self._leads:
             self._look_back()
-            self._attendance.sweep()
+            self._attendance.close_lost_sessions()
 
     def _now_ms(self) -> int:
         return self._entry_clock.now_ms(may_jump=not self._state.totals[IN_PROGRESS])
 
     def _look_back(self) -> None:
-        listened_ms = self._standstill.look()
+        listened_ms = self._standstill.check()
         if listened_ms is not None:
-            rearm(self._state, self._proposer, listened_ms)
+            renew_leases(self._state, self._proposer, listened_ms)
 
     def _tick(self, done: Callable[[], None]) -> None:
         self._look_back()

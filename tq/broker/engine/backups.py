@@ -28,7 +28,7 @@ STORE = "store"
 BLOCK_BYTES = 1024 * 1024
 
 
-class Backups:
+class BackupRunner:
     def __init__(
         self, loop: AbstractEventLoop, checkpoint: Callable[[str, Callable[[int | Exception], None]], None]
     ) -> None:

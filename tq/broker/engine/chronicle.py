@@ -8,12 +8,12 @@ is in the task, for those who may read tasks.
 from __future__ import annotations
 
 from tq.broker.engine.announcer import CAPACITY, DISCONNECTED, LOST
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.heads import Head
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.heads import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.clock import Clock
-from tq.documents import cause_word
-from tq.floods import Flood
+from tq.documents import cause_name
+from tq.floods import LogThrottle
 from tq.logs import get_logger
 from tq.task import COMPLETED, DEAD_LETTER, Attempt, Cause
 
@@ -30,12 +30,12 @@ _WORDS = {
 }
 
 
-class Chronicle:
+class TaskLogger:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._flood = Flood(_log, clock.monotonic_ms())
+        self._flood = LogThrottle(_log, clock.monotonic_ms())
 
-    def entry(self, outcome: Outcome, notable: list[Head]) -> None:
+    def log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
         """notable: ended heads to tell of: dead letters, and what took long."""
         last: dict[int, Attempt] = {}
         for head, attempt in outcome.attempts:
@@ -49,7 +49,7 @@ class Chronicle:
             else:
                 self._slow(head, outcome)
 
-    def worker(self, session: Session, change: str) -> None:
+    def log_worker(self, session: Session, change: str) -> None:
         """One of the changes a worker_update tells."""
         if change == CAPACITY:
             return
@@ -62,50 +62,50 @@ class Chronicle:
         }
         text = f"worker {session.worker_id} {_WORDS[change]}"
         if change == LOST:
-            if self._flood.lets("error", event, session.host):
+            if self._flood.allows("error", event, session.host):
                 _log.error(event, text, **fields)
-        elif self._flood.lets("warning", event, session.host):
+        elif self._flood.allows("warning", event, session.host):
             (_log.warning if change == DISCONNECTED else _log.info)(event, text, **fields)
 
-    def turn(self) -> None:
+    def flush_suppressed(self) -> None:
         """To be called about once a second."""
-        self._flood.turn(self._clock.monotonic_ms())
+        self._flood.tick(self._clock.monotonic_ms())
 
-    def _retried(self, head: Head, attempt: Attempt) -> None:
-        kind = head.terms.kind
-        if self._flood.lets("warning", "task_retried", kind.task_type):
-            text = f"{kind.task_type}: attempt {attempt.number} ended by {cause_word(attempt.cause)}; it is tried again"
+    def _retried(self, head: LiveTask, attempt: Attempt) -> None:
+        kind = head.policy.kind
+        if self._flood.allows("warning", "task_retried", kind.task_type):
+            text = f"{kind.task_type}: attempt {attempt.number} ended by {cause_name(attempt.cause)}; it is tried again"
             delay_ms = max(head.due_ms - attempt.ended_ms, 0)
             _log.warning("task_retried", text, **_fields(head, attempt), delay_ms=delay_ms)
 
-    def _failed(self, head: Head, attempt: Attempt | None) -> None:
-        kind = head.terms.kind
-        if not self._flood.lets("error", "task_failed", kind.task_type):
+    def _failed(self, head: LiveTask, attempt: Attempt | None) -> None:
+        kind = head.policy.kind
+        if not self._flood.allows("error", "task_failed", kind.task_type):
             return
         if attempt is None:
             text = f"{kind.task_type}: it cannot run, for a task it depends on did not complete; now in dead letter"
         else:
-            text = f"{kind.task_type}: failed for good by {cause_word(attempt.cause)}; now in dead letter"
+            text = f"{kind.task_type}: failed for good by {cause_name(attempt.cause)}; now in dead letter"
         _log.error("task_failed", text, **_fields(head, attempt))
 
-    def _slow(self, head: Head, outcome: Outcome) -> None:
+    def _slow(self, head: LiveTask, outcome: ApplyResult) -> None:
         record = outcome.archived.get(head.task_id)
-        kind = head.terms.kind
-        if record is not None and self._flood.lets("warning", "task_slow", kind.task_type):
+        kind = head.policy.kind
+        if record is not None and self._flood.allows("warning", "task_slow", kind.task_type):
             ms = record.ended_ms - record.started_ms
             fields = {**_fields(head, None), "worker_id": record.worker_id, "duration_ms": ms}
             _log.warning("task_slow", f"{kind.task_type}: took {ms / 1000:.1f} s", **fields)
 
 
-def _fields(head: Head, attempt: Attempt | None) -> dict[str, object]:
+def _fields(head: LiveTask, attempt: Attempt | None) -> dict[str, object]:
     fields: dict[str, object] = {
         "task_id": head.task_id,
-        "task_type": head.terms.kind.task_type,
-        "queue": head.terms.kind.queue,
+        "task_type": head.policy.kind.task_type,
+        "queue": head.policy.kind.queue,
         "attempt": head.attempts,
     }
     if attempt is not None:
         fields["worker_id"] = attempt.worker_id
-        fields["cause"] = cause_word(attempt.cause)
+        fields["cause"] = cause_name(attempt.cause)
         fields["duration_ms"] = attempt.ended_ms - attempt.started_ms
     return fields

@@ -18,33 +18,33 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.engine.dead_rows import STEP_ROWS, DeadRow, DeadRows
-from tq.broker.machine.kinds import Kind
+from tq.broker.engine.dead_rows import STEP_ROWS, DeadLetterRow, DeadLetterScanner
+from tq.broker.machine.kinds import ReadyQueue
 from tq.errors import TqError
 from tq.verbs import DeadLetterGroup, DeadLetters, GroupDeadLetters
 
 QUICK_ROWS = 10_000
 """Looked at before the first answer: the newest."""
-SURVEYED_ROWS_MAX = 5_000_000
+FULL_SCAN_ROWS_MAX = 5_000_000
 """Looked at in the background; a bound, and no limit that is meant to be met."""
 DISTINCT_MAX = 10_000
 """Groups told apart in one question; what says something new after that is counted as looked at only."""
 GROUPS_SHOWN_MAX = 200
-KEPT_FACTOR = 20
-KEPT_MAX = 100
+CACHE_TTL_FACTOR = 20
+CACHE_ENTRIES_MAX = 100
 """Different questions whose answers are kept."""
-REST_FACTOR = 4
+PAUSE_FACTOR = 4
 """A survey rests for so many times as long as its last step took: it has a fifth of the disk thread, and commits the rest."""
-REST_S_MIN, REST_S_MAX = 0.001, 0.2
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.001, 0.2
 
-Later = Callable[[float, Callable[[], None]], object]
+CallLater = Callable[[float, Callable[[], None]], object]
 """(seconds, what to do then)"""
 
 
 class _Group:
     __slots__ = ("count", "first_ms", "last_ms", "row")
 
-    def __init__(self, row: DeadRow) -> None:
+    def __init__(self, row: DeadLetterRow) -> None:
         self.row = row
         self.count = 0
         self.first_ms = self.last_ms = row.ended_ms
@@ -58,9 +58,13 @@ class _Kept(NamedTuple):
     is_survey: bool
 
 
-class DeadGroups:
+class DeadLetterGrouper:
     def __init__(
-        self, rows: DeadRows, kinds: dict[int, Kind], elapsed_ms: Callable[[], int], later: Later
+        self,
+        rows: DeadLetterScanner,
+        kinds: dict[int, ReadyQueue],
+        elapsed_ms: Callable[[], int],
+        later: CallLater,
     ) -> None:
         """kinds: by number. elapsed_ms: a clock that never goes back."""
         self._rows = rows
@@ -71,7 +75,7 @@ class DeadGroups:
         self._asking: dict[GroupDeadLetters, list[Answer]] = {}
         self._survey: _Survey | None = None
 
-    def ask(self, peer: Peer, request: GroupDeadLetters, answer: Answer) -> None:
+    def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: Answer) -> None:
         """Answer with the groups, or with what went wrong."""
         kept = self._kept.get(request)
         is_fresh = kept is not None and self._elapsed_ms() < kept.until_ms
@@ -85,7 +89,7 @@ class DeadGroups:
         if len(asking) == 1:
             self._look(peer, request)
 
-    def left(self, fingerprint: str, tasks: int) -> None:
+    def on_removed(self, fingerprint: str, tasks: int) -> None:
         """So many of a group are dead letters no more."""
         for request, kept in self._kept.items():
             self._kept[request] = kept._replace(reply=_less(kept.reply, fingerprint, tasks))
@@ -98,7 +102,7 @@ class DeadGroups:
         kinds, total = self._rows.kinds(request.task_type, request.queue)
         found = _Found()
 
-        def take(rows: list[DeadRow] | TqError) -> bool:
+        def take(rows: list[DeadLetterRow] | TqError) -> bool:
             if isinstance(rows, TqError):
                 self._tell(request, rows)
                 return False
@@ -120,9 +124,9 @@ class DeadGroups:
             answer(reply)
 
     def _keep(self, request: GroupDeadLetters, reply: DeadLetters, took_ms: int, *, is_survey: bool) -> None:
-        if len(self._kept) >= KEPT_MAX:
+        if len(self._kept) >= CACHE_ENTRIES_MAX:
             self._kept.clear()
-        self._kept[request] = _Kept(reply, self._elapsed_ms() + KEPT_FACTOR * took_ms, is_survey)
+        self._kept[request] = _Kept(reply, self._elapsed_ms() + CACHE_TTL_FACTOR * took_ms, is_survey)
 
     def _as_of_now(self, request: GroupDeadLetters, reply: DeadLetters) -> DeadLetters:
         """What has come since was not looked at; what has gone was, as far as that can be known."""
@@ -147,15 +151,15 @@ class DeadGroups:
         survey.step_ms = self._elapsed_ms()
         self._rows.step(survey.kinds[-1:], survey.cursor, lambda rows: self._surveyed(survey, rows), None)
 
-    def _surveyed(self, survey: _Survey, rows: list[DeadRow] | TqError) -> None:
+    def _surveyed(self, survey: _Survey, rows: list[DeadLetterRow] | TqError) -> None:
         took_ms = self._elapsed_ms() - survey.step_ms
         if isinstance(rows, TqError):
             self._survey = None  # the broker stops, or its disk is gone; whoever asks next is told
             return
         survey.work_ms += took_ms
         survey.take(rows)
-        if survey.kinds and survey.found.scanned < SURVEYED_ROWS_MAX:
-            rest_s = min(max(REST_FACTOR * took_ms / 1000, REST_S_MIN), REST_S_MAX)
+        if survey.kinds and survey.found.scanned < FULL_SCAN_ROWS_MAX:
+            rest_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
             self._later(rest_s, lambda: self._go_on(survey))
             return
         self._survey = None
@@ -181,7 +185,7 @@ class _Survey:
         self.work_ms = 0
         self.step_ms = now_ms
 
-    def take(self, rows: list[DeadRow]) -> None:
+    def take(self, rows: list[DeadLetterRow]) -> None:
         self.found.count(rows)
         if len(rows) < STEP_ROWS:
             self.kinds.pop()
@@ -197,7 +201,7 @@ class _Found:
         self._groups: dict[str, _Group] = {}
         self.scanned = 0
 
-    def count(self, rows: list[DeadRow]) -> None:
+    def count(self, rows: list[DeadLetterRow]) -> None:
         self.scanned += len(rows)
         groups = self._groups
         for row in rows:
@@ -210,14 +214,14 @@ class _Found:
             group.first_ms = min(group.first_ms, row.ended_ms)
             group.last_ms = max(group.last_ms, row.ended_ms)
 
-    def reply(self, kinds: dict[int, Kind], total: int) -> DeadLetters:
+    def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
         """total: how many there are; some may have come or gone while they were looked at."""
         groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
         shown = tuple(_shown(group, kinds[group.row.kind]) for group in groups)
         return DeadLetters(shown, max(total, self.scanned), self.scanned)
 
 
-def _shown(group: _Group, kind: Kind) -> DeadLetterGroup:
+def _shown(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
     row = group.row
     return DeadLetterGroup(
         row.fingerprint,

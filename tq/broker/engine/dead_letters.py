@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.engine.dead_groups import DeadGroups, Later
-from tq.broker.engine.dead_rows import STEP_ROWS, DeadRow, DeadRows
-from tq.broker.engine.reads import Reads
-from tq.broker.machine.state import State
+from tq.broker.engine.dead_groups import CallLater, DeadLetterGrouper
+from tq.broker.engine.dead_rows import STEP_ROWS, DeadLetterRow, DeadLetterScanner
+from tq.broker.engine.reads import ReadBatcher
+from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
 from tq.errors import TqError
 from tq.verbs import DeadLetters, GroupDeadLetters
@@ -16,19 +16,24 @@ from tq.verbs import DeadLetters, GroupDeadLetters
 SEARCHED_ROWS_MAX = 20_000
 """Looked at for one page; when they are through it may be short, and its cursor goes on."""
 
-Found = tuple[list[tuple[int, bytes]], int, int]
+GroupPage = tuple[list[tuple[int, bytes]], int, int]
 """([(seq, task id)], next cursor or 0, how many the group has)"""
 
 
 class DeadLetterReader:
     def __init__(
-        self, store: Store, reads: Reads, state: State, elapsed_ms: Callable[[], int], later: Later
+        self,
+        store: Store,
+        reads: ReadBatcher,
+        state: MachineState,
+        elapsed_ms: Callable[[], int],
+        later: CallLater,
     ) -> None:
         """elapsed_ms: a clock that never goes back."""
-        self._rows = DeadRows(store, reads, state)
-        self._groups = DeadGroups(self._rows, state.kinds_by_number, elapsed_ms, later)
-        self.groups: Callable[[Peer, GroupDeadLetters, Answer], None] = self._groups.ask
-        self.left: Callable[[str, int], None] = self._groups.left
+        self._rows = DeadLetterScanner(store, reads, state)
+        self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, later)
+        self.groups: Callable[[Peer, GroupDeadLetters, Answer], None] = self._groups.get_groups
+        self.on_removed: Callable[[str, int], None] = self._groups.on_removed
         """To be told of how many of a group, by its fingerprint, were retried or forgotten."""
 
     def page(
@@ -39,7 +44,7 @@ class DeadLetterReader:
         *,
         limit: int,
         cursor: int,
-        done: Callable[[Found | TqError], None],
+        done: Callable[[GroupPage | TqError], None],
     ) -> None:
         """The next of a group's tasks, newest first. A page may be short though its cursor goes on."""
 
@@ -65,12 +70,12 @@ class DeadLetterReader:
         limit: int,
         cursor: int,
         total: int,
-        done: Callable[[Found | TqError], None],
+        done: Callable[[GroupPage | TqError], None],
     ) -> None:
         found: list[tuple[int, bytes]] = []
         scanned = 0
 
-        def take(rows: list[DeadRow] | TqError) -> bool:
+        def take(rows: list[DeadLetterRow] | TqError) -> bool:
             nonlocal scanned
             if isinstance(rows, TqError):
                 done(rows)

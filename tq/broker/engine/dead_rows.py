@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from tq.broker.backend import Peer
 from tq.broker.engine.entries import unpack_ended
-from tq.broker.engine.failures import telling_line
-from tq.broker.engine.lists import SEQ_MAX, newest_of
-from tq.broker.engine.reads import Reads
-from tq.broker.machine.state import CLASS_OF_STATE, State
+from tq.broker.engine.failures import summary_line
+from tq.broker.engine.lists import SEQ_MAX, scan_newest_first
+from tq.broker.engine.reads import ReadBatcher
+from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import TqError
@@ -35,7 +35,7 @@ _VARYING = re.compile(
 """What differs between two errors that are the same: quoted words, ids, addresses, numbers."""
 
 
-class DeadRow(NamedTuple):
+class DeadLetterRow(NamedTuple):
     seq: int
     task_id: bytes
     kind: int
@@ -44,8 +44,8 @@ class DeadRow(NamedTuple):
     error: str
 
 
-class DeadRows:
-    def __init__(self, store: Store, reads: Reads, state: State) -> None:
+class DeadLetterScanner:
+    def __init__(self, store: Store, reads: ReadBatcher, state: MachineState) -> None:
         self._store = store
         self._reads = reads
         self._state = state
@@ -67,7 +67,7 @@ class DeadRows:
         self,
         kinds: Sequence[int],
         cursor: int,
-        done: Callable[[list[DeadRow] | TqError], None],
+        done: Callable[[list[DeadLetterRow] | TqError], None],
         peer: Peer | None,
     ) -> None:
         """Give `done` the next STEP_ROWS rows below the cursor (0 = the newest), fewer at the end only.
@@ -75,7 +75,7 @@ class DeadRows:
         peer: who asks; None = the broker itself, which nothing takes the question back from.
         """
 
-        def read(rows: list[DeadRow] | Exception) -> None:
+        def read(rows: list[DeadLetterRow] | Exception) -> None:
             if isinstance(rows, Exception) and not isinstance(rows, TqError):
                 rows = TqError(f"reading the store failed: {rows}")
             done(rows)
@@ -86,23 +86,23 @@ class DeadRows:
         self,
         kinds: Sequence[int],
         cursor: int,
-        take: Callable[[list[DeadRow] | TqError], bool],
+        take: Callable[[list[DeadLetterRow] | TqError], bool],
         peer: Peer | None,
     ) -> None:
         """Give `take` the rows below the cursor, step by step, as long as it wants more."""
 
-        def stepped(rows: list[DeadRow] | TqError) -> None:
+        def stepped(rows: list[DeadLetterRow] | TqError) -> None:
             if take(rows) and isinstance(rows, list):
                 self.walk(kinds, rows[-1].seq, take, peer)
 
         self.step(kinds, cursor, stepped, peer)
 
-    def _read(self, kinds: Sequence[int], below: int) -> list[DeadRow]:
+    def _read(self, kinds: Sequence[int], below: int) -> list[DeadLetterRow]:
         """On the disk thread."""
-        state_class = CLASS_OF_STATE[DEAD_LETTER]
+        state_class = INDEX_CLASS[DEAD_LETTER]
         counts = {kind: self._state.kinds_by_number[kind].counts[DEAD_LETTER] for kind in kinds}
         buckets = [((state_class, kind), count) for kind, count in counts.items()]
-        scans = newest_of(self._store, self._state, buckets, below, wanted=STEP_ROWS)
+        scans = scan_newest_first(self._store, self._state, buckets, below, wanted=STEP_ROWS)
         index = list(islice(merge(*scans, reverse=True), STEP_ROWS))
         values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
         rows = []
@@ -111,7 +111,7 @@ class DeadRows:
             assert value is not None, f"an index row without a record: task number {seq}"
             record = unpack_ended(value)
             told = self._fingerprint(record.kind, record.reason)
-            rows.append(DeadRow(seq, task_id, record.kind, record.ended_ms, *told))
+            rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *told))
         return rows
 
     def _fingerprint(self, kind: int, reason: str) -> tuple[str, str]:
@@ -120,7 +120,7 @@ class DeadRows:
         if known is None:
             if len(self._fingerprints) >= REASONS_MAX:
                 self._fingerprints.clear()
-            error = telling_line(reason.partition(_LAST_TIME)[2] or reason)[:ERROR_CHARS_MAX]
+            error = summary_line(reason.partition(_LAST_TIME)[2] or reason)[:ERROR_CHARS_MAX]
             known = self._fingerprints[kind, reason] = (fingerprint_of(kind, error), error)
         return known
 

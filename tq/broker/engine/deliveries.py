@@ -11,31 +11,31 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Answer, Peer, is_behind
-from tq.broker.engine.applier import Written
-from tq.broker.engine.roster import Roster
+from tq.broker.engine.applier import WriteBuffer
+from tq.broker.engine.roster import WorkerRegistry
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks
-from tq.broker.machine.effects import Lease, Outcome, Revoke
-from tq.broker.machine.heads import Head
+from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
+from tq.broker.machine.heads import LiveTask
 from tq.clock import Clock
 from tq.task import LEASE_SLACK_MS, Cause, lease_ms
 from tq.verbs import Abort, Claimed, Deliver, Delivery, Drain, SettleItem
 
-PORTION_BYTES = 2 * 1024 * 1024
+CHUNK_BYTES = 2 * 1024 * 1024
 """Of payloads in one push, but for the last payload: some milliseconds of the loop."""
 READ_MAX = 16
 """Payloads read at once. More at a time would not be faster, and they may have 10 MB each."""
-LOOK_SECONDS, LOOK_SECONDS_MAX = 0.005, 0.1
+POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
 """When to look again whether a worker has read what it was sent; each time twice as long after the last."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """A lease that is older begins anew before its task is sent; while that cannot be, when half of it is over."""
 
 
-class Deliveries:
+class TaskDispatcher:
     def __init__(
         self,
         loop: AbstractEventLoop,
-        written: Written,
-        roster: Roster,
+        written: WriteBuffer,
+        roster: WorkerRegistry,
         clock: Clock,
         *,
         propose: Callable[[Command], None],
@@ -48,17 +48,17 @@ class Deliveries:
         self._propose = propose
         self._claims: dict[bytes, tuple[Answer, TimerHandle | None]] = {}
         # What is leased to each peer and still to be sent, by task id and token, in order. There is an entry for as long as `_go_on` is due.
-        self._owed: dict[Peer, dict[tuple[bytes, int], Head]] = {}
+        self._owed: dict[Peer, dict[tuple[bytes, int], LiveTask]] = {}
         self._read_count = READ_MAX
         self._is_stopped = False
 
-    def act(self, outcome: Outcome) -> None:
+    def perform_effects(self, outcome: ApplyResult) -> None:
         """Perform what the outcome asks for."""
         aborts: dict[bytes, list[tuple[bytes, int, str]]] = {}
         for effect in outcome.effects:
-            if isinstance(effect, Lease):
+            if isinstance(effect, DeliverTasks):
                 self._hand_out(effect)
-            elif isinstance(effect, Revoke):
+            elif isinstance(effect, RevokeLease):
                 if not (self._owed and self._call_off(effect)):
                     item = (effect.task_id, effect.token, effect.reason)
                     aborts.setdefault(effect.session_id, []).append(item)
@@ -76,7 +76,7 @@ class Deliveries:
         timer = self._loop.call_later(wait_ms / 1000, self.end_claim, session_id) if wait_ms else None
         self._claims[session_id] = (answer, timer)
 
-    def take_owed(self, peer: Peer, limit: int) -> list[Delivery]:
+    def take_unsent(self, peer: Peer, limit: int) -> list[Delivery]:
         """The next portion of what is leased to the peer and still to be sent, for a claim: at most so many."""
         owed, session_id = self._owed.get(peer), self._roster.session_of(peer)
         if owed is None or session_id is None or self._is_stopped:
@@ -117,7 +117,7 @@ class Deliveries:
         self._is_stopped = True
         self.end_claims()
 
-    def _hand_out(self, lease: Lease) -> None:
+    def _hand_out(self, lease: DeliverTasks) -> None:
         session_id, heads = lease
         if session_id in self._claims:
             tasks = self._portion(heads)
@@ -139,16 +139,16 @@ class Deliveries:
 
     # ------------------------------------------------------------ the rest, a portion at a time
 
-    def _owe(self, peer: Peer, heads: Sequence[Head]) -> None:
+    def _owe(self, peer: Peer, heads: Sequence[LiveTask]) -> None:
         owed = self._owed.get(peer)
         if owed is None:
             owed = self._owed[peer] = {}
             self._loop.call_soon(self._go_on, peer, self._clock.monotonic_ms())
         for head in heads:
-            assert head.hold is not None, "a leased task has a hold"
-            owed[head.task_id, head.hold.token] = head
+            assert head.lease is not None, "a leased task has a hold"
+            owed[head.task_id, head.lease.token] = head
 
-    def _call_off(self, revoke: Revoke) -> bool:
+    def _call_off(self, revoke: RevokeLease) -> bool:
         """Whether the task was still to be sent. Its worker has never heard of it, and would not say that its slot is free."""
         peer = self._roster.peer_of(revoke.session_id)
         owed = self._owed.get(peer) if peer is not None else None
@@ -158,7 +158,7 @@ class Deliveries:
         self._propose(SettleTasks(revoke.session_id, (item,)))
         return True
 
-    def _go_on(self, peer: Peer, renewed_ms: int, look_again_s: float = LOOK_SECONDS) -> None:
+    def _go_on(self, peer: Peer, renewed_ms: int, look_again_s: float = POLL_SECONDS) -> None:
         """Called a turn of the loop after a push: only then is it known whether the worker takes it.
 
         renewed_ms: since when the leases of what is owed run, at least.
@@ -171,13 +171,13 @@ class Deliveries:
             return
         now_ms, renew_ms, has_to_wait = self._clock.monotonic_ms(), RENEW_MS, is_behind(peer)
         if has_to_wait:
-            renew_ms = lease_ms(min([head.terms.timeout_ms for head in heads])) // 2
+            renew_ms = lease_ms(min([head.policy.timeout_ms for head in heads])) // 2
         if now_ms - renewed_ms >= renew_ms:
             # Waiting for their turn is not their handlers' time. A worker that reads nothing is ended by its door.
             renewed_ms = now_ms
             self._renew(session_id, heads)
         if has_to_wait:
-            next_look_s = min(2 * look_again_s, LOOK_SECONDS_MAX)
+            next_look_s = min(2 * look_again_s, POLL_SECONDS_MAX)
             self._loop.call_later(look_again_s, self._go_on, peer, renewed_ms, next_look_s)
             return
         tasks = self._portion(heads)
@@ -186,24 +186,24 @@ class Deliveries:
             del owed[task.task_id, task.token]
         self._loop.call_soon(self._go_on, peer, renewed_ms)
 
-    def _renew(self, session_id: bytes, heads: Sequence[Head]) -> None:
+    def _renew(self, session_id: bytes, heads: Sequence[LiveTask]) -> None:
         items = [
-            (head.task_id, head.hold.token, lease_ms(head.terms.timeout_ms))
+            (head.task_id, head.lease.token, lease_ms(head.policy.timeout_ms))
             for head in heads
-            if head.hold is not None
+            if head.lease is not None
         ]
         self._propose(ExtendLeases(session_id, tuple(items)))
 
     # ------------------------------------------------------------ reading
 
-    def _portion(self, heads: Sequence[Head]) -> list[Delivery]:
+    def _portion(self, heads: Sequence[LiveTask]) -> list[Delivery]:
         """The first of these, up to the one whose payload fills the room.
 
         Nobody knows how long a payload is before it is read. What turns out to have no room is read once more, with the next portion; so as
         many are read at once as had room the last time.
         """
         made: list[Delivery] = []
-        room = PORTION_BYTES
+        room = CHUNK_BYTES
         while len(made) < len(heads):
             some = heads[len(made) : len(made) + self._read_count]
             payloads = self._written.payloads([head.seq for head in some])
@@ -217,8 +217,8 @@ class Deliveries:
             self._read_count = min(2 * self._read_count, READ_MAX)
         return made
 
-    def _delivery(self, head: Head, payload: bytes) -> Delivery:
-        terms, hold, extras = head.terms, head.hold, head.extras
+    def _delivery(self, head: LiveTask, payload: bytes) -> Delivery:
+        terms, hold, extras = head.policy, head.lease, head.extras
         assert hold is not None, "a leased task has a hold"
         return Delivery(
             head.task_id,
@@ -235,6 +235,6 @@ class Deliveries:
         )
 
 
-def _is_held(head: Head, session_id: bytes | None, token: int) -> bool:
-    hold = head.hold
+def _is_held(head: LiveTask, session_id: bytes | None, token: int) -> bool:
+    hold = head.lease
     return hold is not None and hold.session_id == session_id and hold.token == token

@@ -14,22 +14,22 @@ from itertools import islice
 from typing import NamedTuple
 
 from tq.broker.backend import Answer, Peer, is_behind
-from tq.broker.engine.page_room import size_shown
-from tq.broker.engine.reads import Reads, as_error
+from tq.broker.engine.page_room import variable_size
+from tq.broker.engine.reads import ReadBatcher, as_error
 from tq.broker.engine.views import ViewReader
 from tq.broker.engine.waiters import Waiters
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import BrokerUnavailable
 from tq.task import TaskView
 from tq.verbs import TaskEnded, Watching
 
-PORTION_BYTES = 2 * 1024 * 1024
+CHUNK_BYTES = 2 * 1024 * 1024
 """Of results and errors in one read, but for the last result: some milliseconds of the disk thread, and of the loop."""
-PORTION_TASKS = 500
+CHUNK_TASKS = 500
 """The same for small ones."""
-LOOK_SECONDS, LOOK_SECONDS_MAX = 0.005, 0.5
+POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
 """When to look again whether a peer has read what it was sent; each time twice as long after the last."""
 
 
@@ -41,14 +41,14 @@ class _Found(NamedTuple):
     missing: Sequence[bytes] = ()
 
 
-class Endings:
+class FinishedTaskSender:
     def __init__(
         self,
         loop: AbstractEventLoop,
         store: Store,
-        reads: Reads,
+        reads: ReadBatcher,
         views: ViewReader,
-        state: State,
+        state: MachineState,
         waiters: Waiters,
     ) -> None:
         self._loop = loop
@@ -60,7 +60,7 @@ class Endings:
         # What each peer is still to be told, in order. An entry stays until the peer is gone: that is how it is known.
         self._owed: dict[Peer, dict[bytes, None]] = {}
 
-    def answer(self, peer: Peer, task_ids: Sequence[bytes], answer: Answer) -> None:
+    def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: Answer) -> None:
         """Answer a Watch. task_ids: those of its tasks that do not live."""
         self._owed.setdefault(peer, {})
 
@@ -90,15 +90,15 @@ class Endings:
         if not is_under_way:
             self._loop.call_soon(self._go_on, peer)
 
-    def _go_on(self, peer: Peer, look_again_s: float = LOOK_SECONDS) -> None:
+    def _go_on(self, peer: Peer, look_again_s: float = POLL_SECONDS) -> None:
         """Called a turn of the loop after a push: only then is it known whether the peer takes it."""
         owed = self._owed.get(peer)
         if not owed:
             return
         if is_behind(peer):
-            self._loop.call_later(look_again_s, self._go_on, peer, min(2 * look_again_s, LOOK_SECONDS_MAX))
+            self._loop.call_later(look_again_s, self._go_on, peer, min(2 * look_again_s, POLL_SECONDS_MAX))
             return
-        task_ids = list(islice(owed, PORTION_TASKS))
+        task_ids = list(islice(owed, CHUNK_TASKS))
         self._reads.call(lambda: self._portion(task_ids), partial(self._tell, peer), peer)
 
     def _tell(self, peer: Peer, result: dict[bytes, TaskView | None] | Exception) -> None:
@@ -123,7 +123,7 @@ class Endings:
         """Those that no task has. One that was brought back while the store was read is watched like any that lives."""
         unknown = []
         for task_id in missing:
-            if task_id in self._state.heads:
+            if task_id in self._state.live_tasks:
                 self._waiters.watch(peer, task_id)
             else:
                 unknown.append(task_id)
@@ -144,10 +144,10 @@ class Endings:
     def _portion(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView | None]:
         """The first of these, as many as one read may take."""
         views: dict[bytes, TaskView | None] = {}
-        room = PORTION_BYTES
-        for task_id in islice(task_ids, PORTION_TASKS):
+        room = CHUNK_BYTES
+        for task_id in islice(task_ids, CHUNK_TASKS):
             view = views[task_id] = self._views.ended(task_id, whole=False)
-            room -= size_shown(view) if view is not None else 0
+            room -= variable_size(view) if view is not None else 0
             if room <= 0:
                 break
         return views

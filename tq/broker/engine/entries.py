@@ -13,16 +13,16 @@ from typing import Any
 import msgpack
 
 from tq.broker.machine.commands import (
-    CODE_OF,
+    COMMAND_CODES,
     Command,
+    DeleteTasks,
     ExtendLeases,
-    ForgetTasks,
     ImportTasks,
     OpenSession,
     SettleTasks,
     SubmitTasks,
 )
-from tq.broker.machine.effects import Record
+from tq.broker.machine.effects import RowValue
 from tq.broker.machine.heads import EndedRecord
 from tq.broker.storage import keys
 from tq.broker.tables import Table
@@ -34,13 +34,13 @@ from tq.verbs import SettleItem
 ENTRY_FORMAT = 1
 
 _pack = msgpack.Packer(autoreset=True).pack
-_CLASS_OF_CODE: dict[int, Any] = {code: kind for kind, code in CODE_OF.items()}
+_CLASS_OF_CODE: dict[int, Any] = {code: kind for kind, code in COMMAND_CODES.items()}
 
 
 def pack_entry(now_ms: int, commands: Sequence[Command]) -> bytes:
     """One entry for the log. now_ms: the stamp every command in it is applied at."""
     packed: bytes = _pack(
-        (ENTRY_FORMAT, now_ms, [(CODE_OF[type(command)], *command) for command in commands])
+        (ENTRY_FORMAT, now_ms, [(COMMAND_CODES[type(command)], *command) for command in commands])
     )
     return packed
 
@@ -71,7 +71,7 @@ def _revive_submit(fields: list[Any]) -> SubmitTasks:
 
 
 def _spec_of(fields: list[Any]) -> TaskSpec:
-    fields[9] = retry_of(fields[9])
+    fields[9] = decode_retry_policy(fields[9])
     fields[10] = tuple(fields[10])
     return TaskSpec._make(fields)
 
@@ -81,7 +81,7 @@ def _revive_import(fields: list[Any]) -> ImportTasks:
 
 
 def _ended_of(fields: list[Any]) -> EndedTask:
-    fields[10] = retry_of(fields[10])
+    fields[10] = decode_retry_policy(fields[10])
     return EndedTask._make(fields)
 
 
@@ -101,12 +101,12 @@ _REVIVE: dict[type[Command], Callable[[list[Any]], Command]] = {
     ExtendLeases: lambda fields: ExtendLeases(
         fields[0], tuple((item[0], item[1], item[2]) for item in fields[1])
     ),
-    ForgetTasks: lambda fields: ForgetTasks(tuple(fields[0]), *fields[1:]),
+    DeleteTasks: lambda fields: DeleteTasks(tuple(fields[0]), *fields[1:]),
     ImportTasks: _revive_import,
 }
 
 
-def retry_of(fields: Any) -> RetryPolicy | None:
+def decode_retry_policy(fields: Any) -> RetryPolicy | None:
     return None if fields is None else RetryPolicy._make((*fields[:5], tuple(fields[5])))
 
 
@@ -140,7 +140,7 @@ _KEY_FROM: dict[Table, Callable[[bytes], Any]] = {
 }
 
 
-def pack_writes(writes: Iterable[tuple[Table, object, Record]]) -> list[tuple[Table, bytes, bytes | None]]:
+def pack_writes(writes: Iterable[tuple[Table, object, RowValue]]) -> list[tuple[Table, bytes, bytes | None]]:
     """The machine's writes as the store takes them."""
     key_of, pack = _KEY_OF, _pack
     return [
@@ -156,7 +156,7 @@ def unpack_row(table: Table, key: bytes, value: bytes) -> tuple[Any, Any]:
 
 def unpack_ended(value: bytes) -> EndedRecord:
     fields = _unpack(value)
-    fields[5] = retry_of(fields[5])
+    fields[5] = decode_retry_policy(fields[5])
     if fields[10] is not None:
         fields[10] = Counters._make(fields[10])
     return EndedRecord._make(fields)

@@ -8,10 +8,10 @@ from heapq import merge
 from itertools import islice
 
 from tq.broker.engine.entries import unpack_attempt, unpack_ended
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.heads import Head
-from tq.broker.machine.kinds import Kind
-from tq.broker.machine.state import CLASS_OF_STATE, State
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.heads import LiveTask
+from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
@@ -31,14 +31,14 @@ class RecentFailures:
     def __init__(self) -> None:
         self._kept: deque[Failure] = deque(maxlen=FAILURES_MAX)
 
-    def entry(self, outcome: Outcome, notable: Iterable[Head], now_ms: int) -> None:
+    def record(self, outcome: ApplyResult, notable: Iterable[LiveTask], now_ms: int) -> None:
         """Take note of what one entry saw fail. notable: ended heads, the dead letters among them."""
         attempted = {head.seq for head, _ in outcome.attempts}
         for head, attempt in outcome.attempts[-FAILURES_MAX:]:
             if attempt.cause not in _WANTED:
                 self._add(
                     head.task_id,
-                    head.terms.kind,
+                    head.policy.kind,
                     head.state,
                     (attempt.number, attempt.worker_id, attempt.cause, attempt.error, attempt.ended_ms),
                 )
@@ -47,15 +47,18 @@ class RecentFailures:
                 record = outcome.archived.get(head.task_id)
                 reason = record.reason if record is not None else ""
                 self._add(
-                    head.task_id, head.terms.kind, head.state, (head.attempts, "", NO_ATTEMPT, reason, now_ms)
+                    head.task_id,
+                    head.policy.kind,
+                    head.state,
+                    (head.attempts, "", NO_ATTEMPT, reason, now_ms),
                 )
 
     def latest(self, limit: int) -> Failures:
         return Failures(tuple(islice(reversed(self._kept), limit)))
 
-    def begin(self, store: Store, state: State) -> None:
+    def load(self, store: Store, state: MachineState) -> None:
         """Fill in what failed before this start, as far as it is dead letter now. Reads a hundred rows."""
-        state_class = CLASS_OF_STATE[DEAD_LETTER]
+        state_class = INDEX_CLASS[DEAD_LETTER]
         scans = [
             store.scan(Table.INDEX, *keys.index_range(state_class, kind.number), reverse=True)
             for kind in state.kinds.values()
@@ -78,7 +81,9 @@ class RecentFailures:
         for _, task_id, kind, told in sorted(found, key=lambda one: one[0]):
             self._add(task_id, kind, DEAD_LETTER, told)
 
-    def _add(self, task_id: bytes, kind: Kind, task_state: int, told: tuple[int, str, int, str, int]) -> None:
+    def _add(
+        self, task_id: bytes, kind: ReadyQueue, task_state: int, told: tuple[int, str, int, str, int]
+    ) -> None:
         """told: (attempt's number, worker id, cause, error, when)"""
         number, worker_id, cause, error, at_ms = told
         self._kept.append(
@@ -91,12 +96,12 @@ class RecentFailures:
                 number,
                 worker_id,
                 cause,
-                telling_line(error),
+                summary_line(error),
             )
         )
 
 
-def telling_line(text: str) -> str:
+def summary_line(text: str) -> str:
     """The line of an error that says what it was: the first one, of a bare traceback the last."""
     lines = text.strip().splitlines() or [""]
     return lines[-1 if lines[0].startswith("Traceback") else 0][:LINE_CHARS_MAX]

@@ -16,8 +16,8 @@ from heapq import merge
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
-from tq.broker.machine.kinds import Kind
-from tq.broker.machine.state import CLASS_OF_STATE, State
+from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
@@ -26,15 +26,15 @@ from tq.verbs import ListTasks
 
 SEQ_MAX = 2**63
 OFFSET_MAX = 100_000
-STATES = tuple(CLASS_OF_STATE)
-TURNED_ROWS_MAX = 5_000
+STATES = tuple(INDEX_CLASS)
+REVERSED_ROWS_MAX = 5_000
 """Read forwards for one page of the newest: some milliseconds."""
 
 Bucket: TypeAlias = tuple[int, int]
 """(state class, kind number): a part of the index"""
 
 
-class Plan(NamedTuple):
+class PagePlan(NamedTuple):
     """buckets: those that hold any match, each with how many. total: how many match.
 
     found: for running tasks, which memory knows: (seq, task id), in order; buckets is empty then.
@@ -45,7 +45,7 @@ class Plan(NamedTuple):
     found: tuple[tuple[int, bytes], ...] | None = None
 
 
-def plan_list(state: State, request: ListTasks, states: tuple[int, ...] = STATES) -> Plan:
+def plan_list(state: MachineState, request: ListTasks, states: tuple[int, ...] = STATES) -> PagePlan:
     """Which parts of the index a page needs. On the loop.
 
     states: what a request for every state is about.
@@ -57,7 +57,7 @@ def plan_list(state: State, request: ListTasks, states: tuple[int, ...] = STATES
         and (not request.task_type or kind.task_type == request.task_type)
     ]
     if request.worker_id and request.state not in (0, IN_PROGRESS):
-        return Plan((), 0, ())
+        return PagePlan((), 0, ())
     if request.worker_id or request.state == IN_PROGRESS:
         return _plan_running(state, kinds, request)
     states = (request.state,) if request.state else states
@@ -65,27 +65,27 @@ def plan_list(state: State, request: ListTasks, states: tuple[int, ...] = STATES
     for kind in kinds:
         for one in states:
             if count := kind.counts[one]:
-                bucket = CLASS_OF_STATE[one], kind.number
+                bucket = INDEX_CLASS[one], kind.number
                 buckets[bucket] = buckets.get(bucket, 0) + count
-    return Plan(tuple(buckets.items()), sum(buckets.values()))
+    return PagePlan(tuple(buckets.items()), sum(buckets.values()))
 
 
-def _plan_running(state: State, kinds: list[Kind], request: ListTasks) -> Plan:
+def _plan_running(state: MachineState, kinds: list[ReadyQueue], request: ListTasks) -> PagePlan:
     wanted = {kind.number for kind in kinds}
     found = []
     for session in state.sessions.values():
         for task_id, token in session.held.items():
-            head = state.heads.get(task_id)
-            if head is None or head.hold is None or head.hold.token != token:
+            head = state.live_tasks.get(task_id)
+            if head is None or head.lease is None or head.lease.token != token:
                 continue
-            if head.terms.kind.number in wanted and request.worker_id in ("", head.hold.worker_id):
+            if head.policy.kind.number in wanted and request.worker_id in ("", head.lease.worker_id):
                 found.append((head.seq, task_id))
     found.sort(reverse=not request.oldest_first)
-    return Plan((), len(found), tuple(found))
+    return PagePlan((), len(found), tuple(found))
 
 
 def read_page(
-    store: Store, state: State, plan: Plan, request: ListTasks
+    store: Store, state: MachineState, plan: PagePlan, request: ListTasks
 ) -> tuple[list[tuple[int, bytes]], int]:
     """([(seq, task id)], next cursor or 0). On the disk thread."""
     above, below = (request.cursor, SEQ_MAX) if request.oldest_first else (0, request.cursor or SEQ_MAX)
@@ -95,12 +95,12 @@ def read_page(
         scans = (
             [bucket_rows(store, *bucket, below, above=above, oldest_first=True) for bucket, _ in plan.buckets]
             if request.oldest_first
-            else newest_of(store, state, plan.buckets, below, wanted=request.offset + request.limit)
+            else scan_newest_first(store, state, plan.buckets, below, wanted=request.offset + request.limit)
         )
         rows = merge(*scans, reverse=not request.oldest_first)
     if request.state == PENDING:
         # Running tasks are filed with the pending ones; a look at the head tells them apart.
-        heads = state.heads
+        heads = state.live_tasks
         rows = (row for row in rows if (head := heads.get(row[1])) is not None and head.state == PENDING)
     page = list(islice(rows, request.offset, request.offset + request.limit + 1))
     more = len(page) > request.limit
@@ -108,15 +108,15 @@ def read_page(
     return page, page[-1][0] if more else 0
 
 
-def newest_of(
-    store: Store, state: State, buckets: Iterable[tuple[Bucket, int]], below: int, *, wanted: int
+def scan_newest_first(
+    store: Store, state: MachineState, buckets: Iterable[tuple[Bucket, int]], below: int, *, wanted: int
 ) -> list[Iterator[tuple[int, bytes]]]:
     """(seq, task id) of each bucket with seq < below, newest first.
 
     buckets: each with how many rows of it can match, about. wanted: rows that are taken of all together, at most.
     """
     scans = []
-    room = TURNED_ROWS_MAX
+    room = REVERSED_ROWS_MAX
     ordered = sorted(buckets, key=_count)
     # Then every bucket is read to its end, however much stands there.
     shows_all = sum(map(_count, ordered)) <= wanted
@@ -131,11 +131,11 @@ def _turned_rows(store: Store, state_class: int, kind: int, below: int) -> Itera
     yield from reversed(list(bucket_rows(store, state_class, kind, below, oldest_first=True)))
 
 
-def _rows_in(state: State, bucket: Bucket) -> int:
+def _rows_in(state: MachineState, bucket: Bucket) -> int:
     """Those included that do not match: running tasks are filed with the pending ones."""
     state_class, kind = bucket
     counts = state.kinds_by_number[kind].counts
-    return sum([counts[one] for one in STATES if CLASS_OF_STATE[one] == state_class])
+    return sum([counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
 
 
 def _count(bucket: tuple[Bucket, int]) -> int:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.engine.dead_letters import DeadLetterReader, Found
+from tq.broker.engine.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.lists import plan_list, read_page
 from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.reads import Reads
-from tq.broker.machine.commands import CancelTask, Command, ForgetTasks, RetryTask
-from tq.broker.machine.state import State
+from tq.broker.engine.reads import ReadBatcher
+from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
+from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
 from tq.errors import BadRequest, Outcome, TqError
 from tq.task import (
@@ -39,18 +39,18 @@ from tq.verbs import (
     RetryMany,
 )
 
-Request: TypeAlias = CancelMany | RetryMany | ForgetMany
+BulkRequest: TypeAlias = CancelMany | RetryMany | ForgetMany
 
 LIVE_STATES = (SCHEDULED, BLOCKED, PENDING, IN_PROGRESS, RETRYING)
 RETRIABLE_STATES = (DEAD_LETTER, CANCELLED)
 
 
-class Many:
+class BulkOperations:
     def __init__(
         self,
         store: Store,
-        reads: Reads,
-        state: State,
+        reads: ReadBatcher,
+        state: MachineState,
         proposer: Proposer,
         dead_letters: DeadLetterReader,
     ) -> None:
@@ -74,7 +74,7 @@ class Many:
 
         self._choose(peer, request, RETRIABLE_STATES, change, answer)
 
-    def forget(self, peer: Peer, request: ForgetMany, answer: Answer) -> None:
+    def delete(self, peer: Peer, request: ForgetMany, answer: Answer) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             def forgotten(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
@@ -87,7 +87,7 @@ class Many:
                 return
             # Found by their state, some may have been retried and completed since.
             state = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
-            self._proposer.add(ForgetTasks(tuple(task_ids), state), forgotten, tasks=len(task_ids))
+            self._proposer.add(DeleteTasks(tuple(task_ids), state), forgotten, tasks=len(task_ids))
 
         self._choose(peer, request, ENDED_STATES, change, answer)
 
@@ -96,7 +96,7 @@ class Many:
     def _choose(
         self,
         peer: Peer,
-        request: Request,
+        request: BulkRequest,
         states: tuple[int, ...],
         change: Callable[[Sequence[bytes], int], None],
         answer: Answer,
@@ -131,7 +131,7 @@ class Many:
         request: RetryMany | ForgetMany,
         found: Callable[[tuple[list[tuple[int, bytes]], int] | Exception], None],
     ) -> None:
-        def paged(result: Found | TqError) -> None:
+        def paged(result: GroupPage | TqError) -> None:
             found(result if isinstance(result, TqError) else (result[0], result[1]))
 
         chosen = GroupDeadLetters(request.task_type, request.queue)
@@ -146,7 +146,7 @@ class Many:
 
         def told(reply: Reply | TqError) -> None:
             if isinstance(reply, Changed):
-                self._dead_letters.left(request.fingerprint, reply.done)
+                self._dead_letters.on_removed(request.fingerprint, reply.done)
             answer(reply)
 
         return told

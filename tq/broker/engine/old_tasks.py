@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from tq.broker.engine.entries import unpack_ended
 from tq.broker.engine.lists import SEQ_MAX, Bucket, bucket_rows
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.task import COMPLETED
@@ -36,7 +36,7 @@ SPAN_MS = 60_000
 """Spans whose first tasks were touched so close together are one: the same look reads them again."""
 
 
-class Search:
+class AgeSearch:
     """For up to `limit` tasks of a state that nothing has touched since before_ms.
 
     buckets: those still to be searched, the last one first. above: how far the search has come in it.
@@ -72,7 +72,7 @@ class Search:
         return len(self.found) > self.limit or (bool(self.buckets) and self.read_rows >= SEARCHED_ROWS_MAX)
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return not self.buckets or self.has_more
 
 
@@ -84,19 +84,19 @@ class _Span(NamedTuple):
     touched_ms: int
 
 
-class OldTasks:
-    def __init__(self, store: Store, state: State) -> None:
+class OldTaskScanner:
+    def __init__(self, store: Store, state: MachineState) -> None:
         self._store = store
-        self._heads = state.heads
+        self._heads = state.live_tasks
         self._spans: dict[Bucket, list[_Span]] = {}
 
-    def step(self, search: Search) -> None:
+    def step(self, search: AgeSearch) -> None:
         """Go on with a search for about STEP_ROWS rows. On the disk thread."""
         room = STEP_ROWS
-        while room > 0 and not search.is_over:
+        while room > 0 and not search.is_done:
             room -= BUCKET_ROWS + self._go_on(search, room)
 
-    def _go_on(self, search: Search, rows_max: int) -> int:
+    def _go_on(self, search: AgeSearch, rows_max: int) -> int:
         """Read in the next span that may hold old tasks, or behind all spans; how many rows that were."""
         bucket = search.buckets[-1]
         spans = self._spans.setdefault(bucket, [])
@@ -120,7 +120,7 @@ class OldTasks:
         search.read_rows += read.rows
         return read.rows
 
-    def _read(self, search: Search, rows: Iterable[tuple[int, bytes]], start: int) -> tuple[_Span, bool]:
+    def _read(self, search: AgeSearch, rows: Iterable[tuple[int, bytes]], start: int) -> tuple[_Span, bool]:
         """(what was read, whether it ended at a task behind which all are too young)"""
         last_seq, count, first_ms = start, 0, search.now_ms
         for seq, task_id in rows:

@@ -9,17 +9,17 @@ from typing import Any
 from tq.broker.backend import Answer, Peer
 from tq.broker.engine.dead_letters import DeadLetterReader
 from tq.broker.engine.failures import RecentFailures
-from tq.broker.engine.many import Many
+from tq.broker.engine.many import BulkOperations
 from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.reads import Reads
-from tq.broker.engine.roster import Roster
-from tq.broker.engine.statistics import queues_of, stats_of, workers_of
-from tq.broker.engine.tallies import Tallies
-from tq.broker.engine.trends import Trends
+from tq.broker.engine.reads import ReadBatcher
+from tq.broker.engine.roster import WorkerRegistry
+from tq.broker.engine.statistics import build_queue_list, build_stats, build_worker_list
+from tq.broker.engine.tallies import TaskCounters
+from tq.broker.engine.trends import TimeSeries
 from tq.broker.machine.commands import ImportTasks, SetPause
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.heads import Head
-from tq.broker.machine.state import State
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.heads import LiveTask
+from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
 from tq.clock import Clock
 from tq.verbs import (
@@ -43,18 +43,18 @@ from tq.verbs import (
 Handler = Callable[[Peer, Any, Answer], None]
 
 
-class Operating:
+class AdminHandlers:
     def __init__(
         self,
         store: Store,
-        reads: Reads,
-        state: State,
-        roster: Roster,
+        reads: ReadBatcher,
+        state: MachineState,
+        roster: WorkerRegistry,
         proposer: Proposer,
         clock: Clock,
         loop: AbstractEventLoop,
         *,
-        tallies: Tallies,
+        tallies: TaskCounters,
         now_ms: Callable[[], int],
         durability: str,
     ) -> None:
@@ -66,40 +66,40 @@ class Operating:
         self._now_ms = now_ms
         self._durability = durability
         self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
-        self._many = Many(store, reads, state, proposer, self.dead_letters)
-        self._trends = Trends(state, tallies, now_ms)
+        self._many = BulkOperations(store, reads, state, proposer, self.dead_letters)
+        self._trends = TimeSeries(state, tallies, now_ms)
         self._failures = RecentFailures()
-        self.turn = self._trends.turn
+        self.sample = self._trends.sample
         """To be called about once a second."""
 
     def handlers(self) -> dict[type[Request], Handler]:
         return {
             GetStats: lambda peer, request, answer: answer(self.stats()),
-            ListWorkers: lambda peer, request, answer: answer(workers_of(self._state, self._roster)),
-            ListQueues: lambda peer, request, answer: answer(queues_of(self._state, self.stats())),
+            ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._roster)),
+            ListQueues: lambda peer, request, answer: answer(build_queue_list(self._state, self.stats())),
             GetSeries: lambda peer, request, answer: answer(self._trends.series()),
             ListFailures: lambda peer, request, answer: answer(self._failures.latest(request.limit)),
             GroupDeadLetters: self.dead_letters.groups,
             CancelMany: self._many.cancel,
             RetryMany: self._many.retry,
-            ForgetMany: self._many.forget,
+            ForgetMany: self._many.delete,
             Import: self._import,
             PauseQueue: self._pause,
             ResumeQueue: self._resume,
         }
 
-    def go_live(self) -> None:
+    def finish_replay(self) -> None:
         """The log is replayed, and the tallies count from here on."""
-        self._failures.begin(self._store, self._state)
-        self._trends.go_live()
+        self._failures.load(self._store, self._state)
+        self._trends.finish_replay()
 
-    def entry(self, outcome: Outcome, notable: list[Head]) -> None:
+    def on_applied(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
         """An entry was applied. notable: ended heads, the dead letters among them."""
         if notable or outcome.attempts:
-            self._failures.entry(outcome, notable, self._state.clock_ms)
+            self._failures.record(outcome, notable, self._state.clock_ms)
 
     def stats(self) -> Stats:
-        return stats_of(
+        return build_stats(
             self._state,
             now_ms=self._now_ms(),
             worker_count=self._roster.connected_count(),

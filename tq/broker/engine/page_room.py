@@ -16,7 +16,7 @@ READ_BYTES_MAX = 32 * 1024 * 1024
 """What may be read for it: what turns out too long to be shown was read to know its length."""
 
 
-class PageRoom:
+class PageBudget:
     """The room of one page."""
 
     def __init__(self) -> None:
@@ -28,9 +28,9 @@ class PageRoom:
         """Whether another result may be read; without it its length is not known either."""
         return self._read_left > 0
 
-    def fitted(self, view: TaskView) -> TaskView:
+    def fit(self, view: TaskView) -> TaskView:
         """The next task of the page, without what has no room: its result, its attempts, and the end of a long error."""
-        size = size_shown(view)
+        size = variable_size(view)
         self._read_left -= size
         if size <= self._shown_left:
             self._shown_left -= size
@@ -38,6 +38,6 @@ class PageRoom:
         return view._replace(result=None, attempts=(), error=view.error[:TEXT_CHARS_MAX])
 
 
-def size_shown(view: TaskView) -> int:
+def variable_size(view: TaskView) -> int:
     """Of what may be long in it, about."""
     return len(view.result or b"") + sum(len(attempt.error) for attempt in view.attempts)

@@ -18,7 +18,7 @@ from typing import TypeAlias
 from tq.broker.backend import Answer
 from tq.broker.engine.entries import pack_entry, unpack_entry
 from tq.broker.machine.commands import Command
-from tq.broker.machine.effects import Outcome
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.measures import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication import messages
 from tq.broker.replication.log import ReplicatedLog
@@ -30,13 +30,13 @@ ENTRY_TASKS_MAX = 2_000
 submit makes an entry of its own."""
 ENTRY_BYTES_MAX = 16 * 1024 * 1024
 """The same in payload bytes, so that a few large submits do not become one huge write."""
-PATIENCE_SECONDS = 0.003
+LINGER_SECONDS = 0.003
 """How long after an entry patient commands wait for others to share the next one with. At a few hundred entries a
 second the next command is sooner here than that; with fewer, an entry of their own costs nothing that counts."""
-PATIENT_COMMANDS_MAX = 64
+LINGERING_COMMANDS_MAX = 64
 """So many wait no longer."""
 
-Apply = Callable[[int, int, list[Command]], Outcome]
+Apply = Callable[[int, int, list[Command]], ApplyResult]
 _Waiting: TypeAlias = tuple[Command, Answer, int, int, int]
 """A command, its answer, and the tasks, bytes and new tasks that it comes to."""
 
@@ -52,7 +52,7 @@ class Proposer:
         stamp: Callable[[], int],
         apply: Apply,
         proposed: Callable[[], None],
-        act: Callable[[Outcome], None],
+        act: Callable[[ApplyResult], None],
         on_fatal: Callable[[BaseException], None],
         wait_ms: int,
         elapsed_ns: Callable[[], int] = no_time,
@@ -79,7 +79,7 @@ class Proposer:
         self._idle: Future[None] | None = None
         self._is_stopped = False
         self._in_flight_new = 0
-        self.new_under_way = 0
+        self.unapplied_tasks = 0
         """New tasks of submits that are not applied yet: they are not among those that wait, and will be."""
         self._elapsed_ns = elapsed_ns
         self._proposed_ns = 0
@@ -109,8 +109,8 @@ class Proposer:
             )
             return
         self._waiting.append((command, answer, tasks, size, new))
-        self.new_under_way += new
-        self._is_urgent = self._is_urgent or not is_patient or len(self._waiting) >= PATIENT_COMMANDS_MAX
+        self.unapplied_tasks += new
+        self._is_urgent = self._is_urgent or not is_patient or len(self._waiting) >= LINGERING_COMMANDS_MAX
         if self._in_flight is None and not self._is_due:
             self._schedule()
 
@@ -123,7 +123,7 @@ class Proposer:
             else:
                 self._loop.call_soon(self._propose)
         elif self._timer is None:
-            self._timer = self._loop.call_at(self._proposed_s + PATIENCE_SECONDS, self._propose)
+            self._timer = self._loop.call_at(self._proposed_s + LINGER_SECONDS, self._propose)
 
     def _propose(self) -> None:
         self._is_due = False
@@ -161,7 +161,7 @@ class Proposer:
             bytes_left -= batch[-1][3]
         return batch
 
-    def committed(self, index: int, data: bytes) -> None:
+    def on_commit(self, index: int, data: bytes) -> None:
         """The log's on_commit: apply, answer, act. Entries of this process are not decoded again."""
         in_flight = self._in_flight
         try:
@@ -203,7 +203,7 @@ class Proposer:
 
     def _count_in(self) -> None:
         """The entry in flight is applied, and its new tasks are counted where they wait; or it is lost."""
-        self.new_under_way -= self._in_flight_new
+        self.unapplied_tasks -= self._in_flight_new
         self._in_flight_new = 0
 
     async def drain(self) -> None:
@@ -216,5 +216,5 @@ class Proposer:
             await self._idle
 
 
-def ignore(reply: Reply | TqError) -> None:
+def ignore_reply(reply: Reply | TqError) -> None:
     """The answer for commands that nobody waits for."""

@@ -10,17 +10,17 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.engine.dead_letters import DeadLetterReader, Found
-from tq.broker.engine.endings import Endings
+from tq.broker.engine.dead_letters import DeadLetterReader, GroupPage
+from tq.broker.engine.endings import FinishedTaskSender
 from tq.broker.engine.lists import plan_list, read_page
-from tq.broker.engine.page_room import PageRoom
-from tq.broker.engine.reads import Reads, as_error
-from tq.broker.engine.roster import Roster
-from tq.broker.engine.views import PageViews, ViewReader, forgotten_view, has_past, live_view
-from tq.broker.engine.waiters import Tell, Waiters
-from tq.broker.engine.waits import Waits
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.heads import Head
+from tq.broker.engine.page_room import PageBudget
+from tq.broker.engine.reads import ReadBatcher, as_error
+from tq.broker.engine.roster import WorkerRegistry
+from tq.broker.engine.views import PageViews, ViewReader, has_past_attempts, live_view, purged_view
+from tq.broker.engine.waiters import WaitCallback, Waiters
+from tq.broker.engine.waits import LongPolls
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.heads import LiveTask
 from tq.broker.machine.machine import Machine
 from tq.broker.storage.store import Store
 from tq.errors import TaskNotFound, TqError
@@ -38,15 +38,15 @@ from tq.verbs import (
 )
 
 
-class Reader:
+class TaskReader:
     def __init__(
         self,
         loop: AbstractEventLoop,
         store: Store,
-        reads: Reads,
+        reads: ReadBatcher,
         machine: Machine,
         waiters: Waiters,
-        roster: Roster,
+        roster: WorkerRegistry,
         dead_letters: DeadLetterReader,
     ) -> None:
         self.dead_letters = dead_letters
@@ -54,14 +54,14 @@ class Reader:
         self._reads = reads
         self._machine = machine
         self._state = machine.state
-        self._views = ViewReader(store, machine.state.kinds_by_number, count=reads.count)
+        self._views = ViewReader(store, machine.state.kinds_by_number, count=reads.count_bytes)
         self._waiters = waiters
         self._roster = roster
-        self._waits = Waits(loop, waiters, machine.state.heads, self._get_now)
-        self._endings = Endings(loop, store, reads, self._views, machine.state, waiters)
+        self._waits = LongPolls(loop, waiters, machine.state.live_tasks, self._get_now)
+        self._endings = FinishedTaskSender(loop, store, reads, self._views, machine.state, waiters)
 
     def get(self, peer: Peer, request: GetTask, answer: Answer) -> None:
-        head = self._state.heads.get(request.task_id)
+        head = self._state.live_tasks.get(request.task_id)
         if head is not None and request.wait_ms:
             self._waits.add(peer, request, answer)
         else:
@@ -69,7 +69,7 @@ class Reader:
 
     def _get_now(self, peer: Peer, request: GetTask, answer: Answer) -> None:
         task_id, with_payload, with_result = request.task_id, request.with_payload, request.with_result
-        head = self._state.heads.get(task_id)
+        head = self._state.live_tasks.get(task_id)
         if head is None:
             self._read(
                 lambda: self._views.ended(
@@ -110,17 +110,17 @@ class Reader:
 
         self._reads.call(job, read, peer)
 
-    def _progress(self, head: Head) -> tuple[int, str] | None:
+    def _progress(self, head: LiveTask) -> tuple[int, str] | None:
         """The latest that the handler of a running task told."""
-        if head.hold is None:
+        if head.lease is None:
             return None
-        presence = self._roster.presence(head.hold.session_id)
+        presence = self._roster.presence(head.lease.session_id)
         return presence.progress.get(head.task_id) if presence is not None else None
 
     # ------------------------------------------------------------ watching
 
     def watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
-        heads = self._state.heads
+        heads = self._state.live_tasks
         gone = []
         for task_id in request.task_ids:
             if task_id in heads:
@@ -128,11 +128,11 @@ class Reader:
             else:
                 gone.append(task_id)
         if gone:
-            self._endings.answer(peer, gone, answer)
+            self._endings.reply_to_watch(peer, gone, answer)
         else:
             answer(Watching())
 
-    def tell(self, outcome: Outcome) -> None:
+    def notify_waiters(self, outcome: ApplyResult) -> None:
         """Tell those who wait for tasks this entry ended. Its rows are on their way to the disk, and read behind."""
         awaited = {head.task_id: head for head in outcome.ended if self._waiters.is_awaited(head.task_id)}
         if not awaited:
@@ -147,7 +147,9 @@ class Reader:
         self._reads.call(lambda: self._read_ended(list(awaited)), read)
 
     def _tell_all(
-        self, waiting: list[tuple[Head, list[Peer], list[Tell]]], views: dict[bytes, TaskView | None]
+        self,
+        waiting: list[tuple[LiveTask, list[Peer], list[WaitCallback]]],
+        views: dict[bytes, TaskView | None],
     ) -> None:
         pushes: dict[Peer, list[TaskView]] = {}
         for head, peers, tells in waiting:
@@ -155,12 +157,12 @@ class Reader:
             for tell in tells:
                 tell()
             view = views[task_id]
-            if view is None and head.state > COMPLETED and task_id not in self._state.heads:
-                view = forgotten_view(head)
+            if view is None and head.state > COMPLETED and task_id not in self._state.live_tasks:
+                view = purged_view(head)
             if view is None:
                 # Ended and brought back, or its result forgotten, before it could be read: wait on, or hear nothing.
                 for peer in peers:
-                    if task_id in self._state.heads:
+                    if task_id in self._state.live_tasks:
                         self._waiters.watch(peer, task_id)
                 continue
             for peer in peers:
@@ -188,7 +190,7 @@ class Reader:
         self._reads.call(lambda: read_page(self._store, self._state, plan, request), read, peer)
 
     def _page_of_group(self, peer: Peer, request: ListTasks, answer: Answer) -> None:
-        def found(result: Found | TqError) -> None:
+        def found(result: GroupPage | TqError) -> None:
             if isinstance(result, TqError):
                 answer(result)
             else:
@@ -209,20 +211,20 @@ class Reader:
         answer: Answer,
     ) -> None:
         with_result = request.with_result
-        heads = self._state.heads
+        heads = self._state.live_tasks
         seen = PageViews(self._machine)
         live = {
             task_id: seen.of(head, self._progress(head))
             for _, task_id in rows
             if (head := heads.get(task_id)) is not None
         }
-        if len(live) == len(rows) and not any(map(has_past, live.values())):
+        if len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
             # All that there is to say is in memory.
             answer(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
             return
 
         def complete() -> list[TaskView]:
-            views, room = [], PageRoom()
+            views, room = [], PageBudget()
             for seq, task_id in rows:
                 view = live.get(task_id)
                 if view is not None:
@@ -231,7 +233,7 @@ class Reader:
                     may_read = with_result and room.may_read
                     view = self._views.ended(task_id, whole=False, with_result=may_read)
                 if view is not None:
-                    views.append(room.fitted(view))
+                    views.append(room.fit(view))
             return views
 
         def read(result: list[TaskView] | Exception) -> None:

@@ -24,7 +24,7 @@ BATCH_NS_MAX = 4_000_000
 """A batch begins no further read after so long: what a commit waits behind it, but for one read."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
 """The same in results and payloads. Up to three batches are read before it shows that their asker does not take them."""
-LOOK_SECONDS = 0.005
+POLL_SECONDS = 0.005
 """When to look again whether askers have taken their answers."""
 CLOSE_NS_MAX = 500_000_000
 """How long a broker that stops goes on reading: it has 10 s for everything, and ten thousand may wait for each connection."""
@@ -39,7 +39,7 @@ class _Read(NamedTuple):
     done: Callable[[Any], None]
 
 
-class Reads:
+class ReadBatcher:
     def __init__(self, disk: DiskThread, before: Callable[[], None], elapsed_ns: Callable[[], int]) -> None:
         """before: called before a batch of reads: gives the disk thread what they must see. elapsed_ns: a clock that
         never goes back."""
@@ -91,7 +91,7 @@ class Reads:
         """The asker is gone: what it waits for is not read; done gets BrokerUnavailable."""
         self._refuse(asker, "the connection that asked is gone")
 
-    def count(self, read_bytes: int) -> None:
+    def count_bytes(self, read_bytes: int) -> None:
         """On the disk thread, by a job: its answer holds so much."""
         self._batch_bytes += read_bytes
 
@@ -107,7 +107,7 @@ class Reads:
         batch = self._take()
         if not batch:
             if self._look is None:
-                self._look = get_running_loop().call_later(LOOK_SECONDS, self._look_again)
+                self._look = get_running_loop().call_later(POLL_SECONDS, self._look_again)
             return
         self._is_reading = True
         self._before()

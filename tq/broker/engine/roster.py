@@ -13,23 +13,23 @@ from tq.clock import Clock
 from tq.errors import LeaseLost, NotLeader
 from tq.verbs import Heartbeat, Push
 
-MISSED_BEATS = 2
-BEAT_SLACK_MS = 1_000
+MISSED_HEARTBEATS_MAX = 2
+HEARTBEAT_SLACK_MS = 1_000
 """A beat may be so late on the way without counting as missed."""
 
 
-class Presence:
+class WorkerPresence:
     """One session's worker. gone_ms: monotonic time of its disconnect, None while it is connected.
 
     moving_bytes: its peer's when it was last found silent.
     """
 
     __slots__ = (
-        "beat",
-        "beat_ms",
-        "beat_wall_ms",
+        "heartbeat",
+        "last_seen_ms",
+        "last_seen_wall_ms",
         "connected_ms",
-        "gone_ms",
+        "disconnected_ms",
         "heartbeat_ms",
         "is_closing",
         "moving_bytes",
@@ -40,34 +40,34 @@ class Presence:
     def __init__(self, peer: Peer | None, heartbeat_ms: int, now_ms: int, wall_ms: int) -> None:
         self.peer = peer
         self.heartbeat_ms = heartbeat_ms
-        self.beat_ms = now_ms
-        self.beat_wall_ms = wall_ms
+        self.last_seen_ms = now_ms
+        self.last_seen_wall_ms = wall_ms
         self.connected_ms = wall_ms
-        self.gone_ms = None if peer is not None else now_ms
-        self.beat = Heartbeat()
+        self.disconnected_ms = None if peer is not None else now_ms
+        self.heartbeat = Heartbeat()
         self.progress: dict[bytes, tuple[int, str]] = {}
         self.moving_bytes = 0
         self.is_closing = False
 
     @property
-    def has_come(self) -> bool:
+    def has_connected(self) -> bool:
         """Whether its worker was ever here; otherwise the session is from before a restart."""
         return bool(self.heartbeat_ms)
 
 
-class Roster:
+class WorkerRegistry:
     """Keyed by session id; a peer attends to at most one session."""
 
     def __init__(self, clock: Clock, *, grace_ms: int) -> None:
         """grace_ms: how long a session outlives its worker's connection."""
         self._clock = clock
         self._grace_ms = grace_ms
-        self._present: dict[bytes, Presence] = {}
+        self._present: dict[bytes, WorkerPresence] = {}
         self._session_of: dict[Peer, bytes] = {}
 
     def expect(self, session_id: bytes) -> None:
         """A session from before a restart: its worker has the grace to come back."""
-        self._present[session_id] = Presence(None, 0, self._clock.monotonic_ms(), self._clock.now_ms())
+        self._present[session_id] = WorkerPresence(None, 0, self._clock.monotonic_ms(), self._clock.now_ms())
 
     def clear(self) -> list[Peer]:
         """This node leads no more: who is connected is the next leader's to know. Gives those who are."""
@@ -83,7 +83,7 @@ class Roster:
         if before is not None and before.peer is not None:
             self._session_of.pop(before.peer, None)
         now_ms, wall_ms = self._clock.monotonic_ms(), self._clock.now_ms()
-        presence = self._present[session_id] = Presence(peer, heartbeat_ms, now_ms, wall_ms)
+        presence = self._present[session_id] = WorkerPresence(peer, heartbeat_ms, now_ms, wall_ms)
         if before is not None:
             presence.progress = before.progress
         self._session_of[peer] = session_id
@@ -94,15 +94,15 @@ class Roster:
         if session_id is not None:
             presence = self._present[session_id]
             presence.peer = None
-            presence.gone_ms = self._clock.monotonic_ms()
+            presence.disconnected_ms = self._clock.monotonic_ms()
 
-    def keep(self, session_id: bytes) -> None:
+    def cancel_close(self, session_id: bytes) -> None:
         """The session could not be closed; if its worker is still lost, `lost` tells it again."""
         presence = self._present.get(session_id)
         if presence is not None:
             presence.is_closing = False
 
-    def forget(self, session_id: bytes) -> None:
+    def remove(self, session_id: bytes) -> None:
         """The session is closed."""
         presence = self._present.pop(session_id, None)
         if presence is not None and presence.peer is not None:
@@ -116,7 +116,7 @@ class Roster:
         presence = self._present.get(session_id)
         return presence.peer if presence is not None else None
 
-    def presence(self, session_id: bytes) -> Presence | None:
+    def presence(self, session_id: bytes) -> WorkerPresence | None:
         return self._present.get(session_id)
 
     def push(self, session_id: bytes, push: Push) -> None:
@@ -125,15 +125,15 @@ class Roster:
         if presence is not None and presence.peer is not None:
             presence.peer.push(push)
 
-    def beat(self, session_id: bytes, beat: Heartbeat, held: Container[bytes]) -> None:
+    def record_heartbeat(self, session_id: bytes, beat: Heartbeat, held: Container[bytes]) -> None:
         """Take note of a heartbeat of a worker that is here.
 
         held: the tasks of its session. Only of these it is remembered what was told, in this beat or an earlier one.
         """
         presence = self._present[session_id]
-        presence.beat = beat
-        presence.beat_ms = self._clock.monotonic_ms()
-        presence.beat_wall_ms = self._clock.now_ms()
+        presence.heartbeat = beat
+        presence.last_seen_ms = self._clock.monotonic_ms()
+        presence.last_seen_wall_ms = self._clock.now_ms()
         told = presence.progress | {task_id: (permille, text) for task_id, permille, text in beat.progress}
         presence.progress = {task_id: each for task_id, each in told.items() if task_id in held}
 
@@ -144,16 +144,16 @@ class Roster:
     def connected_count(self) -> int:
         return len(self._session_of)
 
-    def excuse(self, ms: int) -> None:
+    def extend_deadlines(self, ms: int) -> None:
         """So long nobody could be heard: it counts neither as silence nor as absence."""
         now_ms = self._clock.monotonic_ms()
         for presence in self._present.values():
             # Some have been heard since, or have gone.
-            presence.beat_ms = min(presence.beat_ms + ms, now_ms)
-            if presence.gone_ms is not None:
-                presence.gone_ms = min(presence.gone_ms + ms, now_ms)
+            presence.last_seen_ms = min(presence.last_seen_ms + ms, now_ms)
+            if presence.disconnected_ms is not None:
+                presence.disconnected_ms = min(presence.disconnected_ms + ms, now_ms)
 
-    def lost(self) -> list[bytes]:
+    def take_lost(self) -> list[bytes]:
         """Sessions whose workers are silent or gone for too long, each told once: they are to be closed."""
         now_ms = self._clock.monotonic_ms()
         found = []
@@ -163,27 +163,30 @@ class Roster:
                 found.append(session_id)
         return found
 
-    def _is_lost(self, presence: Presence, now_ms: int) -> bool:
-        if presence.gone_ms is not None:
-            return now_ms - presence.gone_ms >= self._grace_ms
-        if now_ms - presence.beat_ms < MISSED_BEATS * presence.heartbeat_ms + BEAT_SLACK_MS:
+    def _is_lost(self, presence: WorkerPresence, now_ms: int) -> bool:
+        if presence.disconnected_ms is not None:
+            return now_ms - presence.disconnected_ms >= self._grace_ms
+        if (
+            now_ms - presence.last_seen_ms
+            < MISSED_HEARTBEATS_MAX * presence.heartbeat_ms + HEARTBEAT_SLACK_MS
+        ):
             return False
         assert presence.peer is not None, "who is not gone is somewhere"
         moved = moving_bytes(presence.peer)
         if moved == presence.moving_bytes:
             return True
         # Over a slow line its beats wait behind a large result, or are not read before it has read its tasks.
-        presence.moving_bytes, presence.beat_ms = moved, now_ms
+        presence.moving_bytes, presence.last_seen_ms = moved, now_ms
         return False
 
 
-def not_registered() -> LeaseLost:
+def not_registered_error() -> LeaseLost:
     """What a peer without a session is told."""
     return LeaseLost(
         "this connection has not registered as a worker, or its session was closed; register again"
     )
 
 
-def leads_no_more() -> NotLeader:
+def stepped_down_error() -> NotLeader:
     """What peers are told whose session this node kept while it led, or was about to."""
     return NotLeader("this node leads no more; go to the one that does", retry_after_ms=100)

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 from tq.broker.replication.log import ReplicatedLog
 from tq.errors import Unsupported
 from tq.verbs import AddNode, Cluster, GetCluster, GetHealth, Health, Member, RemoveNode, TransferLeadership
 from tq.version import VERSION
 
 
-class Standing:
+class HealthReporter:
     """health: as of now, its leader left out."""
 
-    def __init__(self, node_id: str, log: ReplicatedLog, state: State, health: Callable[[], Health]) -> None:
+    def __init__(
+        self, node_id: str, log: ReplicatedLog, state: MachineState, health: Callable[[], Health]
+    ) -> None:
         self._node_id = node_id
         self._log = log
         self._state = state

@@ -10,32 +10,32 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
-from tq.broker.engine.roster import BEAT_SLACK_MS, Roster
+from tq.broker.engine.roster import HEARTBEAT_SLACK_MS, WorkerRegistry
 
 
-class Standstill:
+class StallDetector:
     """For a node that keeps workers."""
 
-    def __init__(self, loop: AbstractEventLoop, roster: Roster, now_ms: Callable[[], int]) -> None:
+    def __init__(self, loop: AbstractEventLoop, roster: WorkerRegistry, now_ms: Callable[[], int]) -> None:
         """now_ms: the time that leases go by."""
         self._loop = loop
         self._roster = roster
         self._now_ms = now_ms
         self._looked_s, self._looked_ms = 0.0, 0
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """From now on this node keeps workers."""
         self._looked_s, self._looked_ms = self._loop.time(), self._now_ms()
 
-    def look(self) -> int | None:
+    def check(self) -> int | None:
         """To be called several times a second, and before anything is held against a worker.
 
         Excuses the workers if nobody listened since the last look, and gives the time of that, for the leases.
         """
         before_s, before_ms = self._looked_s, self._looked_ms
-        self.begin()
+        self.reset()
         stood_ms = round(1000 * (self._looked_s - before_s))
-        if stood_ms < BEAT_SLACK_MS:
+        if stood_ms < HEARTBEAT_SLACK_MS:
             return None  # within the slack that beats have
-        self._roster.excuse(stood_ms)
+        self._roster.extend_deadlines(stood_ms)
         return before_ms

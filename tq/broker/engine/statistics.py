@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from tq.broker.engine.roster import Roster
+from tq.broker.engine.roster import WorkerRegistry
 from tq.broker.machine.ending import MINUTE_MS
-from tq.broker.machine.kinds import Kind
+from tq.broker.machine.kinds import ReadyQueue
 from tq.broker.machine.sessions import Session
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 from tq.task import (
     BLOCKED,
     CANCELLED,
@@ -30,8 +30,8 @@ TYPES_SHOWN_MAX = 100
 _UNKNOWN = (-1, -1)
 
 
-def stats_of(
-    state: State,
+def build_stats(
+    state: MachineState,
     *,
     now_ms: int,
     worker_count: int,
@@ -39,7 +39,7 @@ def stats_of(
     rates: Mapping[str, tuple[int, int]] = {},  # noqa: B006  never written to
 ) -> Stats:
     """now_ms: by the entries' clock. rates: queue -> (came, ended) in a minute."""
-    by_queue: dict[str, list[Kind]] = {}
+    by_queue: dict[str, list[ReadyQueue]] = {}
     for kind in state.kinds.values():
         by_queue.setdefault(kind.queue, []).append(kind)
     queues = tuple(
@@ -75,7 +75,7 @@ def stats_of(
 
 
 def _queue_stats(
-    state: State, queue: str, kinds: list[Kind], now_ms: int, rates: tuple[int, int]
+    state: MachineState, queue: str, kinds: list[ReadyQueue], now_ms: int, rates: tuple[int, int]
 ) -> QueueStats:
     counts = [sum(of_state) for of_state in zip(*[kind.counts for kind in kinds], strict=True)] or [0] * 10
     pause = state.pauses.get(queue)
@@ -96,7 +96,7 @@ def _queue_stats(
     )
 
 
-def queues_of(state: State, stats: Stats) -> Queues:
+def build_queue_list(state: MachineState, stats: Stats) -> Queues:
     """Each queue with its task types and who serves them."""
     types: dict[str, list[TypeStats]] = {}
     for kind in state.kinds.values():
@@ -109,19 +109,19 @@ def queues_of(state: State, stats: Stats) -> Queues:
     )
 
 
-def oldest_age_ms(kind: Kind, now_ms: int) -> int:
+def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
     """Since when the longest waiting of the next ones waits: each front is the oldest of its priority."""
     # A hundred kinds with tasks of every priority have 25,600 fronts, and are asked each second: no call for each.
     since = [bucket[0].updated_ms for bucket in kind.buckets.values() if bucket]
-    since += [heap[0][1].updated_ms for heap in kind.returned.values()]
+    since += [heap[0][1].updated_ms for heap in kind.requeued.values()]
     return max(now_ms - min(since), 0) if since else 0
 
 
-def workers_of(state: State, roster: Roster) -> Workers:
+def build_worker_list(state: MachineState, roster: WorkerRegistry) -> Workers:
     return Workers(tuple(_worker_view(session, roster) for session in state.sessions.values()))
 
 
-def _worker_view(session: Session, roster: Roster) -> WorkerView:
+def _worker_view(session: Session, roster: WorkerRegistry) -> WorkerView:
     presence = roster.presence(session.session_id)
     if presence is None or presence.peer is None:
         status = "disconnected"
@@ -138,8 +138,8 @@ def _worker_view(session: Session, roster: Roster) -> WorkerView:
         queues=session.queues,
         task_types=session.task_types,
         task_ids=tuple(session.held),
-        cpu_percent=presence.beat.cpu_percent if presence else 0,
-        memory_bytes=presence.beat.memory_bytes if presence else 0,
-        last_heartbeat_ms=presence.beat_wall_ms if presence else 0,
+        cpu_percent=presence.heartbeat.cpu_percent if presence else 0,
+        memory_bytes=presence.heartbeat.memory_bytes if presence else 0,
+        last_heartbeat_ms=presence.last_seen_wall_ms if presence else 0,
         connected_ms=presence.connected_ms if presence else 0,
     )

@@ -6,44 +6,44 @@ wall clock, and that may be ahead. So what is left of each lease is given to it 
 
 from __future__ import annotations
 
-from tq.broker.engine.attendance import Attendance
-from tq.broker.engine.deliveries import Deliveries
-from tq.broker.engine.proposer import Proposer, ignore
-from tq.broker.engine.roster import Roster, leads_no_more
+from tq.broker.engine.attendance import WorkerHandlers
+from tq.broker.engine.deliveries import TaskDispatcher
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.roster import WorkerRegistry, stepped_down_error
 from tq.broker.engine.waiters import Waiters
 from tq.broker.machine.commands import ExtendLeases
-from tq.broker.machine.state import State
+from tq.broker.machine.state import MachineState
 
-REARM_MS = 500
+RENEW_THRESHOLD_MS = 500
 """A smaller jump of the entries' time is less than the slack that leases have."""
 LEASES_MAX = 2_000
 """Leases in one command."""
 
 
-def begin_to_lead(state: State, attendance: Attendance, proposer: Proposer, *, now_ms: int) -> None:
+def on_elected(state: MachineState, attendance: WorkerHandlers, proposer: Proposer, *, now_ms: int) -> None:
     """Give every session the grace to come back, and every lease the time it had left. now_ms: the entries' time."""
-    if now_ms - state.clock_ms > REARM_MS:
-        rearm(state, proposer, state.clock_ms)
-    attendance.expect_absent()
+    if now_ms - state.clock_ms > RENEW_THRESHOLD_MS:
+        renew_leases(state, proposer, state.clock_ms)
+    attendance.start_grace_periods()
 
 
-def lead_no_more(roster: Roster, deliveries: Deliveries, waiters: Waiters) -> None:
+def on_step_down(roster: WorkerRegistry, deliveries: TaskDispatcher, waiters: Waiters) -> None:
     """Let workers go, and whoever waits for tasks to end: a node that was cut off would never tell them anything."""
     peers = dict.fromkeys((*roster.clear(), *waiters.peers()))
     deliveries.end_claims()
     for peer in peers:
         waiters.release(peer)
-        peer.dismiss(leads_no_more())
+        peer.dismiss(stepped_down_error())
 
 
-def rearm(state: State, proposer: Proposer, then_ms: int) -> None:
+def renew_leases(state: MachineState, proposer: Proposer, then_ms: int) -> None:
     """Give every lease the time that it had left at then_ms. What is proposed after this finds it done."""
     for session_id, session in state.sessions.items():
         items = []
         for task_id, token in session.held.items():
-            hold = state.heads[task_id].hold
+            hold = state.live_tasks[task_id].lease
             assert hold is not None, "a session holds what has a lease"
             items.append((task_id, token, max(1, hold.deadline_ms - then_ms)))
         for start in range(0, len(items), LEASES_MAX):
             part = tuple(items[start : start + LEASES_MAX])
-            proposer.add(ExtendLeases(session_id, part), ignore, tasks=len(part))
+            proposer.add(ExtendLeases(session_id, part), ignore_reply, tasks=len(part))

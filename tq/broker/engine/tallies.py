@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from tq.broker.engine.statistics import oldest_age_ms
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.heads import Head
-from tq.broker.machine.kinds import Kind
-from tq.broker.machine.state import State
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.heads import LiveTask
+from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.machine.state import MachineState
 from tq.broker.measures import TASK_BOUNDS_MS, Histogram, Labels, Measures
 from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE
 
@@ -37,7 +37,7 @@ class _OfKind:
         self.runs = runs
 
 
-class Total(NamedTuple):
+class CounterTotals(NamedTuple):
     """Sums over everything since the start. submitted: tasks brought back count again. waits, runs: histograms' counts."""
 
     submitted: int
@@ -47,8 +47,8 @@ class Total(NamedTuple):
     runs: list[int]
 
 
-class Tallies:
-    def __init__(self, state: State) -> None:
+class TaskCounters:
+    def __init__(self, state: MachineState) -> None:
         self._state = state
         self._begin()
 
@@ -61,7 +61,7 @@ class Tallies:
         self._live_before: Counter[str] = Counter()
         self._lived_before: dict[int, int] = {}
 
-    def go_live(self) -> None:
+    def finish_replay(self) -> None:
         """Count from here on: what was restored or replayed happened before this process."""
         self._begin()
         for kind in self._state.kinds.values():
@@ -69,21 +69,21 @@ class Tallies:
             self._live_before[self._type_labels.of(kind.task_type)] += live
             self._lived_before[kind.number] = live
 
-    def entry(self, outcome: Outcome) -> list[Head]:
+    def record(self, outcome: ApplyResult) -> list[LiveTask]:
         """Count what one entry did. Returns the ended tasks worth a line in the log: dead letters, and the slow."""
         if outcome.leased:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
         for head, attempt in outcome.attempts:
-            of_kind = self._of_kind(head.terms.kind)
+            of_kind = self._of_kind(head.policy.kind)
             of_kind.runs.observe(attempt.ended_ms - attempt.started_ms)
             of_kind.failed += head.state == RETRYING
         return notable
 
     # What one entry touches is mostly of one kind and one age: what was found for the last task is kept for the next.
 
-    def _count_waits(self, leased: list[tuple[Kind, int]]) -> None:
-        last: Kind | None = None
+    def _count_waits(self, leased: list[tuple[ReadyQueue, int]]) -> None:
+        last: ReadyQueue | None = None
         last_ms = -1
         for kind, ms in leased:
             if kind is not last:
@@ -93,13 +93,13 @@ class Tallies:
             waits.counts[bucket] += 1
             waits.total += ms
 
-    def _count_ends(self, outcome: Outcome) -> list[Head]:
-        notable: list[Head] = []
+    def _count_ends(self, outcome: ApplyResult) -> list[LiveTask]:
+        notable: list[LiveTask] = []
         archived = outcome.archived
-        last: Kind | None = None
+        last: ReadyQueue | None = None
         last_ms = -1
         for head in outcome.ended:
-            kind, end = head.terms.kind, head.state
+            kind, end = head.policy.kind, head.state
             if kind is not last:
                 last, of_kind = kind, self._of_kind(kind)
                 runs = of_kind.runs
@@ -145,7 +145,7 @@ class Tallies:
             commits=commits,
         )
 
-    def total(self) -> Total:
+    def total(self) -> CounterTotals:
         """In time that grows with the kinds."""
         ended, failed = [0] * (max(ENDED_STATES) + 1), 0
         for of_kind in self._by_kind.values():
@@ -153,7 +153,7 @@ class Tallies:
             for end in ENDED_STATES:
                 ended[end] += of_kind.ended[end]
         live = sum(self._state.totals[_LIVE]) - sum(self._lived_before.values())
-        return Total(
+        return CounterTotals(
             submitted=live + sum(ended),
             completed=ended[COMPLETED],
             failed=failed + ended[DEAD_LETTER],
@@ -188,7 +188,7 @@ class Tallies:
                 came[STATUS_OF_STATE[end], label] += of_kind.ended[end]
         return came
 
-    def _of_kind(self, kind: Kind) -> _OfKind:
+    def _of_kind(self, kind: ReadyQueue) -> _OfKind:
         found = self._by_kind.get(kind.number)
         if found is None:
             label = self._type_labels.of(kind.task_type)
@@ -196,7 +196,7 @@ class Tallies:
             found = self._by_kind[kind.number] = _OfKind(label, runs)
         return found
 
-    def _waits_of(self, kind: Kind) -> Histogram:
+    def _waits_of(self, kind: ReadyQueue) -> Histogram:
         found = self._waits_by_kind.get(kind.number)
         if found is None:
             label = self._queue_labels.of(kind.queue)

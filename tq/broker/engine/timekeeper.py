@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 TICK_SPACING_MS = 5
 """Ticks are at least so far apart: what falls due in between shares one entry."""
-LOOK_MS = 1_000
+POLL_MS = 1_000
 """The clock is looked at at least so often, so that a wall clock that was set is noticed."""
 
 
-class Timekeeper:
+class Ticker:
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -30,12 +30,12 @@ class Timekeeper:
         self._is_ticking = False
         self._is_stopped = False
 
-    def look(self) -> None:
+    def reschedule(self) -> None:
         """Set the timer anew; to be called after every entry."""
         if self._is_ticking or self._is_stopped:
             return
         due_ms = self._next_due_ms()
-        wait_ms = LOOK_MS if due_ms is None else min(max(due_ms - self._now_ms(), TICK_SPACING_MS), LOOK_MS)
+        wait_ms = POLL_MS if due_ms is None else min(max(due_ms - self._now_ms(), TICK_SPACING_MS), POLL_MS)
         at = self._loop.time() + wait_ms / 1000
         if self._timer is not None:
             if self._at <= at:
@@ -56,8 +56,8 @@ class Timekeeper:
             self._is_ticking = True
             self._tick(self._ticked)
         else:
-            self.look()
+            self.reschedule()
 
     def _ticked(self) -> None:
         self._is_ticking = False
-        self.look()
+        self.reschedule()

@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from tq.broker.engine.statistics import HOUR_MINUTES
-from tq.broker.engine.tallies import Tallies, Total
+from tq.broker.engine.tallies import CounterTotals, TaskCounters
 from tq.broker.machine.ending import MINUTE_MS
-from tq.broker.machine.state import Minute, State
+from tq.broker.machine.state import MachineState, MinuteCounts
 from tq.broker.measures import TASK_BOUNDS_MS
 from tq.verbs import Latency, Series
 
@@ -32,7 +32,7 @@ UNKNOWN = -1
 class _Moment(NamedTuple):
     """Counters at the end of a minute, or now. tiers: pending tasks, low, normal and high."""
 
-    total: Total
+    total: CounterTotals
     tiers: tuple[int, int, int]
 
 
@@ -42,8 +42,8 @@ class _Sample(NamedTuple):
     """queue -> (came, ended) since the start"""
 
 
-class Trends:
-    def __init__(self, state: State, tallies: Tallies, now_ms: Callable[[], int]) -> None:
+class TimeSeries:
+    def __init__(self, state: MachineState, tallies: TaskCounters, now_ms: Callable[[], int]) -> None:
         """now_ms: by the entries' clock."""
         self._state = state
         self._tallies = tallies
@@ -52,14 +52,14 @@ class Trends:
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
         self._minute = 0
 
-    def go_live(self) -> None:
+    def finish_replay(self) -> None:
         """Count from here on. To be called after the tallies' own."""
         self._minute = self._now_ms() // MINUTE_MS
         self._moments = {self._minute - 1: self._moment()}
         self._samples.clear()
         self._sample(self._now_ms())
 
-    def turn(self) -> None:
+    def sample(self) -> None:
         """To be called about once a second."""
         now_ms = self._now_ms()
         minute = now_ms // MINUTE_MS
@@ -111,7 +111,7 @@ class Trends:
         return found
 
     def _metered(self, minute: int) -> int:
-        return self._state.meter.get(minute, Minute()).completed
+        return self._state.meter.get(minute, MinuteCounts()).completed
 
     def _latency(self, now: _Moment, last: int) -> Latency:
         known = [minute for minute in self._moments if minute >= last - WINDOW_MINUTES]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.engine.entries import unpack_attempt, unpack_ended, unpack_metadata
-from tq.broker.machine.heads import EndedRecord, Head
-from tq.broker.machine.kinds import Kind
+from tq.broker.machine.heads import EndedRecord, LiveTask
+from tq.broker.machine.kinds import ReadyQueue
 from tq.broker.machine.machine import Machine
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
@@ -15,12 +15,12 @@ from tq.retry import DEFAULT_RETRY
 from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
 
 
-def live_view(machine: Machine, head: Head, progress: tuple[int, str] | None = None) -> TaskView:
+def live_view(machine: Machine, head: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
     """What memory knows; `complete` adds what the store knows. On the loop only."""
-    return _view(head, machine.why_waiting(head), progress)
+    return _view(head, machine.wait_reason(head), progress)
 
 
-def forgotten_view(head: Head) -> TaskView:
+def purged_view(head: LiveTask) -> TaskView:
     """What is left to tell of a task that ended without a result, and whose rows are gone."""
     reason = "it was purged"
     return _view(head, reason, None)._replace(error=reason, ended_ms=head.updated_ms)
@@ -34,18 +34,18 @@ class PageViews:
         self._why_pending: dict[int, str] = {}
         """kind number -> reason"""
 
-    def of(self, head: Head, progress: tuple[int, str] | None = None) -> TaskView:
+    def of(self, head: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
         if head.state != PENDING:
             return live_view(self._machine, head, progress)
-        kind = head.terms.kind.number
+        kind = head.policy.kind.number
         reason = self._why_pending.get(kind)
         if reason is None:
-            reason = self._why_pending[kind] = self._machine.why_waiting(head)
+            reason = self._why_pending[kind] = self._machine.wait_reason(head)
         return _view(head, reason, progress)
 
 
-def _view(head: Head, reason: str, progress: tuple[int, str] | None) -> TaskView:
-    terms, counters = head.terms, head.counters
+def _view(head: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
+    terms, counters = head.policy, head.counters
     # By place: to pass so many names takes as long as all the rest, and pages are made of these.
     view = TaskView(
         head.task_id,
@@ -64,12 +64,12 @@ def _view(head: Head, reason: str, progress: tuple[int, str] | None) -> TaskView
         counters=counters,
         retry=terms.retry_policy,
     )
-    return view if head.hold is None and head.extras is None else _with_more(view, head, progress)
+    return view if head.lease is None and head.extras is None else _with_more(view, head, progress)
 
 
-def _with_more(view: TaskView, head: Head, progress: tuple[int, str] | None) -> TaskView:
+def _with_more(view: TaskView, head: LiveTask, progress: tuple[int, str] | None) -> TaskView:
     """What few waiting tasks have, and what running ones do."""
-    hold, extras = head.hold, head.extras
+    hold, extras = head.lease, head.extras
     if extras is not None:
         view = view._replace(
             schedule_at_ms=head.due_ms or extras.schedule_at_ms,
@@ -88,7 +88,7 @@ def _with_more(view: TaskView, head: Head, progress: tuple[int, str] | None) -> 
     return view
 
 
-def has_past(view: TaskView) -> bool:
+def has_past_attempts(view: TaskView) -> bool:
     """Whether the store knows of attempts of this live task that have ended."""
     return view.counters is not NO_COUNTERS
 
@@ -96,7 +96,7 @@ def has_past(view: TaskView) -> bool:
 class ViewReader:
     """Reads rows and makes views of them. On the disk thread, so that it sees every batch written before."""
 
-    def __init__(self, store: Store, kinds: dict[int, Kind], *, count: Callable[[int], None]) -> None:
+    def __init__(self, store: Store, kinds: dict[int, ReadyQueue], *, count: Callable[[int], None]) -> None:
         """count: told the length of every result and payload that is read."""
         self._count = count
         self._store = store
@@ -104,7 +104,7 @@ class ViewReader:
 
     def complete(self, view: TaskView, seq: int, *, whole: bool, with_payload: bool = False) -> TaskView:
         """Add past attempts and the last error to a live task's view; with whole, metadata and payload size too."""
-        if has_past(view):
+        if has_past_attempts(view):
             past = self._attempts(seq)
             error = past[-1].error if past else ""
             view = view._replace(attempts=(past + view.attempts)[-ATTEMPTS_SHOWN_MAX:], error=error)
@@ -141,7 +141,7 @@ class ViewReader:
         )
 
 
-def ended_view(task_id: bytes, record: EndedRecord, kind: Kind, past: tuple[Attempt, ...]) -> TaskView:
+def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tuple[Attempt, ...]) -> TaskView:
     """A view of what has ended, result not filled in. past: its attempts but the completing one."""
     counters = record.counters or NO_COUNTERS
     extras = record.extras or ((), 0, "", 0, False)

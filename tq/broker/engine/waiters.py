@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from tq.broker.backend import Peer
 
-Tell: TypeAlias = Callable[[], None]
+WaitCallback: TypeAlias = Callable[[], None]
 
 
 class Waiters:
@@ -17,13 +17,13 @@ class Waiters:
     def __init__(self) -> None:
         self._peers: dict[bytes, dict[Peer, None]] = {}
         self._watched: dict[Peer, dict[bytes, None]] = {}
-        self._calls: dict[bytes, dict[Tell, None]] = {}
+        self._calls: dict[bytes, dict[WaitCallback, None]] = {}
 
     def watch(self, peer: Peer, task_id: bytes) -> None:
         self._peers.setdefault(task_id, {})[peer] = None
         self._watched.setdefault(peer, {})[task_id] = None
 
-    def call(self, task_id: bytes, tell: Tell) -> Callable[[], None]:
+    def add_callback(self, task_id: bytes, tell: WaitCallback) -> Callable[[], None]:
         """Have tell called once when the task has ended; it may live again by then. The answer takes it back. Each call brings a tell of its own."""
         self._calls.setdefault(task_id, {})[tell] = None
 
@@ -46,7 +46,7 @@ class Waiters:
     def any(self) -> bool:
         return bool(self._peers or self._calls)
 
-    def take(self, task_id: bytes) -> tuple[list[Peer], list[Tell]]:
+    def take(self, task_id: bytes) -> tuple[list[Peer], list[WaitCallback]]:
         """Everybody who waits for this task; they wait no more."""
         peers = list(self._peers.pop(task_id, ()))
         for peer in peers:

@@ -24,7 +24,7 @@ class _Wait(NamedTuple):
         self.take_back()
 
 
-class Waits:
+class LongPolls:
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -42,7 +42,7 @@ class Waits:
     def add(self, peer: Peer, request: GetTask, answer: Answer) -> None:
         """Answer when the task ends or the time is up, whichever is first."""
         key = object()
-        take_back = self._waiters.call(request.task_id, partial(self._told, peer, key))
+        take_back = self._waiters.add_callback(request.task_id, partial(self._told, peer, key))
         timer = self._loop.call_later(request.wait_ms / 1000, self._end, peer, key)
         self._open.setdefault(peer, {})[key] = _Wait(request, answer, timer, take_back)
 
@@ -63,7 +63,7 @@ class Waits:
         """The task has ended. If it was retried before that was told, the wait goes on."""
         wait = self._open.get(peer, {}).get(key)
         if wait is not None and wait.request.task_id in self._living:
-            take_back = self._waiters.call(wait.request.task_id, partial(self._told, peer, key))
+            take_back = self._waiters.add_callback(wait.request.task_id, partial(self._told, peer, key))
             self._open[peer][key] = wait._replace(take_back=take_back)
         else:
             self._end(peer, key)

@@ -88,7 +88,7 @@ class RetryTask(NamedTuple):
     max_retries: int
 
 
-class ForgetTasks(NamedTuple):
+class DeleteTasks(NamedTuple):
     """Remove ended tasks with all they left behind; ids of others are passed over. Reply: Purged.
 
     state: how they must have ended; 0 = anyhow. Whoever looked for them did so some entries ago.
@@ -126,14 +126,14 @@ Command: TypeAlias = (
     | ExtendLeases
     | CancelTask
     | RetryTask
-    | ForgetTasks
+    | DeleteTasks
     | SetPause
     | Tick
     | DrainSessions
     | ImportTasks
 )
 
-CODE_OF: dict[type[Command], int] = {
+COMMAND_CODES: dict[type[Command], int] = {
     SubmitTasks: 1,
     OpenSession: 2,
     CloseSession: 3,
@@ -143,7 +143,7 @@ CODE_OF: dict[type[Command], int] = {
     ExtendLeases: 7,
     CancelTask: 8,
     RetryTask: 9,
-    ForgetTasks: 10,
+    DeleteTasks: 10,
     SetPause: 11,
     Tick: 12,
     DrainSessions: 13,

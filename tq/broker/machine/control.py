@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.commands import CancelTask, ForgetTasks, RetryTask, SetPause
-from tq.broker.machine.ending import end_attempt, end_task
-from tq.broker.machine.heads import EndedRecord, Head, extras_of
-from tq.broker.machine.state import CLASS_OF_STATE, Pause, State, UniqueHold
-from tq.broker.machine.submit import hang, why_never
+from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask, SetPause
+from tq.broker.machine.ending import finish_task, record_attempt
+from tq.broker.machine.heads import EndedRecord, LiveTask, extras_from_record
+from tq.broker.machine.state import INDEX_CLASS, MachineState, Pause, UniqueKeyOwner
+from tq.broker.machine.submit import find_failed_dependency, link_dependencies
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound, TqError
 from tq.ids import to_text
@@ -23,24 +23,24 @@ from tq.task import (
 from tq.verbs import Done, Purged, TaskRef
 
 
-def cancel_task(state: State, command: CancelTask) -> TaskRef | TqError:
+def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     """End a live task. A running one ends at once; its worker is told to stop, and its slot stays taken till then."""
-    head = state.heads.get(command.task_id)
+    head = state.live_tasks.get(command.task_id)
     if head is None:
         return _not_live(state, command.task_id, "cancelled")
     if head.state != IN_PROGRESS:
-        end_task(state, head, CANCELLED, reason="cancelled while it waited")
+        finish_task(state, head, CANCELLED, reason="cancelled while it waited")
         return TaskRef(command.task_id, CANCELLED)
     if not command.force:
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
     hold = state.revoke(head, "cancelled")
     text = "cancelled while it ran"
-    end_attempt(state, head, hold, cause=Cause.CANCELLED, error=text)
-    end_task(state, head, CANCELLED, reason=text, hold=hold)
+    record_attempt(state, head, hold, cause=Cause.CANCELLED, error=text)
+    finish_task(state, head, CANCELLED, reason=text, hold=hold)
     return TaskRef(command.task_id, CANCELLED)
 
 
-def _not_live(state: State, task_id: bytes, done: str) -> TqError:
+def _not_live(state: MachineState, task_id: bytes, done: str) -> TqError:
     record = state.find_ended(task_id)
     if record is None:
         return TaskNotFound(f"no task {to_text(task_id)}")
@@ -49,10 +49,10 @@ def _not_live(state: State, task_id: bytes, done: str) -> TqError:
     )
 
 
-def retry_task(state: State, command: RetryTask) -> TaskRef | TqError:
+def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
     """Bring a dead-lettered or cancelled task back, its counters at zero, its history kept."""
     task_id = command.task_id
-    head = state.heads.get(task_id)
+    head = state.live_tasks.get(task_id)
     if head is not None:
         return InvalidStatus(
             f"task {to_text(task_id)} is {STATUS_OF_STATE[head.state]}; only dead-lettered and cancelled tasks"
@@ -66,19 +66,19 @@ def retry_task(state: State, command: RetryTask) -> TaskRef | TqError:
     return _revive(state, task_id, record, command.max_retries)
 
 
-def _revive(state: State, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
+def _revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
     kind = state.kinds_by_number[record.kind]
     max_retries = record.max_retries if max_retries < 0 else max_retries
-    terms = state.terms_of(kind, record.priority, record.timeout_ms, max_retries, record.retry)
-    extras = extras_of(record.extras)
-    head = Head(task_id, record.seq, terms, PENDING, record.created_ms, extras)
+    terms = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
+    extras = extras_from_record(record.extras)
+    head = LiveTask(task_id, record.seq, terms, PENDING, record.created_ms, extras)
     if extras is not None:
-        never = why_never(state, head, extras)
+        never = find_failed_dependency(state, head, extras)
         if never:
             return InvalidStatus(f"task {to_text(task_id)} cannot run: {never}; retry that one first")
         if extras.unique_key and not _takes_key(state, task_id, extras.unique_key):
             return _key_is_taken(state, task_id, extras.unique_key)
-        hang(state, head, extras)
+        link_dependencies(state, head, extras)
         # Asked for again by hand, it neither waits for its old schedule nor expires.
         extras.expires_at_ms, extras.schedule_at_ms = 0, 0
         if extras.missing:
@@ -87,29 +87,29 @@ def _revive(state: State, task_id: bytes, record: EndedRecord, max_retries: int)
     head.attempts = record.attempts
     # Ended in this very entry, its live rows are still in the store under the class it had.
     earlier = state.touched.get(record.seq)
-    head.filed = earlier.filed if earlier is not None else 0
+    head.indexed_class = earlier.indexed_class if earlier is not None else 0
     _unfile(state, task_id, record)
-    state.place(head)
+    state.add_task(head)
     head.updated_ms = state.clock_ms
     return TaskRef(task_id, head.state)
 
 
-def _takes_key(state: State, task_id: bytes, key: str) -> bool:
+def _takes_key(state: MachineState, task_id: bytes, key: str) -> bool:
     """Whether a task that comes back has its unique key: it still does, or the key is free and it takes it."""
     held = state.unique.get(key)
     if held is not None and held.task_id == task_id:
         return True
-    if held is not None and (held.task_id in state.heads or held.until_ms > state.clock_ms):
+    if held is not None and (held.task_id in state.live_tasks or held.until_ms > state.clock_ms):
         return False
-    state.unique[key] = UniqueHold(task_id, 0)
+    state.unique[key] = UniqueKeyOwner(task_id, 0)
     state.write(Table.UNIQUE, key, state.unique[key])
     return True
 
 
-def _key_is_taken(state: State, task_id: bytes, key: str) -> InvalidStatus:
+def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatus:
     """Two tasks with one key would run side by side, which is what the key is there to prevent."""
     held = state.unique[key]
-    other = state.heads.get(held.task_id)
+    other = state.live_tasks.get(held.task_id)
     why = "has ended, and the key's time-to-live has not passed"
     if other is not None:
         why = f"is {STATUS_OF_STATE[other.state]}"
@@ -119,20 +119,20 @@ def _key_is_taken(state: State, task_id: bytes, key: str) -> InvalidStatus:
     )
 
 
-def _unfile(state: State, task_id: bytes, record: EndedRecord) -> None:
+def _unfile(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
     """Take an ended task out of the records of ended tasks."""
     kind = state.kinds_by_number[record.kind]
     kind.counts[record.state] -= 1
     state.totals[record.state] -= 1
-    state.counted[record.kind] = kind
+    state.changed_counts[record.kind] = kind
     # Ended earlier in this entry, it has no rows yet, and deleting what is not there does no harm.
     state.ended_records.pop(task_id, None)
     state.write(Table.ENDED, task_id, None)
-    state.write(Table.INDEX, (CLASS_OF_STATE[record.state], record.kind, record.seq), None)
-    state.forgotten[task_id] = None
+    state.write(Table.INDEX, (INDEX_CLASS[record.state], record.kind, record.seq), None)
+    state.deleted[task_id] = None
 
 
-def forget_tasks(state: State, command: ForgetTasks) -> Purged:
+def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
     purged = 0
     for task_id in command.task_ids:
         record = state.find_ended(task_id)
@@ -152,7 +152,7 @@ def forget_tasks(state: State, command: ForgetTasks) -> Purged:
     return Purged(purged, False)
 
 
-def set_pause(state: State, command: SetPause) -> Done:
+def set_pause(state: MachineState, command: SetPause) -> Done:
     if command.paused:
         pause = state.pauses[command.queue] = Pause(command.reason, state.clock_ms)
         state.write(Table.QUEUE, command.queue, pause)

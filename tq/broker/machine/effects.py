@@ -14,18 +14,18 @@ from tq.task import Attempt
 from tq.verbs import Reply
 
 if TYPE_CHECKING:
-    from tq.broker.machine.heads import EndedRecord, Head
-    from tq.broker.machine.kinds import Kind
+    from tq.broker.machine.heads import EndedRecord, LiveTask
+    from tq.broker.machine.kinds import ReadyQueue
 
 
-class Lease(NamedTuple):
+class DeliverTasks(NamedTuple):
     """Hand these heads to this session (Deliver, or the answer to its claim)."""
 
     session_id: bytes
-    heads: tuple[Head, ...]
+    tasks: tuple[LiveTask, ...]
 
 
-class Revoke(NamedTuple):
+class RevokeLease(NamedTuple):
     """Tell this session to stop an attempt."""
 
     session_id: bytes
@@ -34,19 +34,19 @@ class Revoke(NamedTuple):
     reason: str
 
 
-class Dismiss(NamedTuple):
+class NotifyDrain(NamedTuple):
     """Tell this session to finish what it holds and go."""
 
     session_id: bytes
 
 
-Effect: TypeAlias = Lease | Revoke | Dismiss
+Effect: TypeAlias = DeliverTasks | RevokeLease | NotifyDrain
 
-Record: TypeAlias = bytes | tuple[object, ...] | dict[str, str] | None
+RowValue: TypeAlias = bytes | tuple[object, ...] | dict[str, str] | None
 """A write's value: bytes as they are, a tuple or map to be packed, None to delete."""
 
 
-class Outcome(NamedTuple):
+class ApplyResult(NamedTuple):
     """What one entry did.
 
     replies: one per command, in order: a reply class of `tq.verbs` or an error.
@@ -62,12 +62,12 @@ class Outcome(NamedTuple):
     """
 
     replies: list[Reply | TqError]
-    writes: list[tuple[Table, object, Record]]
+    writes: list[tuple[Table, object, RowValue]]
     effects: list[Effect]
     payloads: dict[int, bytes]
     metadata: dict[int, dict[str, str]]
     archived: dict[bytes, EndedRecord | None]
-    ended: list[Head]
-    changed: list[Head]
-    leased: list[tuple[Kind, int]]
-    attempts: list[tuple[Head, Attempt]]
+    ended: list[LiveTask]
+    changed: list[LiveTask]
+    leased: list[tuple[ReadyQueue, int]]
+    attempts: list[tuple[LiveTask, Attempt]]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.heads import EndedRecord, Extras, Head, Hold
-from tq.broker.machine.state import METER_MINUTES, Minute, State
+from tq.broker.machine.heads import EndedRecord, Lease, LiveTask, TaskExtras
+from tq.broker.machine.state import METER_MINUTES, MachineState, MinuteCounts
 from tq.broker.machine.timers import UNIQUE
 from tq.broker.tables import Table
 from tq.ids import to_text
@@ -23,7 +23,9 @@ from tq.task import (
 MINUTE_MS = 60_000
 
 
-def end_task(state: State, head: Head, end: int, *, reason: str = "", hold: Hold | None = None) -> None:
+def finish_task(
+    state: MachineState, head: LiveTask, end: int, *, reason: str = "", hold: Lease | None = None
+) -> None:
     """Bring a live task to an end, and whatever hangs on it.
 
     A task that ends otherwise than completed takes its dependents along, and they theirs: done with a list, not by
@@ -41,24 +43,24 @@ def end_task(state: State, head: Head, end: int, *, reason: str = "", hold: Hold
             if end == COMPLETED:
                 _one_fewer(state, dependent)
             else:
-                fallen.append((dependent, DEAD_LETTER, unmet(head.task_id, end), None))
+                fallen.append((dependent, DEAD_LETTER, failed_dependency_reason(head.task_id, end), None))
 
 
-def unmet(task_id: bytes, end: int) -> str:
+def failed_dependency_reason(task_id: bytes, end: int) -> str:
     """Why a task cannot run: what it depends on ended otherwise than completed."""
     return f"its dependency {to_text(task_id)} ended as {STATUS_OF_STATE[end]}"
 
 
-def _end_one(state: State, head: Head, end: int, *, reason: str, hold: Hold | None) -> None:
+def _end_one(state: MachineState, head: LiveTask, end: int, *, reason: str, hold: Lease | None) -> None:
     old = head.state
-    state.move(head, end)
+    state.transition(head, end)
     if old == PENDING:
-        head.terms.kind.discard(head, head.terms.priority)
+        head.policy.kind.discard(head, head.policy.priority)
     elif old in (SCHEDULED, RETRYING):
-        state.waits.call_off()
-    del state.heads[head.task_id]
+        state.timers.mark_stale()
+    del state.live_tasks[head.task_id]
     state.ended.append(head)
-    state.counted[head.terms.kind.number] = head.terms.kind
+    state.changed_counts[head.policy.kind.number] = head.policy.kind
     _file(state, head, reason, hold)
     if head.extras is not None:
         _let_go(state, head, head.extras, old)
@@ -68,8 +70,8 @@ def _end_one(state: State, head: Head, end: int, *, reason: str, hold: Hold | No
         state.failed_count += 1
 
 
-def _file(state: State, head: Head, reason: str, hold: Hold | None) -> None:
-    terms = head.terms
+def _file(state: MachineState, head: LiveTask, reason: str, hold: Lease | None) -> None:
+    terms = head.policy
     record = EndedRecord(
         head.seq,
         terms.kind.number,
@@ -91,7 +93,7 @@ def _file(state: State, head: Head, reason: str, hold: Hold | None) -> None:
     state.ended_records[head.task_id] = record
 
 
-def _one_fewer(state: State, dependent: Head) -> None:
+def _one_fewer(state: MachineState, dependent: LiveTask) -> None:
     extras = dependent.extras
     assert extras is not None, "a dependent has extras"
     extras.missing -= 1
@@ -103,7 +105,7 @@ def _one_fewer(state: State, dependent: Head) -> None:
         state.make_ready(dependent)
 
 
-def _let_go(state: State, head: Head, extras: Extras, old: int) -> None:
+def _let_go(state: MachineState, head: LiveTask, extras: TaskExtras, old: int) -> None:
     """Undo what the extras of a task that has ended had set up."""
     if old == BLOCKED:
         for dependency in extras.dependencies:
@@ -111,25 +113,27 @@ def _let_go(state: State, head: Head, extras: Extras, old: int) -> None:
             if siblings is not None and siblings.pop(head.task_id, None) is not None and not siblings:
                 del state.dependents[dependency]
     if extras.expires_at_ms and not head.attempts:
-        state.waits.call_off()
+        state.timers.mark_stale()
     if extras.unique_key:
         _release_unique(state, extras.unique_key)
 
 
-def _release_unique(state: State, key: str) -> None:
+def _release_unique(state: MachineState, key: str) -> None:
     held = state.unique[key]
     if held.until_ms > state.clock_ms:
-        state.waits.add(held.until_ms, 0, UNIQUE, key)
+        state.timers.add(held.until_ms, 0, UNIQUE, key)
     else:
         del state.unique[key]
         state.write(Table.UNIQUE, key, None)
 
 
-def meter(state: State) -> None:
+def update_meter(state: MachineState) -> None:
     """Add what completed or failed in this entry to its minute."""
     minute = state.clock_ms // MINUTE_MS
     completed, failed, run_ms = state.meter.get(minute, (0, 0, 0))
-    counts = Minute(completed + len(state.runs_ms), failed + state.failed_count, run_ms + sum(state.runs_ms))
+    counts = MinuteCounts(
+        completed + len(state.runs_ms), failed + state.failed_count, run_ms + sum(state.runs_ms)
+    )
     state.meter[minute] = counts
     state.write(Table.METER, minute, counts)
     if len(state.meter) > METER_MINUTES:
@@ -138,7 +142,7 @@ def meter(state: State) -> None:
         state.write(Table.METER, oldest, None)
 
 
-def end_attempt(state: State, head: Head, hold: Hold, *, cause: int, error: str) -> None:
+def record_attempt(state: MachineState, head: LiveTask, hold: Lease, *, cause: int, error: str) -> None:
     """Keep a finished attempt that did not complete the task (a completing one is in the ended record).
 
     Of a task that is handed back or snoozes again and again only the latest are kept.
@@ -156,5 +160,5 @@ def expired_reason() -> str:
     return "it had not started when it expired"
 
 
-def _seq(head: Head) -> int:
+def _seq(head: LiveTask) -> int:
     return head.seq

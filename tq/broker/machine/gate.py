@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tq.broker.machine.heads import Head
-from tq.broker.machine.state import State
+from tq.broker.machine.heads import LiveTask
+from tq.broker.machine.state import MachineState
 from tq.ids import to_text
 from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-SHOWN_MAX = 3
+DEPENDENCIES_SHOWN_MAX = 3
 """Dependencies named in a reason; the rest are counted."""
 
 
-def why_waiting(state: State, head: Head) -> str:
+def wait_reason(state: MachineState, head: LiveTask) -> str:
     """For all pending tasks of one kind it is the same."""
     if head.state == PENDING:
         return _why_pending(state, head)
@@ -22,18 +22,16 @@ def why_waiting(state: State, head: Head) -> str:
         return f"scheduled: due at {_moment(head.due_ms)}"
     if head.state == RETRYING:
         failures = head.counters.errors + head.counters.timeouts
-        return (
-            f"failed {failures} of {head.terms.max_retries + 1} times; next attempt at {_moment(head.due_ms)}"
-        )
+        return f"failed {failures} of {head.policy.max_retries + 1} times; next attempt at {_moment(head.due_ms)}"
     if head.state == BLOCKED:
         return _why_blocked(state, head)
-    hold = head.hold
+    hold = head.lease
     assert hold is not None, f"task {head.task_id.hex()} is running without a lease"
     return f"running on worker {hold.worker_id}, attempt {head.attempts}"
 
 
-def _why_pending(state: State, head: Head) -> str:
-    kind = head.terms.kind
+def _why_pending(state: MachineState, head: LiveTask) -> str:
+    kind = head.policy.kind
     pause = state.pauses.get(kind.queue)
     if pause is not None:
         return f"queue {kind.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
@@ -49,12 +47,14 @@ def _why_pending(state: State, head: Head) -> str:
     )
 
 
-def _why_blocked(state: State, head: Head) -> str:
+def _why_blocked(state: MachineState, head: LiveTask) -> str:
     assert head.extras is not None, "a blocked task has extras"
     dependencies = dict.fromkeys(head.extras.dependencies)
     missing = [one for one in dependencies if head.task_id in state.dependents.get(one, ())]
-    shown = ", ".join(to_text(dependency) for dependency in missing[:SHOWN_MAX])
-    rest = f" and {len(missing) - SHOWN_MAX} more" if len(missing) > SHOWN_MAX else ""
+    shown = ", ".join(to_text(dependency) for dependency in missing[:DEPENDENCIES_SHOWN_MAX])
+    rest = (
+        f" and {len(missing) - DEPENDENCIES_SHOWN_MAX} more" if len(missing) > DEPENDENCIES_SHOWN_MAX else ""
+    )
     return f"waiting for {shown}{rest} to complete"
 
 

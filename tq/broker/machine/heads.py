@@ -13,10 +13,10 @@ from tq.retry import DEFAULT_RETRY, RetryPolicy
 from tq.task import IN_PROGRESS, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
 
 if TYPE_CHECKING:
-    from tq.broker.machine.kinds import Kind
+    from tq.broker.machine.kinds import ReadyQueue
 
 
-class Terms:
+class TaskPolicy:
     """What a task was submitted under; shared by all that were submitted alike. Never changed.
 
     tier: 0, 1 or 2 for a low, normal or high priority.
@@ -25,7 +25,7 @@ class Terms:
     __slots__ = ("kind", "max_retries", "priority", "retry", "tier", "timeout_ms")
 
     def __init__(
-        self, kind: Kind, priority: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
+        self, kind: ReadyQueue, priority: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
     ) -> None:
         self.kind = kind
         self.priority = priority
@@ -43,7 +43,7 @@ ExtrasRecord: TypeAlias = tuple[tuple[bytes, ...], int, str, int, bool]
 """(dependencies, expires_at_ms, unique_key, schedule_at_ms, has_metadata)"""
 
 
-class Extras:
+class TaskExtras:
     """What few tasks have.
 
     missing: how many of the dependencies have not completed; worked out anew when a broker starts.
@@ -77,7 +77,7 @@ class Extras:
         )
 
 
-class Hold(NamedTuple):
+class Lease(NamedTuple):
     """A session's lease on a task. deadline_ms: by the machine's clock; past it the broker ends the attempt."""
 
     session_id: bytes
@@ -87,7 +87,7 @@ class Hold(NamedTuple):
     deadline_ms: int
 
 
-class Head:
+class LiveTask:
     """One live task.
 
     seq: its number since the broker began; the key of its rows. order: its place among its equals; that of
@@ -102,22 +102,28 @@ class Head:
         "created_ms",
         "due_ms",
         "extras",
-        "filed",
-        "hold",
+        "indexed_class",
+        "lease",
         "order",
         "seq",
         "state",
         "task_id",
-        "terms",
+        "policy",
         "updated_ms",
     )
 
     def __init__(
-        self, task_id: bytes, seq: int, terms: Terms, state: int, created_ms: int, extras: Extras | None
+        self,
+        task_id: bytes,
+        seq: int,
+        terms: TaskPolicy,
+        state: int,
+        created_ms: int,
+        extras: TaskExtras | None,
     ) -> None:
         self.task_id = task_id
         self.seq = seq
-        self.terms = terms
+        self.policy = terms
         self.state = state
         self.order = seq
         self.created_ms = created_ms
@@ -126,16 +132,16 @@ class Head:
         self.attempts = 0
         self.counters: Counters = NO_COUNTERS
         self.extras = extras
-        self.hold: Hold | None = None
-        self.filed = 0
+        self.lease: Lease | None = None
+        self.indexed_class = 0
 
-    def __lt__(self, other: Head) -> bool:
+    def __lt__(self, other: LiveTask) -> bool:
         """Two heads meet in a heap only if one is of a task that was brought back: same seq, and the old one is dead."""
         return False
 
     def record(self) -> tuple[object, ...]:
         """The row it is restored from; `restore.head_of` reads it back."""
-        terms = self.terms
+        terms = self.policy
         return (
             self.task_id,
             terms.kind.number,
@@ -151,7 +157,7 @@ class Head:
             self.attempts,
             None if self.counters is NO_COUNTERS else self.counters,
             None if self.extras is None else self.extras.record(),
-            self.hold if self.state == IN_PROGRESS else None,
+            self.lease if self.state == IN_PROGRESS else None,
         )
 
 
@@ -179,5 +185,5 @@ class EndedRecord(NamedTuple):
     started_ms: int = 0
 
 
-def extras_of(record: ExtrasRecord | None) -> Extras | None:
-    return None if record is None else Extras(tuple(record[0]), *record[1:])
+def extras_from_record(record: ExtrasRecord | None) -> TaskExtras | None:
+    return None if record is None else TaskExtras(tuple(record[0]), *record[1:])

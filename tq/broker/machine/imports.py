@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import ImportTasks
 from tq.broker.machine.heads import EndedRecord
-from tq.broker.machine.settle import headline
-from tq.broker.machine.state import State
-from tq.broker.machine.submit import exists, refuse_kinds
+from tq.broker.machine.settle import error_summary
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.submit import check_kind_limit, exists
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.task import COMPLETED, Attempt, Cause, Counters, EndedTask
@@ -19,9 +19,9 @@ from tq.verbs import Changed
 _NO_REASON = "it had ended before it came here"
 
 
-def import_tasks(state: State, command: ImportTasks) -> Changed | BadRequest:
+def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequest:
     """File those that are not known; the others stay as they are, whatever they are."""
-    refusal = refuse_kinds(state, command.tasks)
+    refusal = check_kind_limit(state, command.tasks)
     if refusal is not None:
         return refusal
     done = 0
@@ -32,7 +32,7 @@ def import_tasks(state: State, command: ImportTasks) -> Changed | BadRequest:
     return Changed(done, len(command.tasks) - done, 0)
 
 
-def _file(state: State, task: EndedTask) -> None:
+def _file(state: MachineState, task: EndedTask) -> None:
     kind = state.kinds.get((task.queue, task.task_type)) or state.new_kind(task.queue, task.task_type)
     seq = state.imported_seq = state.next_sequence()
     ended_ms = min(task.ended_ms or state.clock_ms, state.clock_ms)
@@ -52,18 +52,18 @@ def _file(state: State, task: EndedTask) -> None:
         attempts,
         Counters(errors=task.failures) if task.failures else None,
         ((), 0, "", 0, True) if task.metadata else None,
-        "" if task.state == COMPLETED else headline(task.error) if task.error else _NO_REASON,
+        "" if task.state == COMPLETED else error_summary(task.error) if task.error else _NO_REASON,
         task.worker_id if attempts else "",
         0,
         min(task.started_ms, ended_ms) if attempts else 0,
     )
     kind.counts[task.state] += 1
     state.totals[task.state] += 1
-    state.counted[kind.number] = kind
+    state.changed_counts[kind.number] = kind
     _write_body(state, seq, task, ended_ms)
 
 
-def _write_body(state: State, seq: int, task: EndedTask, ended_ms: int) -> None:
+def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -> None:
     state.write(Table.PAYLOAD, seq, task.payload)
     if task.result and task.state == COMPLETED:
         state.write(Table.RESULT, seq, task.result)

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.heads import Head
-from tq.broker.machine.kinds import Kind
-from tq.broker.machine.sessions import Group, Session
-from tq.broker.machine.state import State
-from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Wait, is_live
+from tq.broker.machine.heads import LiveTask
+from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.machine.sessions import ConsumerGroup, Session
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, is_live
 from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, PENDING, RETRYING, SCHEDULED
 
 
-def check(state: State) -> None:
+def check_invariants(state: MachineState) -> None:
     """Raise AssertionError naming the first invariant that does not hold."""
     _check_counts(state)
-    for head in state.heads.values():
+    for head in state.live_tasks.values():
         _check_head(state, head)
     for kind in state.kinds.values():
         _check_ready(kind)
@@ -26,13 +26,13 @@ def check(state: State) -> None:
     _check_unique(state)
 
 
-def _check_counts(state: State) -> None:
+def _check_counts(state: MachineState) -> None:
     live = {number: [0] * COMPLETED for number in state.kinds_by_number}
     tiers = [0, 0, 0]
-    for head in state.heads.values():
-        live[head.terms.kind.number][head.state] += 1
+    for head in state.live_tasks.values():
+        live[head.policy.kind.number][head.state] += 1
         if head.state == PENDING:
-            tiers[head.terms.tier] += 1
+            tiers[head.policy.tier] += 1
     assert state.tiers == tiers, "tiers count the pending tasks"
     totals = [0] * 10
     for kind in state.kinds.values():
@@ -44,17 +44,17 @@ def _check_counts(state: State) -> None:
     assert state.totals == totals, "totals are the sum over kinds"
 
 
-def _check_head(state: State, head: Head) -> None:
+def _check_head(state: MachineState, head: LiveTask) -> None:
     name = head.task_id.hex()
     assert head.state in LIVE_STATES, f"{name} has ended and is in memory"
-    assert (head.hold is not None) == (head.state == IN_PROGRESS), f"{name}: a lease and running go together"
+    assert (head.lease is not None) == (head.state == IN_PROGRESS), f"{name}: a lease and running go together"
     assert (head.due_ms > 0) == (head.state in (SCHEDULED, RETRYING)), (
         f"{name}: due goes with waiting for time"
     )
-    if head.hold is not None:
-        session = state.sessions.get(head.hold.session_id)
+    if head.lease is not None:
+        session = state.sessions.get(head.lease.session_id)
         assert session is not None, f"{name} is leased to a session that is not open"
-        assert session.held.get(head.task_id) == head.hold.token, (
+        assert session.held.get(head.task_id) == head.lease.token, (
             f"{name}: its session does not hold its token"
         )
     if head.state == BLOCKED:
@@ -63,50 +63,52 @@ def _check_head(state: State, head: Head) -> None:
         assert len(hung) == head.extras.missing > 0, f"{name}: missing counts what it waits for"
 
 
-def _check_ready(kind: Kind) -> None:
-    ready: list[Head] = []
+def _check_ready(kind: ReadyQueue) -> None:
+    ready: list[LiveTask] = []
     for priority, bucket in kind.buckets.items():
         assert kind.mask >> priority & 1, "a bucket is in the mask"
-        heap = kind.returned.get(priority, [])
+        heap = kind.requeued.get(priority, [])
         assert bucket or heap, "a bucket that is in the mask holds something"
         assert not bucket or bucket[0].state == PENDING, "the front of a bucket is valid"
         assert not heap or heap[0][1].state == PENDING, "the front of what was handed back is valid"
         waiting = [head for head in bucket if head.state == PENDING]
         assert waiting == sorted(waiting, key=_order), "first in, first out"
         waiting += [head for _, head in heap if head.state == PENDING]
-        assert all(head.terms.priority == priority for head in waiting), "priority and bucket agree"
+        assert all(head.policy.priority == priority for head in waiting), "priority and bucket agree"
         stale = len(bucket) + len(heap) - len(waiting)
         assert stale <= kind.stale, "stale entries are counted"
         ready += waiting
     assert len({id(head) for head in ready}) == len(ready), "a task stands in its bucket once"
     assert len(ready) == kind.counts[PENDING], "every pending task is in a bucket"
     assert bin(kind.mask).count("1") == len(kind.buckets), "mask and buckets agree"
-    assert kind.returned.keys() <= kind.buckets.keys(), "what was handed back stands beside a bucket"
+    assert kind.requeued.keys() <= kind.buckets.keys(), "what was handed back stands beside a bucket"
     if ready:
-        assert kind.first() is min(ready, key=_rank), "highest priority first, then first in, first out"
+        assert kind.peek() is min(ready, key=_rank), "highest priority first, then first in, first out"
 
 
-def _check_session(state: State, session: Session) -> None:
+def _check_session(state: MachineState, session: Session) -> None:
     group = session.group
-    assert group.members.get(session.place) is session, "a session is in its group"
-    assert (group.free >> session.place & 1) == session.has_room(), "free goes with having room"
+    assert group.members.get(session.position) is session, "a session is in its group"
+    assert (group.free >> session.position & 1) == session.can_lease(), "free goes with having room"
     assert session.credit >= 0, "credit is not negative"
     for task_id, token in session.held.items():
-        head = state.heads.get(task_id)
-        assert head is not None and head.hold is not None, "a session holds running tasks only"
-        assert (head.hold.session_id, head.hold.token) == (session.session_id, token), (
+        head = state.live_tasks.get(task_id)
+        assert head is not None and head.lease is not None, "a session holds running tasks only"
+        assert (head.lease.session_id, head.lease.token) == (session.session_id, token), (
             "a lease has one holder"
         )
-        assert (task_id, token) not in session.zombies, "a lease is not a zombie"
+        assert (task_id, token) not in session.revoked, "a lease is not a zombie"
 
 
-def _check_group(state: State, group: Group) -> None:
+def _check_group(state: MachineState, group: ConsumerGroup) -> None:
     assert group.members, "a group has sessions"
-    assert sum(1 << place for place in group.members) == group.taken, "places taken are those of the members"
+    assert sum(1 << place for place in group.members) == group.occupied, (
+        "places taken are those of the members"
+    )
     assert sum(session.slots for session in group.members.values()) == group.slots, (
         "slots are those of the members"
     )
-    assert group.free & ~group.taken == 0, "who is free is a member"
+    assert group.free & ~group.occupied == 0, "who is free is a member"
     for kind in state.kinds.values():
         assert (group in kind.groups) == group.serves(kind), "kinds know the groups that serve them"
         shown = bool(kind.mask) and not kind.paused and group.serves(kind)
@@ -119,34 +121,34 @@ def _check_group(state: State, group: Group) -> None:
         assert not group.free or group.is_awake, "a ready task waits beside a free slot that could run it"
 
 
-def _check_dependents(state: State) -> None:
+def _check_dependents(state: MachineState) -> None:
     for task_id, dependents in state.dependents.items():
-        assert task_id in state.heads and dependents, "what others wait for lives"
+        assert task_id in state.live_tasks and dependents, "what others wait for lives"
         for head in dependents.values():
-            assert state.heads.get(head.task_id) is head and head.state == BLOCKED, (
+            assert state.live_tasks.get(head.task_id) is head and head.state == BLOCKED, (
                 "who waits for others is blocked"
             )
-            assert head.seq > state.heads[task_id].seq, "a task depends on earlier ones only"
+            assert head.seq > state.live_tasks[task_id].seq, "a task depends on earlier ones only"
 
 
-def _check_timers(state: State) -> None:
-    needed: list[Wait] = []
+def _check_timers(state: MachineState) -> None:
+    needed: list[Timer] = []
     leases = 0
-    for head in state.heads.values():
+    for head in state.live_tasks.values():
         if head.state in (SCHEDULED, RETRYING):
             needed.append((head.due_ms, head.seq, DUE, head))
         if head.extras is not None and head.extras.expires_at_ms and not head.attempts:
             needed.append((head.extras.expires_at_ms, head.seq, EXPIRY, head))
-        leases += head.hold is not None
+        leases += head.lease is not None
     for key, held in state.unique.items():
-        if held.task_id not in state.heads:
+        if held.task_id not in state.live_tasks:
             needed.append((held.until_ms, 0, UNIQUE, key))
     standing = {
         wait[:3] + (id(wait[3]),)
-        for wait in state.waits.heap
+        for wait in state.timers.heap
         if not isinstance(wait[3], str) and is_live(wait)
     }
-    keys = {wait[:3] + (wait[3],) for wait in state.waits.heap if isinstance(wait[3], str)}
+    keys = {wait[:3] + (wait[3],) for wait in state.timers.heap if isinstance(wait[3], str)}
     for wait in needed:
         if isinstance(wait[3], str):
             assert wait in keys, f"no timer frees unique key {wait[3]!r}"
@@ -155,18 +157,18 @@ def _check_timers(state: State) -> None:
     assert len(state.deadlines) == leases, "every lease has one deadline"
 
 
-def _check_unique(state: State) -> None:
+def _check_unique(state: MachineState) -> None:
     for key, held in state.unique.items():
-        alive = held.task_id in state.heads
+        alive = held.task_id in state.live_tasks
         assert alive or held.until_ms > 0, f"unique key {key!r} is held by nobody"
-    for head in state.heads.values():
+    for head in state.live_tasks.values():
         if head.extras is not None and head.extras.unique_key:
             assert state.unique[head.extras.unique_key].task_id == head.task_id, "a live task holds its key"
 
 
-def _rank(head: Head) -> tuple[int, int]:
-    return -head.terms.priority, head.order
+def _rank(head: LiveTask) -> tuple[int, int]:
+    return -head.policy.priority, head.order
 
 
-def _order(head: Head) -> int:
+def _order(head: LiveTask) -> int:
     return head.order

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from tq.task import PENDING
 
 if TYPE_CHECKING:
-    from tq.broker.machine.heads import Head
-    from tq.broker.machine.sessions import Group
+    from tq.broker.machine.heads import LiveTask
+    from tq.broker.machine.sessions import ConsumerGroup
 
 STALE_MIN = 1_000
 """Fewer stale entries than this are not worth a rebuild."""
@@ -25,7 +25,7 @@ ORDER_BITS = 56
 """Room for the order of a task below its priority in a rank; more tasks than this are never submitted."""
 
 
-class Kind:
+class ReadyQueue:
     """counts: tasks by state, ended ones too. groups: the groups of sessions that serve this kind.
 
     buckets: priority -> deque, one for each bit of the mask. returned: priority -> heap of (order, head) handed back.
@@ -39,7 +39,7 @@ class Kind:
         "number",
         "paused",
         "queue",
-        "returned",
+        "requeued",
         "stale",
         "task_type",
     )
@@ -50,13 +50,13 @@ class Kind:
         self.task_type = task_type
         self.paused = False
         self.counts = [0] * 10
-        self.buckets: dict[int, deque[Head]] = {}
-        self.returned: dict[int, list[tuple[int, Head]]] = {}
+        self.buckets: dict[int, deque[LiveTask]] = {}
+        self.requeued: dict[int, list[tuple[int, LiveTask]]] = {}
         self.mask = 0
         self.stale = 0
-        self.groups: list[Group] = []
+        self.groups: list[ConsumerGroup] = []
 
-    def append(self, head: Head, priority: int) -> None:
+    def append(self, head: LiveTask, priority: int) -> None:
         """Put a task that has just become ready at the end of its priority."""
         bit = 1 << priority
         if self.mask & bit:
@@ -65,29 +65,29 @@ class Kind:
         self.buckets[priority] = deque((head,))
         self._open(bit)
 
-    def put_back(self, head: Head, priority: int) -> None:
+    def requeue(self, head: LiveTask, priority: int) -> None:
         """Put a task that was handed back where it stood, by its order."""
-        heappush(self.returned.setdefault(priority, []), (head.order, head))
+        heappush(self.requeued.setdefault(priority, []), (head.order, head))
         bit = 1 << priority
         if not self.mask & bit:
             self.buckets[priority] = deque()
             self._open(bit)
-        elif self.first() is head:
+        elif self.peek() is head:
             self._show()
 
-    def first(self) -> Head:
+    def peek(self) -> LiveTask:
         """The task to run next. The kind must not be empty."""
         priority = self.mask.bit_length() - 1
         bucket = self.buckets[priority]
-        if self.returned:
-            heap = self.returned.get(priority)
+        if self.requeued:
+            heap = self.requeued.get(priority)
             if heap and (not bucket or heap[0][0] < bucket[0].order):
                 return heap[0][1]
         return bucket[0]
 
-    def take(self) -> Head:
+    def pop(self) -> LiveTask:
         """Remove and return the task to run next. The kind must not be empty."""
-        if self.returned:
+        if self.requeued:
             return self._take_of_both()
         priority = self.mask.bit_length() - 1
         bucket = self.buckets[priority]
@@ -96,11 +96,11 @@ class Kind:
             self._clean(priority)
         return head
 
-    def discard(self, head: Head, priority: int) -> None:
+    def discard(self, head: LiveTask, priority: int) -> None:
         """Forget a task that has ended (its state says so already) without searching for it."""
         self.stale += 1
         bucket = self.buckets[priority]
-        if self.returned or bucket[0] is head:
+        if self.requeued or bucket[0] is head:
             self._clean(priority)
         if self.stale > STALE_MIN and self.stale > self.counts[PENDING]:
             self._rebuild()
@@ -112,17 +112,17 @@ class Kind:
 
     def rank(self) -> int:
         """Of two kinds with ready tasks, the one with the lower rank goes first."""
-        head = self.first()
-        return head.order - (head.terms.priority << ORDER_BITS)
+        head = self.peek()
+        return head.order - (head.policy.priority << ORDER_BITS)
 
-    def _take_of_both(self) -> Head:
-        head = self.first()
-        priority = head.terms.priority
+    def _take_of_both(self) -> LiveTask:
+        head = self.peek()
+        priority = head.policy.priority
         bucket = self.buckets[priority]
         if bucket and bucket[0] is head:
             bucket.popleft()
         else:
-            heappop(self.returned[priority])
+            heappop(self.requeued[priority])
         self._clean(priority)
         return head
 
@@ -132,14 +132,14 @@ class Kind:
         while bucket and bucket[0].state != PENDING:
             bucket.popleft()
             self.stale -= 1
-        heap = self.returned.get(priority)
+        heap = self.requeued.get(priority)
         if heap is not None:
             while heap and heap[0][1].state != PENDING:
                 heappop(heap)
                 self.stale -= 1
             if heap:
                 return
-            del self.returned[priority]
+            del self.requeued[priority]
         if not bucket:
             del self.buckets[priority]
             self.mask &= ~(1 << priority)
@@ -149,7 +149,7 @@ class Kind:
     def _rebuild(self) -> None:
         for priority, bucket in self.buckets.items():
             self.buckets[priority] = deque(head for head in bucket if head.state == PENDING)
-        for heap in self.returned.values():
+        for heap in self.requeued.values():
             heap[:] = [entry for entry in heap if entry[1].state == PENDING]
             heapify(heap)
         self.stale = 0
@@ -165,8 +165,8 @@ class Kind:
         if not self.paused:
             rank = self.rank()
             for group in self.groups:
-                group.show(self, rank)
+                group.mark_ready(self, rank)
 
     def _hide(self) -> None:
         for group in self.groups:
-            group.hide(self)
+            group.mark_empty(self)

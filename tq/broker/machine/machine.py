@@ -16,16 +16,16 @@ from tq.broker.machine.attend import (
     drain_sessions,
     open_session,
 )
-from tq.broker.machine.checkout import checkout
+from tq.broker.machine.checkout import assign_tasks
 from tq.broker.machine.commands import (
     CancelTask,
     ChangeCapacity,
     ClaimTasks,
     CloseSession,
     Command,
+    DeleteTasks,
     DrainSessions,
     ExtendLeases,
-    ForgetTasks,
     ImportTasks,
     OpenSession,
     RetryTask,
@@ -34,16 +34,16 @@ from tq.broker.machine.commands import (
     SubmitTasks,
     Tick,
 )
-from tq.broker.machine.control import cancel_task, forget_tasks, retry_task, set_pause
-from tq.broker.machine.effects import Outcome
-from tq.broker.machine.ending import meter
-from tq.broker.machine.gate import why_waiting
-from tq.broker.machine.heads import EndedRecord, Head
+from tq.broker.machine.control import cancel_task, delete_tasks, retry_task, set_pause
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.ending import update_meter
+from tq.broker.machine.gate import wait_reason
+from tq.broker.machine.heads import EndedRecord, LiveTask
 from tq.broker.machine.imports import import_tasks
-from tq.broker.machine.invariants import check
-from tq.broker.machine.restore import digest, restore_row, restored
+from tq.broker.machine.invariants import check_invariants
+from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
 from tq.broker.machine.settle import extend_leases, settle_tasks
-from tq.broker.machine.state import CLASS_OF_STATE, Archive, State
+from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.submit import submit_tasks
 from tq.broker.machine.tick import tick
 from tq.broker.tables import Table
@@ -51,7 +51,7 @@ from tq.errors import TqError
 from tq.task import COMPLETED
 from tq.verbs import Reply
 
-_HANDLERS: dict[type[Command], Callable[[State, Any], Reply | TqError]] = {
+_HANDLERS: dict[type[Command], Callable[[MachineState, Any], Reply | TqError]] = {
     SubmitTasks: submit_tasks,
     OpenSession: open_session,
     CloseSession: close_session,
@@ -61,7 +61,7 @@ _HANDLERS: dict[type[Command], Callable[[State, Any], Reply | TqError]] = {
     ExtendLeases: extend_leases,
     CancelTask: cancel_task,
     RetryTask: retry_task,
-    ForgetTasks: forget_tasks,
+    DeleteTasks: delete_tasks,
     SetPause: set_pause,
     Tick: tick,
     DrainSessions: drain_sessions,
@@ -76,9 +76,9 @@ class Machine:
     """Owned by whoever applies; others may read what it publishes, between entries and on the same thread."""
 
     def __init__(self, archive: Archive) -> None:
-        self.state = State(archive)
+        self.state = MachineState(archive)
 
-    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> Outcome:
+    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         """Apply one entry and return what it did. Never raises for what a command says.
 
         index: the entry's place in the log, above the one before. now_ms: the leader's wall clock at proposal.
@@ -86,16 +86,16 @@ class Machine:
         """
         state = self.state
         assert index > state.index, f"entry {index} applied after {state.index}"
-        state.begin(index, now_ms)
+        state.begin_entry(index, now_ms)
         replies = [_HANDLERS[type(command)](state, command) for command in commands]
-        checkout(state)
+        assign_tasks(state)
         if state.runs_ms or state.failed_count:
-            meter(state)
+            update_meter(state)
         changed = list(state.touched.values())
         _emit(state, changed)
-        archived: dict[bytes, EndedRecord | None] = dict.fromkeys(state.forgotten)
+        archived: dict[bytes, EndedRecord | None] = dict.fromkeys(state.deleted)
         archived.update(state.ended_records)
-        return Outcome(
+        return ApplyResult(
             replies,
             state.writes,
             state.effects,
@@ -110,14 +110,14 @@ class Machine:
 
     def next_due_ms(self) -> int | None:
         """When a Tick next has something to do, by the entries' clock; None when nothing waits for time."""
-        waits, deadlines = self.state.waits.next_ms(), self.state.deadlines.next_ms()
+        waits, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
         if waits is None or deadlines is None:
             return deadlines if waits is None else waits
         return min(waits, deadlines)
 
-    def why_waiting(self, head: Head) -> str:
+    def wait_reason(self, head: LiveTask) -> str:
         """In words, why a live task is not running (or where it is)."""
-        return why_waiting(self.state, head)
+        return wait_reason(self.state, head)
 
     def restore(self, table: Table, key: object, record: object) -> None:
         """Take back one row of META, KIND, QUEUE, UNIQUE, METER, COUNT, SESSION or LIVE, in that order of tables.
@@ -126,9 +126,9 @@ class Machine:
         """
         restore_row(self.state, table, key, record)
 
-    def restored(self) -> None:
+    def finish_restore(self) -> None:
         """All rows are back: rebuild what is derived from them."""
-        restored(self.state)
+        rebuild_indexes(self.state)
 
     def digest(self) -> str:
         """A hash of the whole state; equal on nodes that applied the same entries."""
@@ -136,20 +136,20 @@ class Machine:
 
     def check(self) -> None:
         """Assert every invariant. Costs a walk over the whole state: for tests."""
-        check(self.state)
+        check_invariants(self.state)
 
 
-def _emit(state: State, changed: list[Head]) -> None:
+def _emit(state: MachineState, changed: list[LiveTask]) -> None:
     """Turn what was touched into writes, the last state of each head and session only."""
     write, live, ended, index = state.writes.append, Table.LIVE, Table.ENDED, Table.INDEX
     for session_id, session in state.changed_sessions.items():
         write((Table.SESSION, session_id, session.record()))
     for head in changed:
-        seq, was_filed = head.seq, head.filed
-        head.filed = filed = CLASS_OF_STATE[head.state]
+        seq, was_filed = head.seq, head.indexed_class
+        head.indexed_class = filed = INDEX_CLASS[head.state]
         is_live = head.state < COMPLETED
         if filed != was_filed:
-            kind = head.terms.kind.number
+            kind = head.policy.kind.number
             if was_filed:
                 write((index, (was_filed, kind, seq), None))
             if is_live:
@@ -160,7 +160,7 @@ def _emit(state: State, changed: list[Head]) -> None:
             write((live, seq, None))
     for task_id, record in state.ended_records.items():
         write((ended, task_id, record))
-        write((index, (CLASS_OF_STATE[record.state], record.kind, record.seq), task_id))
-    for number, counted in state.counted.items():
+        write((index, (INDEX_CLASS[record.state], record.kind, record.seq), task_id))
+    for number, counted in state.changed_counts.items():
         write((Table.COUNT, number, tuple(counted.counts[COMPLETED:])))
     write((Table.META, MACHINE_KEY, (state.index, state.clock_ms, state.sequence)))

@@ -12,13 +12,13 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from tq.broker.machine.kinds import Kind
+    from tq.broker.machine.kinds import ReadyQueue
 
 RANKS_SPARE = 64
 """Entries a group keeps beyond two for each ready kind before it drops the dead ones."""
 
 
-class Group:
+class ConsumerGroup:
     """members: sessions by their place. taken, free: a bit per place that has a session, that has a free slot.
 
     slots: sum of those of the members. ready: kinds with something to take. ranks: a heap of (rank, kind number) with an entry
@@ -34,44 +34,46 @@ class Group:
         "ranks",
         "ready",
         "slots",
-        "taken",
+        "occupied",
         "task_types",
         "woken",
     )
 
-    def __init__(self, queues: tuple[str, ...], task_types: tuple[str, ...], woken: list[Group]) -> None:
+    def __init__(
+        self, queues: tuple[str, ...], task_types: tuple[str, ...], woken: list[ConsumerGroup]
+    ) -> None:
         """woken: where the group puts itself down when it may have become able to lease."""
         self.queues = frozenset(queues)
         self.task_types = frozenset(task_types)
         self.key = (tuple(sorted(queues)), tuple(sorted(task_types)))
         self.members: dict[int, Session] = {}
-        self.taken = 0
+        self.occupied = 0
         self.free = 0
         self.slots = 0
-        self.ready: dict[int, Kind] = {}
+        self.ready: dict[int, ReadyQueue] = {}
         self.ranks: list[tuple[int, int]] = []
         self.woken = woken
         self.is_awake = False
 
-    def serves(self, kind: Kind) -> bool:
+    def serves(self, kind: ReadyQueue) -> bool:
         return kind.queue in self.queues and kind.task_type in self.task_types
 
     # ------------------------------------------------------------ sessions
 
-    def free_place(self) -> int:
+    def first_unused_position(self) -> int:
         """The lowest place without a session."""
-        return (~self.taken & (self.taken + 1)).bit_length() - 1
+        return (~self.occupied & (self.occupied + 1)).bit_length() - 1
 
     def join(self, session: Session, place: int) -> None:
-        session.group, session.place = self, place
+        session.group, session.position = self, place
         self.members[place] = session
-        self.taken |= 1 << place
+        self.occupied |= 1 << place
         self.slots += session.slots
 
     def leave(self, session: Session) -> None:
-        bit = 1 << session.place
-        del self.members[session.place]
-        self.taken &= ~bit
+        bit = 1 << session.position
+        del self.members[session.position]
+        self.occupied &= ~bit
         self.free &= ~bit
         self.slots -= session.slots
 
@@ -89,7 +91,7 @@ class Group:
 
     # ------------------------------------------------------------ kinds
 
-    def show(self, kind: Kind, rank: int) -> None:
+    def mark_ready(self, kind: ReadyQueue, rank: int) -> None:
         """The kind has something to take, its best at this rank."""
         self.ready[kind.number] = kind
         heappush(self.ranks, (rank, kind.number))
@@ -98,10 +100,10 @@ class Group:
             heapify(self.ranks)
         self.wake()
 
-    def hide(self, kind: Kind) -> None:
+    def mark_empty(self, kind: ReadyQueue) -> None:
         self.ready.pop(kind.number, None)
 
-    def best(self) -> Kind:
+    def best(self) -> ReadyQueue:
         """The ready kind with the task of the highest priority, the earliest of them. There must be one."""
         ready = self.ready
         if len(ready) == 1:
@@ -137,19 +139,19 @@ class Session:
         "host",
         "is_draining",
         "pid",
-        "place",
+        "position",
         "queues",
         "session_id",
         "task_types",
         "version",
         "worker_id",
-        "zombies",
+        "revoked",
     )
 
-    def __init__(self, session_id: bytes, group: Group) -> None:
+    def __init__(self, session_id: bytes, group: ConsumerGroup) -> None:
         self.session_id = session_id
         self.group = group
-        self.place = 0
+        self.position = 0
         self.worker_id = ""
         self.queues: tuple[str, ...] = ()
         self.task_types: tuple[str, ...] = ()
@@ -159,7 +161,7 @@ class Session:
         self.pid = 0
         self.version = ""
         self.held: dict[bytes, int] = {}
-        self.zombies: dict[tuple[bytes, int], None] = {}
+        self.revoked: dict[tuple[bytes, int], None] = {}
         self.is_draining = False
 
     @property
@@ -167,23 +169,23 @@ class Session:
         """What it adds to what its group can run."""
         return 0 if self.is_draining else self.capacity
 
-    def has_slot(self) -> bool:
+    def has_free_slot(self) -> bool:
         """Whether a slot of its capacity is free."""
-        return self.capacity > len(self.held) + len(self.zombies)
+        return self.capacity > len(self.held) + len(self.revoked)
 
-    def has_room(self) -> bool:
+    def can_lease(self) -> bool:
         if self.is_draining:
             return False
-        return self.credit > 0 or self.capacity > len(self.held) + len(self.zombies)
+        return self.credit > 0 or self.capacity > len(self.held) + len(self.revoked)
 
-    def mark(self) -> None:
+    def update_availability(self) -> None:
         """Tell the group whether there is room after capacity, credit, held or zombies changed."""
         group = self.group
-        if self.has_room():
-            group.free |= 1 << self.place
+        if self.can_lease():
+            group.free |= 1 << self.position
             group.wake()
         else:
-            group.free &= ~(1 << self.place)
+            group.free &= ~(1 << self.position)
 
     def resize(self, capacity: int) -> None:
         self.group.slots -= self.slots
@@ -203,8 +205,8 @@ class Session:
             self.host,
             self.pid,
             self.version,
-            self.place,
+            self.position,
             self.credit,
-            tuple(self.zombies),
+            tuple(self.revoked),
             self.is_draining,
         )

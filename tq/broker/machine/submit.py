@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import SubmitTasks
-from tq.broker.machine.ending import end_task, expired_reason, unmet
-from tq.broker.machine.heads import Extras, Head
-from tq.broker.machine.state import KINDS_MAX, State, UniqueHold
+from tq.broker.machine.ending import expired_reason, failed_dependency_reason, finish_task
+from tq.broker.machine.heads import LiveTask, TaskExtras
+from tq.broker.machine.state import KINDS_MAX, MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.errors import BadRequest
@@ -17,15 +17,15 @@ _PAYLOAD = Table.PAYLOAD
 """Looked up once: a member of an Enum costs four times a global."""
 
 
-def submit_tasks(state: State, command: SubmitTasks) -> Submitted | BadRequest:
+def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRequest:
     tasks = command.tasks
-    refusal = _refuse_dependencies(state, tasks) or refuse_kinds(state, tasks)
+    refusal = _refuse_dependencies(state, tasks) or check_kind_limit(state, tasks)
     if refusal is not None:
         return refusal
     states = bytearray()
     existing: list[Existing] = []
     aliases: dict[bytes, bytes] = {}
-    heads, ended_now = state.heads, state.ended_records
+    heads, ended_now = state.live_tasks, state.ended_records
     known = state.archive.known([spec.task_id for spec in tasks if spec.task_id not in heads])
     for position, spec in enumerate(tasks):
         task_id = spec.task_id
@@ -46,7 +46,7 @@ def submit_tasks(state: State, command: SubmitTasks) -> Submitted | BadRequest:
     return Submitted(state.clock_ms, bytes(states), tuple(existing))
 
 
-def _refuse_dependencies(state: State, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
+def _refuse_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
     """Why none of the batch can be taken: a dependency that does not exist and comes no earlier in it."""
     if not any(spec.dependencies for spec in tasks):
         return None
@@ -64,7 +64,9 @@ def _refuse_dependencies(state: State, tasks: tuple[TaskSpec, ...]) -> BadReques
     return None
 
 
-def refuse_kinds(state: State, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]) -> BadRequest | None:
+def check_kind_limit(
+    state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
+) -> BadRequest | None:
     """Why these cannot be taken: they would bring more pairs of queue and task type than there may be."""
     if len(state.kinds) + len(tasks) <= KINDS_MAX:
         return None
@@ -81,24 +83,24 @@ def refuse_kinds(state: State, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ..
     )
 
 
-def exists(state: State, task_id: bytes) -> bool:
+def exists(state: MachineState, task_id: bytes) -> bool:
     """Whether a task has this id, a live one or one that has ended."""
-    return task_id in state.heads or state.find_ended(task_id) is not None
+    return task_id in state.live_tasks or state.find_ended(task_id) is not None
 
 
-def _existing(state: State, spec: TaskSpec, position: int) -> tuple[Existing, int] | None:
+def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Existing, int] | None:
     """The task that this spec is already, with its state."""
     found = _look_up(state, spec.task_id, position)
     if found is not None or not spec.unique_key:
         return found
     held = state.unique.get(spec.unique_key)
-    if held is None or (held.until_ms <= state.clock_ms and held.task_id not in state.heads):
+    if held is None or (held.until_ms <= state.clock_ms and held.task_id not in state.live_tasks):
         return None
     return _look_up(state, held.task_id, position)
 
 
-def _look_up(state: State, task_id: bytes, position: int) -> tuple[Existing, int] | None:
-    head = state.heads.get(task_id)
+def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existing, int] | None:
+    head = state.live_tasks.get(task_id)
     if head is not None:
         return Existing(position, task_id, head.created_ms), head.state
     record = state.find_ended(task_id)
@@ -107,23 +109,23 @@ def _look_up(state: State, task_id: bytes, position: int) -> tuple[Existing, int
     return None
 
 
-def _add(state: State, spec: TaskSpec) -> int:
+def _add(state: MachineState, spec: TaskSpec) -> int:
     # Taken apart at once: a look at a field by its name costs as much as all of this.
     (
         task_id, task_type, payload, queue, priority, schedule_at_ms, delay_ms, timeout_ms, max_retries, retry,
         dependencies, expires_at_ms, unique_key, _, metadata,
     ) = spec  # fmt: skip
     kind = state.kinds.get((queue, task_type)) or state.new_kind(queue, task_type)
-    terms = state.terms_of(kind, priority, timeout_ms, max_retries, retry)
+    terms = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
     seq = state.next_sequence()
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
     extras = None
     if due_ms or dependencies or expires_at_ms or unique_key or metadata:
-        extras = Extras(dependencies, expires_at_ms, unique_key, due_ms, has_metadata=bool(metadata))
-    head = Head(task_id, seq, terms, PENDING, now_ms, extras)
+        extras = TaskExtras(dependencies, expires_at_ms, unique_key, due_ms, has_metadata=bool(metadata))
+    head = LiveTask(task_id, seq, terms, PENDING, now_ms, extras)
     if extras is None:
-        state.place(head)
+        state.add_task(head)
     else:
         _place_with_extras(state, head, extras, spec)
     state.payloads[seq] = payload
@@ -134,48 +136,48 @@ def _add(state: State, spec: TaskSpec) -> int:
     return head.state
 
 
-def _place_with_extras(state: State, head: Head, extras: Extras, spec: TaskSpec) -> None:
+def _place_with_extras(state: MachineState, head: LiveTask, extras: TaskExtras, spec: TaskSpec) -> None:
     if extras.unique_key:
         until_ms = state.clock_ms + spec.unique_ttl_ms if spec.unique_ttl_ms else 0
-        state.unique[extras.unique_key] = UniqueHold(head.task_id, until_ms)
+        state.unique[extras.unique_key] = UniqueKeyOwner(head.task_id, until_ms)
         state.write(Table.UNIQUE, extras.unique_key, (head.task_id, until_ms))
-    never = why_never(state, head, extras)
-    hang(state, head, extras)
+    never = find_failed_dependency(state, head, extras)
+    link_dependencies(state, head, extras)
     if extras.missing or never:
         head.state = BLOCKED
     elif extras.schedule_at_ms > state.clock_ms:
         head.state = SCHEDULED
         head.due_ms = extras.schedule_at_ms
-    state.place(head)
+    state.add_task(head)
     if head.state == SCHEDULED:
-        state.waits.add(head.due_ms, head.seq, DUE, head)
+        state.timers.add(head.due_ms, head.seq, DUE, head)
     if never:
-        end_task(state, head, DEAD_LETTER, reason=never)
+        finish_task(state, head, DEAD_LETTER, reason=never)
     elif extras.expires_at_ms:
         if extras.expires_at_ms <= state.clock_ms:
-            end_task(state, head, EXPIRED, reason=expired_reason())
+            finish_task(state, head, EXPIRED, reason=expired_reason())
         else:
-            state.waits.add(extras.expires_at_ms, head.seq, EXPIRY, head)
+            state.timers.add(extras.expires_at_ms, head.seq, EXPIRY, head)
 
 
-def why_never(state: State, head: Head, extras: Extras) -> str:
+def find_failed_dependency(state: MachineState, head: LiveTask, extras: TaskExtras) -> str:
     """Why the task never can run: what it depends on has ended otherwise than completed. Empty when nothing has."""
     for dependency in extras.dependencies:
-        if dependency in state.heads:
+        if dependency in state.live_tasks:
             continue
         record = state.find_ended(dependency)
         # A dependency that was purged since had ended, and what it ended as was acted on then. If its id was given
         # to a new task, that one came later and is none of this task's business.
         if record is not None and record.state != COMPLETED and record.seq < head.seq:
-            return unmet(dependency, record.state)
+            return failed_dependency_reason(dependency, record.state)
     return ""
 
 
-def hang(state: State, head: Head, extras: Extras) -> None:
+def link_dependencies(state: MachineState, head: LiveTask, extras: TaskExtras) -> None:
     """Hang the task on those of its dependencies that still live."""
     extras.missing = 0
     for dependency in dict.fromkeys(extras.dependencies):
-        found = state.heads.get(dependency)
+        found = state.live_tasks.get(dependency)
         if found is not None and found.seq < head.seq:
             extras.missing += 1
             state.dependents.setdefault(dependency, {})[head.task_id] = head

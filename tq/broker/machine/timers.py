@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, TypeAlias
 from tq.task import COMPLETED, RETRYING, SCHEDULED
 
 if TYPE_CHECKING:
-    from tq.broker.machine.heads import Head
+    from tq.broker.machine.heads import LiveTask
 
 DUE, EXPIRY, UNIQUE = 0, 1, 2
-Wait: TypeAlias = "tuple[int, int, int, Head | str]"
+Timer: TypeAlias = "tuple[int, int, int, LiveTask | str]"
 """(when_ms, seq of the task or 0 for a unique key, DUE | EXPIRY | UNIQUE, the head or the unique key)"""
 
 SLOT_MS = 1_000
@@ -29,21 +29,21 @@ SECONDS_SPARE = 1_000
 """Slots that came and went leave their second in the heap; so many before it is made anew."""
 
 
-class Waits:
+class TimerHeap:
     def __init__(self) -> None:
-        self.heap: list[Wait] = []
+        self.heap: list[Timer] = []
         self._dead = 0
 
-    def add(self, when_ms: int, seq: int, what: int, subject: Head | str) -> None:
+    def add(self, when_ms: int, seq: int, what: int, subject: LiveTask | str) -> None:
         heappush(self.heap, (when_ms, seq, what, subject))
 
-    def load(self, waits: list[Wait]) -> None:
+    def load(self, waits: list[Timer]) -> None:
         """Replace everything; a broker that starts with a million schedules does not push them one by one."""
         self.heap = waits
         heapify(self.heap)
         self._dead = 0
 
-    def call_off(self) -> None:
+    def mark_stale(self) -> None:
         """Some entry has just lost its meaning. Counting one that is gone already only sweeps a little early."""
         self._dead += 1
         if self._dead > SWEEP_MIN and 2 * self._dead > len(self.heap):
@@ -57,7 +57,7 @@ class Waits:
             heappop(self.heap)
         return None
 
-    def pop_due(self, now_ms: int) -> Wait | None:
+    def pop_due(self, now_ms: int) -> Timer | None:
         """Remove and return the next live entry due by now_ms."""
         while self.heap and self.heap[0][0] <= now_ms:
             wait = heappop(self.heap)
@@ -66,7 +66,7 @@ class Waits:
         return None
 
 
-def is_live(wait: Wait) -> bool:
+def is_live(wait: Timer) -> bool:
     """Whether an entry still means something; what it was set for may have ended or moved since."""
     when_ms, _, what, subject = wait
     if isinstance(subject, str):
@@ -77,14 +77,14 @@ def is_live(wait: Wait) -> bool:
     return subject.attempts == 0 and subject.state < COMPLETED
 
 
-class Deadlines:
+class LeaseDeadlines:
     """Leases by the second in which their deadline falls."""
 
     def __init__(self) -> None:
-        self._slots: dict[int, dict[bytes, Head]] = {}
+        self._slots: dict[int, dict[bytes, LiveTask]] = {}
         self._seconds: list[int] = []
 
-    def add(self, head: Head, deadline_ms: int) -> None:
+    def add(self, head: LiveTask, deadline_ms: int) -> None:
         second = deadline_ms // SLOT_MS
         slot = self._slots.get(second)
         if slot is None:
@@ -97,7 +97,7 @@ class Deadlines:
     def __len__(self) -> int:
         return sum(len(slot) for slot in self._slots.values())
 
-    def remove(self, head: Head, deadline_ms: int) -> None:
+    def remove(self, head: LiveTask, deadline_ms: int) -> None:
         second = deadline_ms // SLOT_MS
         slot = self._slots[second]
         del slot[head.task_id]
@@ -110,9 +110,9 @@ class Deadlines:
             heappop(self._seconds)
         return (self._seconds[0] + 1) * SLOT_MS if self._seconds else None
 
-    def due(self, now_ms: int, limit: int) -> list[Head]:
+    def due(self, now_ms: int, limit: int) -> list[LiveTask]:
         """Up to limit heads whose slot has passed by now_ms, by slot and seq; they stay until removed."""
-        found: list[Head] = []
+        found: list[LiveTask] = []
         for second in sorted(second for second in self._slots if (second + 1) * SLOT_MS <= now_ms):
             found.extend(sorted(self._slots[second].values(), key=_seq))
             if len(found) >= limit:
@@ -120,5 +120,5 @@ class Deadlines:
         return found[:limit]
 
 
-def _seq(head: Head) -> int:
+def _seq(head: LiveTask) -> int:
     return head.seq

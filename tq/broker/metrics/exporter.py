@@ -44,7 +44,7 @@ class Exporter(Collector):
         """Everything in Prometheus' plain text format, `CONTENT_TYPE`."""
         return exposition.render(self.registry)
 
-    def render_for(self, accept: str) -> exposition.Page:
+    def render_for(self, accept: str) -> exposition.MetricsPage:
         """The same in the format that the header `Accept` prefers, with its content type."""
         return exposition.page_for(self.registry, accept)
 

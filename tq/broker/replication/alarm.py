@@ -11,7 +11,7 @@ TIMER_SECONDS_MAX = 60.0
 """It is set anew at least so often; who waits for nothing has no time to set."""
 
 
-class Alarm:
+class DeadlineTimer:
     def __init__(self, loop: AbstractEventLoop, clock: Monotonic, ring: Callable[[], None]) -> None:
         """ring: called at the time set or earlier: whoever is called looks what is due."""
         self._loop = loop

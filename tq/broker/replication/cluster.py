@@ -14,18 +14,18 @@ from tq.broker.replication.journal import Journal
 from tq.broker.replication.log import OnFatal
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.messages import Message, Refusal, SnapshotChunk, WallTime
-from tq.broker.replication.peer_book import PeerBook, other_disk
-from tq.broker.replication.peer_security import renew, security_of
-from tq.broker.replication.plight import plight
-from tq.broker.replication.ports import RaftTimes, Status
-from tq.broker.replication.raft import Identity, RaftLog
-from tq.broker.replication.records import Link
+from tq.broker.replication.peer_book import PeerDisks, disk_mismatch_error
+from tq.broker.replication.peer_security import load_peer_security, reload_peer_certificates
+from tq.broker.replication.plight import diagnose_no_leader
+from tq.broker.replication.ports import RaftStatus, RaftTimeouts
+from tq.broker.replication.raft import NodeIdentity, RaftLog
+from tq.broker.replication.records import EntryId
 from tq.broker.replication.snapshot import Checkpointed, StoreSnapshots
-from tq.broker.replication.steward import Steward
+from tq.broker.replication.steward import Reconfigurator
 from tq.broker.replication.transport import PeerTransport
-from tq.broker.replication.trust import Shown
-from tq.broker.replication.wall_clock import TELL_SECONDS, ClusterClock
-from tq.broker.replication.whereabouts import Whereabouts
+from tq.broker.replication.trust import PeerIdentity
+from tq.broker.replication.wall_clock import REPORT_SECONDS, ClusterClock
+from tq.broker.replication.whereabouts import ConfiguredAddresses
 from tq.clock import Clock
 from tq.config.models import RaftSection
 from tq.errors import AuthenticationFailed, NotLeader, TqError
@@ -41,7 +41,7 @@ PROPOSAL_ELECTIONS = 5
 """A proposal may wait for so many election time-outs before its outcome is called unknown."""
 
 
-class Place(NamedTuple):
+class NodeStorage(NamedTuple):
     """Where this node keeps what is its own. disk: the data directory's uuid and generation.
 
     begins_as_observer: while the journal knows no configuration this node is none that votes.
@@ -49,11 +49,11 @@ class Place(NamedTuple):
 
     directory: Path
     disk: tuple[str, int]
-    installed: tuple[Link, bytes] | None
+    installed: tuple[EntryId, bytes] | None
     begins_as_observer: bool
 
 
-class Hooks(NamedTuple):
+class MemberHooks(NamedTuple):
     """What the cluster asks of the broker around it.
 
     checkpoint(directory, done): copy the store; done gets the entry the copy ends with. on_lead: this node leads, or
@@ -74,16 +74,16 @@ class ClusterMember:
     def __init__(
         self,
         raft: RaftSection,
-        place: Place,
+        place: NodeStorage,
         journal: Journal,
         disk: Disk,
         loop: AbstractEventLoop,
         clock: Clock,
-        hooks: Hooks,
+        hooks: MemberHooks,
     ) -> None:
         """Raises Unsupported for nodes that could not tell each other from strangers, OSError."""
         self._raft = raft
-        self.node_id = name_of(raft)
+        self.node_id = configured_node_id(raft)
         self._on_leader = hooks.on_leader
         self._on_lead = hooks.on_lead
         self._is_open = False
@@ -93,13 +93,13 @@ class ClusterMember:
         """For whatever stamps entries."""
         self._telling: asyncio.TimerHandle | None = None
         self._directory = place.directory
-        self._book: PeerBook
-        self._whereabouts = Whereabouts(configuration_of(raft))
+        self._book: PeerDisks
+        self._whereabouts = ConfiguredAddresses(initial_configuration(raft))
         self.transport = PeerTransport(
             self.node_id,
             place.disk,
             self,
-            security_of(raft),
+            load_peer_security(raft),
             check_disk=self._check_disk,
             client_address=hooks.client_address,
             by_file=self._whereabouts.by_file,
@@ -108,7 +108,7 @@ class ClusterMember:
             place.directory,
             loop,
             checkpoint=hooks.checkpoint,
-            link=journal.link,
+            link=journal.entry_id,
             members=lambda index: self.log.members_as_of(index),
             restart=hooks.restart,
             on_fatal=hooks.on_fatal,
@@ -117,9 +117,9 @@ class ClusterMember:
         )
         begins_as_observer = place.begins_as_observer or raft.join
         self.log = RaftLog(
-            Identity(
+            NodeIdentity(
                 self.node_id,
-                configuration_of(raft, begins_as_observer=begins_as_observer),
+                initial_configuration(raft, begins_as_observer=begins_as_observer),
                 self.transport.disk_of(self.node_id),
             ),
             journal,
@@ -129,7 +129,7 @@ class ClusterMember:
             hooks.on_fatal,
             clock=lambda: clock.monotonic_ns() / 1e9,
             chance=SystemRandom().random,
-            times=times_of(raft),
+            times=raft_timeouts(raft),
             address_of=self.transport.client_address,
             on_role=self._role_changed,
             on_lead=self._lead_changed,
@@ -137,7 +137,7 @@ class ClusterMember:
             on_members=self._members_changed,
             installed=place.installed,
         )
-        self.steward = Steward(
+        self.reconfigurator = Reconfigurator(
             self.node_id,
             self.log,
             loop,
@@ -146,11 +146,11 @@ class ClusterMember:
             missing_at=self._missing_at,
         )
 
-    def recall_peers(self) -> None:
+    def load_peer_disks(self) -> None:
         """Read who the peers are, to be called before `open`, once the log has been started. Raises StoreDamaged, OSError."""
         configuration = self.log.configuration
         is_spare = self.log.knows_members and all(map(configuration.disk, configuration.voters))
-        self._book = PeerBook(self._directory, is_spare=is_spare)
+        self._book = PeerDisks(self._directory, is_spare=is_spare)
 
     async def open(self) -> tuple[str, int]:
         """Listen for peers and dial them; the bound address. Raises OSError."""
@@ -158,13 +158,13 @@ class ClusterMember:
         address = await self.transport.open(host.strip("[]"), int(port))
         self._is_open = True
         self._members_changed(self.log.configuration)
-        self.steward.start()
+        self.reconfigurator.start()
         self._tell_time()
         return address
 
     async def close(self) -> None:
         """Hang up. Calling it twice is allowed."""
-        self.steward.stop()
+        self.reconfigurator.stop()
         if self._telling is not None:
             self._telling.cancel()
         await self.transport.close()
@@ -172,22 +172,22 @@ class ClusterMember:
 
     def renew_certificates(self) -> None:
         """See `peer_security.renew`."""
-        renew(self.transport.security, self._raft)
+        reload_peer_certificates(self.transport.security, self._raft)
 
-    async def hand_over(self) -> None:
+    async def resign_leadership(self) -> None:
         """Before a planned stop: let the node that is nearest to this one lead, if this one does. Never raises; it
         takes one longest election time-out at most."""
         if not self.log.is_leader:
             return
         try:
-            await self.steward.transfer()
+            await self.reconfigurator.transfer()
         except TqError as error:
             _log.warning("transfer_failed", f"nobody took over: {error.text}")
 
     # ------------------------------------------------------------ the seat: see `clustering.seat`
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.log.is_leader
 
     @property
@@ -196,14 +196,14 @@ class ClusterMember:
 
     @property
     def peers(self) -> list[str]:
-        return self.log.configuration.nodes_but(self.node_id)
+        return self.log.configuration.nodes_except(self.node_id)
 
     @property
-    def plight(self) -> tuple[str, ...]:
+    def no_leader_reasons(self) -> tuple[str, ...]:
         """What keeps this node without a leader, as far as it can tell; empty while it knows one."""
         if self.log.leader:
             return ()
-        return plight(
+        return diagnose_no_leader(
             self.log.configuration,
             self.node_id,
             connected=self.transport.connected,
@@ -213,7 +213,7 @@ class ClusterMember:
         )
 
     def not_leader(self) -> NotLeader:
-        known, why = self.log.not_leader(), self.plight
+        known, why = self.log.not_leader(), self.no_leader_reasons
         if not why:
             return known
         text = f"{known.text}: {'; '.join(why)}. Ask `tq-admin cluster-status`"
@@ -222,17 +222,17 @@ class ClusterMember:
     async def read_index(self) -> int:
         return await self.log.read_index()
 
-    async def visit(self, node: str, visitor: asyncio.Protocol) -> None:
-        await self.transport.visit(node, visitor)
+    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
+        await self.transport.open_tunnel(node, visitor)
 
     async def add_node(self, node: str, address: str, *, votes: bool) -> None:
-        await self.steward.add_node(node, address, votes=votes)
+        await self.reconfigurator.add_node(node, address, votes=votes)
 
     async def remove_node(self, node: str) -> None:
-        await self.steward.remove_node(node)
+        await self.reconfigurator.remove_node(node)
 
     async def transfer(self, target: str = "") -> None:
-        await self.steward.transfer(target)
+        await self.reconfigurator.transfer(target)
 
     def view(self) -> Cluster:
         """The nodes as this one knows them by itself: of the others only their lags, and only while it leads."""
@@ -241,7 +241,7 @@ class ClusterMember:
             tuple(self._member(node, status, configuration) for node in configuration.nodes), status.leader
         )
 
-    def _member(self, node: str, status: Status, configuration: Configuration) -> Member:
+    def _member(self, node: str, status: RaftStatus, configuration: Configuration) -> Member:
         shown = Member(
             node,
             configuration.address(node),
@@ -281,7 +281,7 @@ class ClusterMember:
     def connected(self, peer: str, epoch: int, disk: str) -> None:
         # First of all: whoever leads next must know what time it is.
         self.transport.send(peer, self._wall_time())
-        self.log.connected(peer, epoch, Shown(disk, self._book.knows(peer, disk)))
+        self.log.connected(peer, epoch, PeerIdentity(disk, self._book.knows(peer, disk)))
         self._tell_strangers([peer])
 
     def disconnected(self, peer: str, epoch: int) -> None:
@@ -289,15 +289,15 @@ class ClusterMember:
 
     def receive(self, peer: str, epoch: int, message: Message) -> None:
         if type(message) is WallTime:
-            self.clock.told(peer, message.now_ms)
+            self.clock.on_peer_time(peer, message.now_ms)
             return
-        if type(message) is SnapshotChunk and self.snapshots.is_resting:
+        if type(message) is SnapshotChunk and self.snapshots.is_backing_off:
             # Without an answer the leader asks again with its next heartbeat, and sends nothing of it.
             return
         self.log.receive(peer, epoch, message)
 
     def _tell_time(self) -> None:
-        self._telling = self._loop.call_later(TELL_SECONDS, self._tell_time)
+        self._telling = self._loop.call_later(REPORT_SECONDS, self._tell_time)
         for peer in self.transport.connected:
             self.transport.send(peer, self._wall_time())
 
@@ -322,7 +322,7 @@ class ClusterMember:
         self.transport.recheck()
         if self.log.knows_members:
             self._whereabouts.compare(configuration)
-        others = configuration.nodes_but(self.node_id)
+        others = configuration.nodes_except(self.node_id)
         self.transport.set_peers((node, configuration.address(node)) for node in others)
 
     async def _missing_at(self, node: str, address: str) -> str:
@@ -343,9 +343,9 @@ class ClusterMember:
             if not known:
                 self._book.check(node, disk)
             elif known != disk:
-                raise other_disk(node)
+                raise disk_mismatch_error(node)
         except AuthenticationFailed:
-            self.steward.came_with(node, disk)
+            self.reconfigurator.on_disk_replaced(node, disk)
             if self.log.is_leader or not self.log.lets_in(node, disk):
                 raise
             return False
@@ -362,24 +362,24 @@ class ClusterMember:
         self._on_leader(leader)
 
 
-def name_of(raft: RaftSection) -> str:
+def configured_node_id(raft: RaftSection) -> str:
     """This node's name in the cluster: its id, or, where peers are a plain list of addresses, its own address."""
     is_list = bool(raft.peers) and all(peer.node_id == peer.address for peer in raft.peers)
     return (raft.advertise or raft.bind) if is_list else raft.node_id
 
 
-def configuration_of(raft: RaftSection, *, begins_as_observer: bool = False) -> Configuration:
+def initial_configuration(raft: RaftSection, *, begins_as_observer: bool = False) -> Configuration:
     """What the configuration file says: this node and its peers, all of them voting; or this one not (yet)."""
-    own_id, own_address = name_of(raft), raft.advertise or raft.bind
+    own_id, own_address = configured_node_id(raft), raft.advertise or raft.bind
     others = {peer.node_id: peer.address for peer in raft.peers if peer.node_id != own_id}
     if begins_as_observer:
         return Configuration.of(others, {own_id: own_address})
     return Configuration.of(others | {own_id: own_address}, {})
 
 
-def times_of(raft: RaftSection) -> RaftTimes:
+def raft_timeouts(raft: RaftSection) -> RaftTimeouts:
     election = raft.election_timeout_ms / 1000
-    return RaftTimes(
+    return RaftTimeouts(
         election_min=ELECTION_SPREAD[0] * election,
         election_max=ELECTION_SPREAD[1] * election,
         heartbeat=raft.heartbeat_interval_ms / 1000,
@@ -387,5 +387,5 @@ def times_of(raft: RaftSection) -> RaftTimes:
     )
 
 
-def _never_in_place(link: Link) -> None:
+def _never_in_place(link: EntryId) -> None:
     raise AssertionError("a snapshot of the store is installed by starting again")

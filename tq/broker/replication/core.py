@@ -11,32 +11,32 @@ from __future__ import annotations
 from typing import Any
 
 from tq.broker.replication.elections import Elections
-from tq.broker.replication.guard import Guard
+from tq.broker.replication.guard import MessageHandler
 from tq.broker.replication.inbox import Inbox
-from tq.broker.replication.leading import Leading
+from tq.broker.replication.leading import LeaderRequests
 from tq.broker.replication.log_view import NO_OP
 from tq.broker.replication.membership import Configuration, pack_configuration
 from tq.broker.replication.messages import ENTRY_BYTES_MAX, Message
 from tq.broker.replication.outbox import Outbox
-from tq.broker.replication.overrides import CANDIDATE, LEADER, Raft
+from tq.broker.replication.overrides import CANDIDATE, LEADER, SyncObjAdapter
 from tq.broker.replication.ports import (
-    Answered,
-    Chance,
     Fetch,
-    Links,
-    Listener,
     Monotonic,
+    OnDone,
+    PeerSender,
     RaftJournal,
-    RaftTimes,
+    RaftListener,
+    RaftStatus,
+    RaftTimeouts,
+    Rng,
     SnapshotInfo,
     Snapshots,
-    Status,
 )
-from tq.broker.replication.records import CONTROL, Link
+from tq.broker.replication.records import CONTROL, EntryId
 from tq.broker.replication.replica import Replica
-from tq.broker.replication.sending import Progress, Sender, fetch_now, fetched_in_steps
+from tq.broker.replication.sending import PeerProgress, Replicator, fetch_now, fetched_in_steps
 from tq.broker.replication.transfers import SnapshotReceiver, SnapshotSender
-from tq.broker.replication.trust import FAMILIAR, Shown, Trust
+from tq.broker.replication.trust import KNOWN_PEER, PeerIdentity, VoterIdentities
 from tq.errors import BadRequest
 
 
@@ -46,15 +46,15 @@ class RaftCore:
         node_id: str,
         configuration: Configuration,
         journal: RaftJournal,
-        links: Links,
+        links: PeerSender,
         snapshots: Snapshots,
-        listener: Listener,
+        listener: RaftListener,
         *,
         clock: Monotonic,
-        chance: Chance,
-        times: RaftTimes,
+        chance: Rng,
+        times: RaftTimeouts,
         applied: int = 0,
-        installed: Link | None = None,
+        installed: EntryId | None = None,
         installed_members: bytes = b"",
         fetch: Fetch | None = None,
         disk: str = "",
@@ -86,11 +86,11 @@ class RaftCore:
             on_members=self._set_voters,
         )
         self._membership = self._replica.membership
-        self.trust = Trust(self._membership, node_id, disk)
+        self.trust = VoterIdentities(self._membership, node_id, disk)
         self._outbox = Outbox(links)
-        self._raft = Raft(
+        self._raft = SyncObjAdapter(
             node_id,
-            self._membership.current.voters_but(node_id),
+            self._membership.current.voters_except(node_id),
             self._replica.view,
             self,
             clock=clock,
@@ -112,7 +112,12 @@ class RaftCore:
         self._join_parts(node_id, journal, snapshots, times, fetch)
 
     def _join_parts(
-        self, node_id: str, journal: RaftJournal, snapshots: Snapshots, times: RaftTimes, fetch: Fetch | None
+        self,
+        node_id: str,
+        journal: RaftJournal,
+        snapshots: Snapshots,
+        times: RaftTimeouts,
+        fetch: Fetch | None,
     ) -> None:
         """What stands between the library and the outbox; made last, for it knows all the rest."""
         clock = self._clock
@@ -123,7 +128,7 @@ class RaftCore:
             term=lambda: self._raft.term,
             on_whole=lambda *whole: self._inbox.put(lambda: self._install(*whole)),
         )
-        self._sender = Sender(
+        self._sender = Replicator(
             journal,
             self._outbox.send,
             clock=clock,
@@ -131,7 +136,7 @@ class RaftCore:
             send_snapshot=self._send_snapshot,
             fetch=fetched_in_steps(fetch or fetch_now(journal), self._inbox.put),
         )
-        self._guard = Guard(
+        self._guard = MessageHandler(
             self._raft,
             journal,
             self._outbox,
@@ -144,7 +149,7 @@ class RaftCore:
             configuration=lambda: self._membership.current,
             trust=self.trust,
         )
-        self._leading = Leading(
+        self._leading = LeaderRequests(
             node_id,
             self._raft,
             journal,
@@ -184,8 +189,8 @@ class RaftCore:
         return pack_configuration(self._membership.as_of(index))
 
     @property
-    def status(self) -> Status:
-        return Status(
+    def status(self) -> RaftStatus:
+        return RaftStatus(
             role=self._role(),
             leader=self._elections.leader,
             term=self._raft.term,
@@ -209,7 +214,7 @@ class RaftCore:
 
     # ------------------------------------------------------------ what arrives
 
-    def connected(self, peer: str, epoch: int, shown: Shown = FAMILIAR) -> None:
+    def connected(self, peer: str, epoch: int, shown: PeerIdentity = KNOWN_PEER) -> None:
         """shown: what the peer proved of itself; see `trust`."""
         self._inbox.put(lambda: self._connected(peer, epoch, shown))
 
@@ -219,7 +224,7 @@ class RaftCore:
     def receive(self, peer: str, epoch: int, message: Message) -> None:
         self._inbox.put(lambda: self._received(peer, epoch, message))
 
-    def propose(self, data: bytes, done: Answered) -> None:
+    def propose(self, data: bytes, done: OnDone) -> None:
         """Add one entry. done: told how it ended, at most `times.proposal` after the next step, on this thread.
 
         data: not empty, and not beginning with records.CONTROL.
@@ -232,15 +237,15 @@ class RaftCore:
             return
         self._inbox.put(lambda: self._leading.propose(data, done), done)
 
-    def read_index(self, done: Answered) -> None:
+    def read_index(self, done: OnDone) -> None:
         """done is told an index that the listener has reached and that holds everything acknowledged before now."""
         self._inbox.put(lambda: self._leading.read_index(done), done)
 
-    def transfer(self, target: str, done: Answered) -> None:
+    def transfer(self, target: str, done: OnDone) -> None:
         """Let target lead: proposals are refused until it does, or until the longest election time-out is over."""
         self._inbox.put(lambda: self._leading.transfer(target, done), done)
 
-    def change_members(self, configuration: Configuration, done: Answered) -> None:
+    def change_members(self, configuration: Configuration, done: OnDone) -> None:
         """Replace the configuration. One voter may come or go at a time, and only once the change before is committed.
 
         A new voter must have been an observer and have caught up; a leader does not remove itself.
@@ -266,7 +271,7 @@ class RaftCore:
         # This process was paused, or its loop or disk was late: its leader, or old answers, may lie unread in the sockets.
         if self._raft.is_leader:
             if now - self._last_step > self._times.election_min / 2:
-                self._sender.hung()
+                self._sender.on_stall()
         elif now - self._due > self._times.election_min / 2:
             self._elections.postpone()
         self._last_step = now
@@ -289,11 +294,11 @@ class RaftCore:
         self._release_outbox()
         return False
 
-    def beat(self) -> float:
+    def send_heartbeats(self) -> float:
         """While the journal syncs: a leader's heartbeats, for its disk is slow and not itself. When the next ones are due."""
         if not self._raft.is_leader or self._replica.view.has_new_term:
             return float("inf")
-        return self._sender.beat(self._raft.term, self._raft.commit_index)
+        return self._sender.send_heartbeats(self._raft.term, self._raft.commit_index)
 
     def synced(self) -> None:
         """The sync that `step` asked for has returned."""
@@ -319,7 +324,7 @@ class RaftCore:
 
     def role_changed(self, old: int, new: int) -> None:
         if new == LEADER:
-            self._sender.begin_term(self._membership.current.disks_but(self.node_id))
+            self._sender.begin_term(self._membership.current.disks_except(self.node_id))
         elif old == LEADER:
             self._sender.end_term()
             self._snapshots_out.forget()
@@ -328,7 +333,7 @@ class RaftCore:
 
     # ------------------------------------------------------------ events
 
-    def _connected(self, peer: str, epoch: int, shown: Shown) -> None:
+    def _connected(self, peer: str, epoch: int, shown: PeerIdentity) -> None:
         if epoch > self._epochs.get(peer, -1):
             self._epochs[peer] = epoch
             self.trust.connected(peer, shown)
@@ -345,7 +350,7 @@ class RaftCore:
             self._guard.handle(peer, message)
 
     def _release(self, upto: int) -> None:
-        kept = self._snapshots_out.lowest_index(self._sender.behind())
+        kept = self._snapshots_out.lowest_index(self._sender.lagging_peers())
         self._replica.trim(upto if kept is None else min(upto, kept))
 
     def _install(self, peer: str, info: SnapshotInfo, is_installed: bool) -> None:
@@ -353,7 +358,7 @@ class RaftCore:
         self._snapshots_in.ended(peer, info, is_installed)
         if not is_installed:
             return
-        link = info.link
+        link = info.entry_id
         assert link.index > self._raft.commit_index, "a snapshot of what is committed already"
         self._replica.reset(link, info.members)
         self._raft.installed(link.index)
@@ -366,14 +371,14 @@ class RaftCore:
 
     def _set_voters(self) -> None:
         """The configuration in force may be another now."""
-        self._raft.set_voters(self._membership.current.voters_but(self.node_id))
+        self._raft.set_voters(self._membership.current.voters_except(self.node_id))
         if self._raft.is_leader:
-            self._sender.set_peers(self._membership.current.disks_but(self.node_id))
+            self._sender.set_peers(self._membership.current.disks_except(self.node_id))
             for peer, progress in self._sender.peers.items():
                 if peer in self._membership.current.voters:
                     self._raft.set_match(peer, progress.match)
 
-    def _send_snapshot(self, peer: str, progress: Progress, seq: int) -> bool:
+    def _send_snapshot(self, peer: str, progress: PeerProgress, seq: int) -> bool:
         return self._snapshots_out.send(peer, self._raft.term, seq)
 
     def _tell(self, index: int) -> None:

@@ -19,6 +19,6 @@ class Disk(Protocol):
     def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None: ...
 
 
-async def done_on(disk: Disk, job: Callable[[], Result]) -> Result:
+async def run_on_disk(disk: Disk, job: Callable[[], Result]) -> Result:
     """Run job on the disk thread and wait for it; raises what it raised."""
     return await awaited(partial(disk.call, job))

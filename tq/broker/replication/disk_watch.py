@@ -7,13 +7,13 @@ whoever is served here is told.
 
 from __future__ import annotations
 
-from tq.broker.replication.ports import Monotonic, RaftTimes
+from tq.broker.replication.ports import Monotonic, RaftTimeouts
 
 
-class DiskWatch:
+class SyncWatchdog:
     """Of the one sync that may be under way."""
 
-    def __init__(self, clock: Monotonic, times: RaftTimes) -> None:
+    def __init__(self, clock: Monotonic, times: RaftTimeouts) -> None:
         self._clock = clock
         self._times = times
         self.is_syncing = False

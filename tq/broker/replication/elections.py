@@ -15,8 +15,8 @@ from typing import Any
 
 from tq.broker.replication.messages import PreVote, PreVoteRequest, TermNotice, Vote, VoteRequest
 from tq.broker.replication.outbox import Outbox
-from tq.broker.replication.overrides import Raft
-from tq.broker.replication.ports import Chance, Monotonic, RaftJournal, RaftTimes
+from tq.broker.replication.overrides import SyncObjAdapter
+from tq.broker.replication.ports import Monotonic, RaftJournal, RaftTimeouts, Rng
 
 NEVER_HEARD = -1e18
 DEADLINE_SLACK = 0.001
@@ -34,7 +34,7 @@ class Elections:
 
     def __init__(
         self,
-        raft: Raft,
+        raft: SyncObjAdapter,
         journal: RaftJournal,
         outbox: Outbox,
         *,
@@ -42,8 +42,8 @@ class Elections:
         voters: Callable[[], tuple[str, ...]],
         may_lead: Callable[[], bool],
         clock: Monotonic,
-        chance: Chance,
-        times: RaftTimes,
+        chance: Rng,
+        times: RaftTimeouts,
     ) -> None:
         self._raft = raft
         self._journal = journal

@@ -16,7 +16,7 @@ from tq.broker.replication.membership import Configuration
 from tq.broker.replication.messages import (
     Ack,
     Append,
-    Beat,
+    LeaderHeartbeat,
     Message,
     PreVote,
     PreVoteRequest,
@@ -30,11 +30,11 @@ from tq.broker.replication.messages import (
     Voucher,
 )
 from tq.broker.replication.outbox import Outbox
-from tq.broker.replication.overrides import Raft
+from tq.broker.replication.overrides import SyncObjAdapter
 from tq.broker.replication.ports import RaftJournal
-from tq.broker.replication.sending import Sender
+from tq.broker.replication.sending import Replicator
 from tq.broker.replication.transfers import SnapshotReceiver, SnapshotSender
-from tq.broker.replication.trust import Trust
+from tq.broker.replication.trust import VoterIdentities
 
 
 class BrokenCluster(Exception):
@@ -46,21 +46,21 @@ class BrokenCluster(Exception):
     )
 
 
-class Guard:
+class MessageHandler:
     def __init__(
         self,
-        raft: Raft,
+        raft: SyncObjAdapter,
         journal: RaftJournal,
         outbox: Outbox,
         elections: Elections,
-        sender: Sender,
+        sender: Replicator,
         snapshots_out: SnapshotSender,
         snapshots_in: SnapshotReceiver,
         *,
         append: Callable[[int, bytes], None],
         truncate_from: Callable[[int], None],
         configuration: Callable[[], Configuration],
-        trust: Trust,
+        trust: VoterIdentities,
     ) -> None:
         """append, truncate_from: change the log, and the configuration with it. configuration: the one in force."""
         self._raft = raft
@@ -77,7 +77,7 @@ class Guard:
         self._proven = (0, 0)
         self._handlers: dict[type[Message], Callable[[str, Any], None]] = {
             Append: self._on_append,
-            Beat: self._on_beat,
+            LeaderHeartbeat: self._on_beat,
             Ack: self._on_ack,
             VoteRequest: self._on_vote_request,
             Vote: self._on_vote,
@@ -123,7 +123,7 @@ class Guard:
             return journal.last.index + 1
         if previous < journal.base.index:
             return 0
-        held = journal.link(previous)
+        held = journal.entry_id(previous)
         if held.term == append.prev_term:
             if held.crc != append.prev_crc:
                 raise BrokenCluster(
@@ -135,7 +135,7 @@ class Guard:
             raise BrokenCluster(
                 f"committed entry {previous} is of term {held.term} here and {append.prev_term} at the leader"
             )
-        while previous - 1 > commit and journal.link(previous - 1).term == held.term:
+        while previous - 1 > commit and journal.entry_id(previous - 1).term == held.term:
             previous -= 1
         return previous
 
@@ -155,7 +155,7 @@ class Guard:
                     raise BrokenCluster(f"committed entry {index} is of another term at the leader: {term}")
                 continue
             if index <= journal.last.index:
-                if journal.link(index).term == term:
+                if journal.entry_id(index).term == term:
                     continue
                 if index <= self._raft.commit_index:
                     raise BrokenCluster(
@@ -165,7 +165,7 @@ class Guard:
             self._append(term, data)
         return index
 
-    def _on_beat(self, peer: str, beat: Beat) -> None:
+    def _on_beat(self, peer: str, beat: LeaderHeartbeat) -> None:
         if not self._is_heard(peer, beat.term):
             return
         term, proven = self._proven
@@ -182,7 +182,8 @@ class Guard:
         if chunk.last_index <= commit:
             self._acknowledge(peer, chunk.seq, commit + 1, is_match=True)
         elif (
-            chunk.last_index <= journal.last.index and journal.link(chunk.last_index).term == chunk.last_term
+            chunk.last_index <= journal.last.index
+            and journal.entry_id(chunk.last_index).term == chunk.last_term
         ):
             self._acknowledge(peer, chunk.seq, chunk.last_index + 1, is_match=True)
         else:
@@ -282,7 +283,7 @@ class Guard:
             leader = self._raft.leader
             if self._raft.is_leader or not leader:
                 return
-        elif (request.last_term, request.last_index) >= (self._journal.link(commit).term, commit):
+        elif (request.last_term, request.last_index) >= (self._journal.entry_id(commit).term, commit):
             return
         for node, disk in self._trust.vouchers(leader, commit).items():
             if node != peer:

@@ -28,7 +28,7 @@ TEXT_CHARS_MAX = 300
 _TEXTS = ("node_id", "node_uuid", "target", "client_address")
 
 
-class Purpose(IntEnum):
+class ConnectionPurpose(IntEnum):
     """What a connection is for."""
 
     RAFT = 0
@@ -37,7 +37,7 @@ class Purpose(IntEnum):
     """Requests of a node's clients: what follows the handshake is the task protocol (docs/protocol.md)."""
 
 
-class Hello(NamedTuple):
+class PeerHello(NamedTuple):
     """target: the node id that the sender means to talk to. generation: of its disk (see `storage.data_dir`).
 
     client_address: where its clients go, host:port. purpose: the dialler's; the listener says the same.
@@ -49,19 +49,19 @@ class Hello(NamedTuple):
     target: str
     client_address: str
     nonce: bytes
-    purpose: Purpose = Purpose.RAFT
+    purpose: ConnectionPurpose = ConnectionPurpose.RAFT
 
 
-def pack_hello(hello: Hello) -> bytes:
+def pack_hello(hello: PeerHello) -> bytes:
     packed: bytes = msgpack.packb((MAGIC, VERSION, *hello))
     return packed
 
 
-def unpack_hello(frame: bytes) -> Hello:
+def unpack_hello(frame: bytes) -> PeerHello:
     """Raises ProtocolError."""
     try:
         magic, version, *fields = msgpack.unpackb(frame, max_str_len=TEXT_CHARS_MAX, max_bin_len=NONCE_BYTES)
-        hello = Hello(*fields[:-1])._replace(purpose=Purpose(fields[-1]))
+        hello = PeerHello(*fields[:-1])._replace(purpose=ConnectionPurpose(fields[-1]))
     except Exception as error:  # noqa: BLE001  what hostile bytes make of this is not one class
         raise ProtocolError("the other side of the Raft port does not speak it") from error
     if magic != MAGIC or version != VERSION:

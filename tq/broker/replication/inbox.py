@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from tq.broker.replication.ports import Answered
+from tq.broker.replication.ports import OnDone
 from tq.errors import BrokerUnavailable
 
 STEP_MESSAGES_MAX = 1_000
@@ -16,12 +16,12 @@ INBOX_MAX = 100_000
 
 class Inbox:
     def __init__(self) -> None:
-        self._waiting: deque[tuple[Callable[[], None], Answered | None]] = deque()
+        self._waiting: deque[tuple[Callable[[], None], OnDone | None]] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def put(self, event: Callable[[], None], done: Answered | None = None) -> None:
+    def put(self, event: Callable[[], None], done: OnDone | None = None) -> None:
         """event: what to do in a step. done: who waits for an answer to it."""
         if len(self._waiting) >= INBOX_MAX:
             raise AssertionError(f"{INBOX_MAX} messages wait for a step: a peer floods this node")

@@ -22,32 +22,32 @@ from typing import NamedTuple, TypeAlias
 from rocksdict import WriteBatch
 
 from tq.broker.measures import DISK_BOUNDS_NS, Histogram, no_time
-from tq.broker.replication.ports import Behind
+from tq.broker.replication.ports import LogSlice
 from tq.broker.replication.records import (
-    BEGINNING,
     CONTROL,
+    LOG_START,
     Entry,
-    Link,
-    Note,
-    State,
-    compare,
+    EntryId,
+    HardState,
+    SyncPoint,
+    check_sync_point,
     entry_key,
     pack_entry,
     pack_members,
-    pack_note,
     pack_state,
+    pack_sync_point,
     unpack_entry,
     unpack_members,
-    unpack_note,
     unpack_state,
-    walk,
+    unpack_sync_point,
+    verified_entries,
 )
-from tq.broker.replication.tail import Tail, TrimMarks
+from tq.broker.replication.tail import EntryCache, TrimMarks
 from tq.broker.rocksdb.database import Database
-from tq.broker.rocksdb.inspection import OnVerified, unheard
-from tq.broker.rocksdb.opening import damaged
+from tq.broker.rocksdb.inspection import OnVerified, ignore_progress
+from tq.broker.rocksdb.opening import corruption_error
 from tq.broker.rocksdb.options import Family
-from tq.broker.rocksdb.room import cut_torn_write
+from tq.broker.rocksdb.room import truncate_torn_write
 from tq.errors import StoreDamaged
 
 CACHE_BYTES = 8 * 1024**2
@@ -63,7 +63,7 @@ MEMBERS_KEY = b"members"
 class _Put(NamedTuple):
     """A new entry."""
 
-    link: Link
+    link: EntryId
     record: bytes
 
 
@@ -72,7 +72,7 @@ class _Delete(NamedTuple):
 
     start: int
     stop: int
-    last: Link
+    last: EntryId
     cuts: int
 
 
@@ -82,7 +82,7 @@ class _Members(NamedTuple):
     record: bytes
 
 
-_Change: TypeAlias = _Put | _Delete | _Members | State
+_Change: TypeAlias = _Put | _Delete | _Members | HardState
 
 
 class Journal:
@@ -94,15 +94,15 @@ class Journal:
         self.syncs = Histogram(DISK_BOUNDS_NS)
         """How long each `sync` took; written by the disk thread."""
         self._changes: deque[_Change] = deque()
-        self._state = State()
-        self._last = BEGINNING
-        self._tail = Tail()
+        self._state = HardState()
+        self._last = LOG_START
+        self._tail = EntryCache()
         self._marks = TrimMarks()
         self._cuts = 0
         self._members = b""
         self._controls: list[tuple[int, bytes]] = []
         # Owned by the disk thread: what the changes popped so far come to, and what of it is durable (cuts, index).
-        self._written = Note(BEGINNING, 0)
+        self._written = SyncPoint(LOG_START, 0)
         self._written_cuts = 0
         self._durable = (0, 0)
 
@@ -112,7 +112,7 @@ class Journal:
         path: str,
         *,
         create: bool,
-        on_verified: OnVerified = unheard,
+        on_verified: OnVerified = ignore_progress,
         elapsed_ns: Callable[[], int] = no_time,
     ) -> Journal:
         """Open the journal and verify every entry.
@@ -122,7 +122,7 @@ class Journal:
         Raises StoreDamaged naming what is damaged and what to do: a log that is shorter than it was, has a hole or
         a changed byte is never opened.
         """
-        cut_torn_write(path)
+        truncate_torn_write(path)
         database = Database.open(
             path, FAMILIES, create=create, cache_bytes=CACHE_BYTES, on_verified=on_verified
         )
@@ -131,7 +131,7 @@ class Journal:
             journal._load(may_be_new=create)
         except StoreDamaged as error:
             database.abandon()
-            raise damaged(f"{path} is damaged: {error.text}") from error
+            raise corruption_error(f"{path} is damaged: {error.text}") from error
         return journal
 
     @property
@@ -148,12 +148,12 @@ class Journal:
         return self._last.term
 
     @property
-    def base(self) -> Link:
+    def base(self) -> EntryId:
         """The last entry that is no longer held."""
         return self._state.base
 
     @property
-    def last(self) -> Link:
+    def last(self) -> EntryId:
         return self._last
 
     @property
@@ -210,7 +210,7 @@ class Journal:
             trimmed = _Delete(self.first_index, chosen.index + 1, self._last, self._cuts)
             self._change(self._state._replace(base=chosen), trimmed)
 
-    def reset(self, base: Link) -> None:
+    def reset(self, base: EntryId) -> None:
         """Forget every entry and go on behind base, which the store holds (a snapshot, or a store that is ahead)."""
         stop = max(self._last.index, base.index) + 1
         self._tail.cut_from(0, stop)
@@ -231,7 +231,7 @@ class Journal:
         self._members = members
         self._changes.append(_Members(pack_members(members)))
 
-    def controls(self) -> list[tuple[int, bytes]]:
+    def control_entries(self) -> list[tuple[int, bytes]]:
         """(index, data) of the cluster's own entries that were held when this was opened."""
         return self._controls
 
@@ -248,22 +248,22 @@ class Journal:
             return Entry(index, link.term, data)
         return self._look_up(index)[1]
 
-    def link(self, index: int) -> Link:
+    def entry_id(self, index: int) -> EntryId:
         """Of an entry that is held, or of base; the younger ones from memory. Raises StoreDamaged."""
         return self._last if index == self._last.index else self._link(index)
 
-    def is_near(self, index: int) -> bool:
+    def is_cached(self, index: int) -> bool:
         """Whether `entry` gives this one from memory."""
         return self._tail.get(index) is not None
 
-    def read_behind(self, previous: int, *, entries_max: int, bytes_max: int) -> Behind | None:
+    def read_after(self, previous: int, *, entries_max: int, bytes_max: int) -> LogSlice | None:
         """See `ports.RaftJournal`. To be called on the disk thread: rows stay meanwhile, though the loop may trim."""
         base = self._state.base
         if previous < base.index:
             return None
         found = self.read(previous + 1, entries_max=entries_max, bytes_max=bytes_max)
         link = base if previous == base.index else self._link(previous)
-        return Behind(link, tuple((entry.term, entry.data) for entry in found))
+        return LogSlice(link, tuple((entry.term, entry.data) for entry in found))
 
     def read(self, start: int, *, entries_max: int, bytes_max: int) -> list[Entry]:
         """Entries from `start` on, as many as fit and at least one if there is one; only what was written.
@@ -295,7 +295,7 @@ class Journal:
         """Return once all changes are on the disk. Raises OSError, and from then on always."""
         began_ns = self._elapsed_ns()
         batch, has_changes = self._batch()
-        note = pack_note(self._written)
+        note = pack_sync_point(self._written)
         if has_changes:
             self._database.write_synced(batch, note)
         else:
@@ -303,11 +303,11 @@ class Journal:
         self._durable = (self._written_cuts, self._written.last.index)
         self.syncs.observe(self._elapsed_ns() - began_ns)
 
-    def sync_witness(self) -> None:
+    def flush_sync_marker(self) -> None:
         """Make what the witness says survive a loss of power, too. To be called about once a second."""
-        self._database.sync_witness()
+        self._database.fsync_marker()
         if not self._state.is_relaxed:
-            self._database.make_room()
+            self._database.preallocate_wal()
 
     def close(self) -> None:
         """Sync and let go. Calling it twice is allowed."""
@@ -315,7 +315,7 @@ class Journal:
             self.sync()
         self._database.close()
 
-    def _change(self, state: State, *deletes: _Delete) -> None:
+    def _change(self, state: HardState, *deletes: _Delete) -> None:
         """deletes: what goes with it, durable with it or not at all. The disk thread may be gathering a batch: it takes what one
         call adds as a whole."""
         self._state = state._replace(version=state.version + 1)
@@ -342,16 +342,16 @@ class Journal:
             else:
                 version = change.version
                 batch.put(STATE_KEY, pack_state(change), state)
-        self._written = Note(last, version)
+        self._written = SyncPoint(last, version)
         return batch, not batch.is_empty()
 
-    def _look_up(self, index: int) -> tuple[Link, Entry]:
+    def _look_up(self, index: int) -> tuple[EntryId, Entry]:
         record = self._database.get(self._database.families[ENTRIES], entry_key(index))
         if record is None:
             raise StoreDamaged(f"{self._database.path} is damaged: entry {index} is missing")
         return unpack_entry(record, None, index)
 
-    def _link(self, index: int) -> Link:
+    def _link(self, index: int) -> EntryId:
         if index == self._state.base.index:
             return self._state.base
         held = self._tail.get(index)
@@ -360,7 +360,7 @@ class Journal:
     def _load(self, *, may_be_new: bool) -> None:
         """Verify state, entries and both against what the witness saw. Raises StoreDamaged."""
         record = self._database.get(self._database.families[STATE], STATE_KEY)
-        note = unpack_note(self._database.note)
+        note = unpack_sync_point(self._database.note)
         if record is not None:
             self._state = unpack_state(record)
         elif note.version or not may_be_new:
@@ -368,19 +368,19 @@ class Journal:
         else:
             self._change(self._state)
             self.sync()
-            note = unpack_note(self._database.note)
+            note = unpack_sync_point(self._database.note)
         members = self._database.get(self._database.families[STATE], MEMBERS_KEY)
         self._members = b"" if members is None else unpack_members(members)
         self._marks.reset(self._state.base)
         self._last = witnessed = self._state.base
         rows = self._database.scan(self._database.families[ENTRIES], entry_key(self.first_index))
-        for link, entry in walk(rows, self._state.base):
+        for link, entry in verified_entries(rows, self._state.base):
             self._last = link
             self._marks.note(link, len(entry.data))
             if entry.data[:1] == CONTROL:
                 self._controls.append((link.index, entry.data))
             if link.index == note.last.index:
                 witnessed = link
-        compare(note, self._state, witnessed, self._last)
-        self._written = Note(self._last, self._state.version)
+        check_sync_point(note, self._state, witnessed, self._last)
+        self._written = SyncPoint(self._last, self._state.version)
         self._durable = (0, self._last.index)

@@ -9,29 +9,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq.broker.replication.messages import Append, Beat, Message, SnapshotChunk
+from tq.broker.replication.messages import Append, LeaderHeartbeat, Message, SnapshotChunk
 
-AGAIN_SECONDS = 0.05
+REPEAT_SECONDS = 0.05
 """How often at most."""
 
 
-class LateBeats:
+class HeartbeatRepeater:
     """Of all peers; only those that lead say anything that counts. A new connection may begin with a large entry, so what was
     heard over the one before stands: if another one leads by now, this one is told so."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._last: dict[str, Beat] = {}
+        self._last: dict[str, LeaderHeartbeat] = {}
         self._at: dict[str, float] = {}
 
     def heard(self, peer: str, message: Message) -> None:
-        if isinstance(message, Append | Beat | SnapshotChunk):
-            self._last[peer], self._at[peer] = Beat(message.term, message.seq, 0), self._clock()
+        if isinstance(message, Append | LeaderHeartbeat | SnapshotChunk):
+            self._last[peer], self._at[peer] = LeaderHeartbeat(message.term, message.seq, 0), self._clock()
 
-    def again(self, peer: str) -> Beat | None:
+    def again(self, peer: str) -> LeaderHeartbeat | None:
         """Part of a message has come: what counts anew, if it is time for that."""
         beat, now = self._last.get(peer), self._clock()
-        if beat is None or now - self._at[peer] < AGAIN_SECONDS:
+        if beat is None or now - self._at[peer] < REPEAT_SECONDS:
             return None
         self._at[peer] = now
         return beat

@@ -7,31 +7,31 @@ from collections.abc import Callable
 from tq.broker.replication.membership import Configuration, Membership, pack_configuration
 from tq.broker.replication.messages import TimeoutNow
 from tq.broker.replication.outbox import Outbox
-from tq.broker.replication.overrides import Raft
-from tq.broker.replication.ports import Answered, Monotonic, RaftJournal, RaftTimes
-from tq.broker.replication.proposals import Proposals
-from tq.broker.replication.reads import Reads
-from tq.broker.replication.sending import Sender
+from tq.broker.replication.overrides import SyncObjAdapter
+from tq.broker.replication.ports import Monotonic, OnDone, RaftJournal, RaftTimeouts
+from tq.broker.replication.proposals import PendingProposals
+from tq.broker.replication.reads import PendingReads
+from tq.broker.replication.sending import Replicator
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, TqError
 
 CAUGHT_UP_ENTRIES = 256
 """An observer that lacks no more than one message holds may vote: under load nobody ever holds the very last entry."""
 
 
-class Leading:
+class LeaderRequests:
     def __init__(
         self,
         node_id: str,
-        raft: Raft,
+        raft: SyncObjAdapter,
         journal: RaftJournal,
         outbox: Outbox,
-        sender: Sender,
+        sender: Replicator,
         membership: Membership,
         *,
         append: Callable[[int, bytes], None],
         applied: Callable[[], int],
         clock: Monotonic,
-        times: RaftTimes,
+        times: RaftTimeouts,
     ) -> None:
         """append: adds an entry to the log. applied: the entry that the listener was told of last."""
         self._node_id = node_id
@@ -46,9 +46,9 @@ class Leading:
         self._times = times
         self._handing_to = ""
         self._handing_until = 0.0
-        self._handed: Answered | None = None
-        self.proposals = Proposals()
-        self._reads = Reads()
+        self._handed: OnDone | None = None
+        self.proposals = PendingProposals()
+        self._reads = PendingReads()
         self.sends_now = False
         """Whether a read waits for a message that is to leave in this step."""
 
@@ -61,14 +61,14 @@ class Leading:
         dues = (self.proposals.next_due(), self._reads.next_due())
         return min(*dues, self._handing_until if self._handing_to else float("inf"))
 
-    def propose(self, data: bytes, done: Answered) -> None:
+    def propose(self, data: bytes, done: OnDone) -> None:
         refusal = self._refusal()
         if refusal is not None:
             done(refusal)
         else:
             self._add(data, done)
 
-    def read_index(self, done: Answered) -> None:
+    def read_index(self, done: OnDone) -> None:
         if not self.is_ready:
             done(self._not_leader())
         elif self._reads.is_full:
@@ -83,7 +83,7 @@ class Leading:
         voters = self._membership.current.voters
         self._reads.confirm(self._sender.majority_seq(voters, self._node_id), self._applied())
 
-    def transfer(self, target: str, done: Answered) -> None:
+    def transfer(self, target: str, done: OnDone) -> None:
         refusal = self._refusal()
         if refusal is not None:
             done(refusal)
@@ -104,7 +104,7 @@ class Leading:
         if progress is not None and progress.match == self._journal.last.index:
             self._outbox.hold(self._handing_to, TimeoutNow(self._raft.term))
 
-    def change_members(self, wanted: Configuration, done: Answered) -> None:
+    def change_members(self, wanted: Configuration, done: OnDone) -> None:
         refusal = self._refusal() or self._objection(wanted)
         if refusal is not None:
             done(refusal)
@@ -113,7 +113,7 @@ class Leading:
 
     def lost(self) -> None:
         """This node leads no more. What was under way is settled by the next leader, or is unknown soon."""
-        self.proposals.hurry(self._clock() + self._times.election_max)
+        self.proposals.shorten_deadlines(self._clock() + self._times.election_max)
         self._reads.refuse(self._not_leader())
         self._end_hand_over(None)
 
@@ -127,7 +127,7 @@ class Leading:
         self._reads.refuse(BrokerUnavailable("the broker is stopping"))
         self._end_hand_over(BrokerUnavailable("the broker is stopping"))
 
-    def _add(self, data: bytes, done: Answered) -> None:
+    def _add(self, data: bytes, done: OnDone) -> None:
         self._append(self._raft.term, data)
         deadline = self._clock() + self._times.proposal
         self.proposals.add(self._journal.last.index, self._raft.term, data, deadline, done)

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
-from tq.broker.replication.ports import Chance, Monotonic
+from tq.broker.replication.ports import Monotonic, Rng
 from tq.errors import Unsupported
 
 VERSION = "0.3.17"
@@ -31,7 +31,7 @@ NEVER = 2.0**60
 """Seconds and entries that do not come: what the library would do by itself then, it never does."""
 
 
-def load_library(clock: Monotonic, chance: Chance, log: object) -> Any:
+def load_library(clock: Monotonic, chance: Rng, log: object) -> Any:
     """The library's main module, for one node. Raises Unsupported when it is not the audited one.
 
     log: what the library shall use as its journal.

@@ -13,15 +13,15 @@ from asyncio import AbstractEventLoop, Future, TimerHandle, get_running_loop
 from collections.abc import Callable
 
 from tq.broker.measures import LogMeasures
-from tq.broker.replication.disk import Disk, done_on
+from tq.broker.replication.disk import Disk, run_on_disk
 from tq.broker.replication.journal import Journal
 from tq.broker.replication.log import OnCommit, OnFatal
-from tq.broker.replication.records import Entry, Link
+from tq.broker.replication.records import Entry, EntryId
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged, Unsupported
 
 TERM = 1
 """Nobody votes here; entries carry this term, so that the journal can become a cluster's."""
-WITNESS_SYNC_SECONDS = 1.0
+MARKER_SYNC_SECONDS = 1.0
 REPLAY_ENTRIES_MAX = 256
 REPLAY_BYTES_MAX = 4 * 1024**2
 """How much is read at once at start."""
@@ -71,7 +71,7 @@ class LocalLog:
                 on_commit(entry.index, entry.data)
                 index = entry.index
         self._journal.set_relaxed(self._relaxed_ms is not None)
-        await done_on(self._disk, self._journal.sync)
+        await run_on_disk(self._disk, self._journal.sync)
         self._on_commit = on_commit
         self._refusal = ""
 
@@ -101,10 +101,10 @@ class LocalLog:
         self._timers.clear()
         if was_refusing:
             return
-        await done_on(self._disk, lambda: None)
+        await run_on_disk(self._disk, lambda: None)
         if self._relaxed_ms is not None:
             self._journal.set_relaxed(False)
-        await done_on(self._disk, self._journal.sync)
+        await run_on_disk(self._disk, self._journal.sync)
 
     def _check_fits(self, after: int) -> None:
         """The store is at entry `after`: the journal must hold what comes next, or end there."""
@@ -128,7 +128,7 @@ class LocalLog:
             )
         # A loss of power under `relaxed` took entries from the journal that the store had synced: nothing of them
         # is missing, but their numbers are taken.
-        journal.reset(Link(after, TERM, 0))
+        journal.reset(EntryId(after, TERM, 0))
 
     def _written(self, result: object) -> None:
         """On the loop: the disk has the entry in flight, or failed to take it."""
@@ -149,7 +149,7 @@ class LocalLog:
             future.set_result(index)
         if self._relaxed_ms is not None:
             self._later(self._relaxed_ms / 1000, self._journal.sync)
-        self._later(WITNESS_SYNC_SECONDS, self._journal.sync_witness)
+        self._later(MARKER_SYNC_SECONDS, self._journal.flush_sync_marker)
 
     def _later(self, seconds: float, job: Callable[[], None]) -> None:
         """Run job on the disk thread so much later, unless that is due already."""
@@ -162,7 +162,7 @@ class LocalLog:
         self._disk.run(job)
 
     async def _read(self, start: int) -> list[Entry]:
-        return await done_on(
+        return await run_on_disk(
             self._disk,
             lambda: self._journal.read(start, entries_max=REPLAY_ENTRIES_MAX, bytes_max=REPLAY_BYTES_MAX),
         )

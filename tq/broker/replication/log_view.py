@@ -41,7 +41,7 @@ class LogView:
         if start < journal.base.index:
             return []
         stop = min(start + count, journal.last.index + 1)
-        return [(NO_OP, index, journal.link(index).term) for index in range(start, stop)]
+        return [(NO_OP, index, journal.entry_id(index).term) for index in range(start, stop)]
 
     def add(self, command: bytes, index: int, term: int) -> None:
         """The library adds one entry: a new leader's first."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tq.broker.replication.membership import Configuration
 
 
-class Lookout:
+class ChangeNotifier:
     def __init__(
         self,
         members: Configuration,
@@ -21,7 +21,7 @@ class Lookout:
         self._on_lead = on_lead
         self._on_members = on_members
 
-    def look(self, *, leads: bool, members: Configuration) -> None:
+    def update(self, *, leads: bool, members: Configuration) -> None:
         if leads != self._leads:
             self._leads = leads
             self._on_lead(leads)

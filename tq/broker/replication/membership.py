@@ -19,7 +19,7 @@ from tq.errors import StoreDamaged
 NODES_MAX = 64
 
 
-class Node(NamedTuple):
+class MemberSpec(NamedTuple):
     """One node of a configuration. address: where peers dial it. is_joining: an observer that is to vote.
 
     disk: uuid and generation of the only data directory that counts as this node's; empty = the one seen first.
@@ -47,10 +47,10 @@ class Configuration(NamedTuple):
     def nodes(self) -> tuple[str, ...]:
         return self.voters + self.observers
 
-    def voters_but(self, node: str) -> list[str]:
+    def voters_except(self, node: str) -> list[str]:
         return [voter for voter in self.voters if voter != node]
 
-    def nodes_but(self, node: str) -> list[str]:
+    def nodes_except(self, node: str) -> list[str]:
         return [each for each in self.nodes if each != node]
 
     def address(self, node: str) -> str:
@@ -60,19 +60,19 @@ class Configuration(NamedTuple):
     def disk(self, node: str) -> str:
         return dict(zip(self.nodes, self.disks, strict=False)).get(node, "")
 
-    def disks_but(self, node: str) -> dict[str, str]:
+    def disks_except(self, node: str) -> dict[str, str]:
         """Of every node but this one: node id -> the disk that counts as its own, empty = not said."""
-        return {each: self.disk(each) for each in self.nodes_but(node)}
+        return {each: self.disk(each) for each in self.nodes_except(node)}
 
-    def known(self) -> dict[str, Node]:
+    def specs(self) -> dict[str, MemberSpec]:
         """Node id -> what is known of it."""
         return {
-            node: Node(self.address(node), node in self.voters, node in self.joining, self.disk(node))
+            node: MemberSpec(self.address(node), node in self.voters, node in self.joining, self.disk(node))
             for node in self.nodes
         }
 
     @classmethod
-    def made(cls, known: Mapping[str, Node]) -> Configuration:
+    def from_specs(cls, known: Mapping[str, MemberSpec]) -> Configuration:
         voters = tuple(sorted(node for node, each in known.items() if each.votes))
         observers = tuple(sorted(node for node, each in known.items() if not each.votes))
         nodes = voters + observers
@@ -89,8 +89,8 @@ class Configuration(NamedTuple):
     @classmethod
     def of(cls, voters: Mapping[str, str], observers: Mapping[str, str]) -> Configuration:
         """From maps of node id to address."""
-        watching = {node: Node(address, votes=False) for node, address in observers.items()}
-        return cls.made({node: Node(address) for node, address in voters.items()} | watching)
+        watching = {node: MemberSpec(address, votes=False) for node, address in observers.items()}
+        return cls.from_specs({node: MemberSpec(address) for node, address in voters.items()} | watching)
 
 
 def pack_configuration(configuration: Configuration) -> bytes:
@@ -150,7 +150,7 @@ class Membership:
         self._changes = [change for change in self._changes if change[0] < index]
         return len(self._changes) != before
 
-    def based(self, index: int, base: Configuration) -> None:
+    def rebase(self, index: int, base: Configuration) -> None:
         """The log now begins behind entry `index`."""
         self._base = base
         self._changes = [change for change in self._changes if change[0] > index]

@@ -53,7 +53,7 @@ class MemoryLog:
             loop.call_soon(self._commit, data, future)
         return future
 
-    def let_go(self) -> None:
+    def commit_held(self) -> None:
         """Commit what was held back."""
         self.holds = False
         held, self._held = self._held, []

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq.broker.replication.ports import Behind
-from tq.broker.replication.records import BEGINNING, CONTROL, Entry, Link, pack_entry
+from tq.broker.replication.ports import LogSlice
+from tq.broker.replication.records import CONTROL, LOG_START, Entry, EntryId, pack_entry
 from tq.errors import StoreDamaged
 
-NEAR_ENTRIES = 16
+CACHED_ENTRIES = 16
 """So few count as being in memory: simulations are to walk the path of those that are not, too."""
 
 
@@ -20,8 +20,8 @@ class _Image:
     """What a journal holds. entries: those behind base, in order."""
 
     def __init__(self) -> None:
-        self.base = BEGINNING
-        self.entries: list[tuple[Link, bytes]] = []
+        self.base = LOG_START
+        self.entries: list[tuple[EntryId, bytes]] = []
         self.term = 0
         self.voted_for = ""
         self.commit_index = 0
@@ -40,11 +40,11 @@ class MemoryJournal:
         self._failure: OSError | None = None
 
     @property
-    def base(self) -> Link:
+    def base(self) -> EntryId:
         return self._seen.base
 
     @property
-    def last(self) -> Link:
+    def last(self) -> EntryId:
         return _last(self._seen)
 
     @property
@@ -56,7 +56,7 @@ class MemoryJournal:
         return self.last.index
 
     @property
-    def durable(self) -> Link:
+    def durable(self) -> EntryId:
         """The last entry that a crash leaves."""
         return _last(self._kept)
 
@@ -100,7 +100,7 @@ class MemoryJournal:
         base = min(upto, self.last.index - self._trailing_entries)
         if base <= self._seen.base.index:
             return
-        link = self.link(base)
+        link = self.entry_id(base)
 
         def trim(image: _Image) -> None:
             del image.entries[: link.index - image.base.index]
@@ -108,7 +108,7 @@ class MemoryJournal:
 
         self._change(trim)
 
-    def reset(self, base: Link) -> None:
+    def reset(self, base: EntryId) -> None:
         def reset(image: _Image) -> None:
             image.entries.clear()
             image.base = base
@@ -133,20 +133,20 @@ class MemoryJournal:
 
         self._change(set_members)
 
-    def controls(self) -> list[tuple[int, bytes]]:
+    def control_entries(self) -> list[tuple[int, bytes]]:
         return [(link.index, data) for link, data in self._seen.entries if data[:1] == CONTROL]
 
     def entry(self, index: int) -> Entry:
         link, data = self._held(index)
         return Entry(index, link.term, data)
 
-    def link(self, index: int) -> Link:
+    def entry_id(self, index: int) -> EntryId:
         return self._seen.base if index == self._seen.base.index else self._held(index)[0]
 
-    def is_near(self, index: int) -> bool:
-        return self.last.index - NEAR_ENTRIES < index <= self.last.index and index >= self.first_index
+    def is_cached(self, index: int) -> bool:
+        return self.last.index - CACHED_ENTRIES < index <= self.last.index and index >= self.first_index
 
-    def read_behind(self, previous: int, *, entries_max: int, bytes_max: int) -> Behind | None:
+    def read_after(self, previous: int, *, entries_max: int, bytes_max: int) -> LogSlice | None:
         if previous < self._seen.base.index:
             return None
         found: list[tuple[int, bytes]] = []
@@ -156,7 +156,7 @@ class MemoryJournal:
             if found and room < 0:
                 break
             found.append((link.term, data))
-        return Behind(self.link(previous), tuple(found))
+        return LogSlice(self.entry_id(previous), tuple(found))
 
     def sync(self) -> None:
         """Make everything changed so far survive. Raises what `fail_next` was given, and from then on always."""
@@ -183,12 +183,12 @@ class MemoryJournal:
         change(self._seen)
         self._changes.append(change)
 
-    def _held(self, index: int) -> tuple[Link, bytes]:
+    def _held(self, index: int) -> tuple[EntryId, bytes]:
         place = index - self.first_index
         if not 0 <= place < len(self._seen.entries):
             raise StoreDamaged(f"entry {index} is not held")
         return self._seen.entries[place]
 
 
-def _last(image: _Image) -> Link:
+def _last(image: _Image) -> EntryId:
     return image.entries[-1][0] if image.entries else image.base

@@ -45,7 +45,7 @@ class Append(NamedTuple):
     entries: tuple[tuple[int, bytes], ...]
 
 
-class Beat(NamedTuple):
+class LeaderHeartbeat(NamedTuple):
     """I lead. commit: at most what this leader knows the follower to hold."""
 
     term: int
@@ -165,7 +165,7 @@ class SnapshotAck(NamedTuple):
 
 Message: TypeAlias = (
     Append
-    | Beat
+    | LeaderHeartbeat
     | Ack
     | VoteRequest
     | Vote
@@ -182,7 +182,7 @@ Message: TypeAlias = (
 
 _KINDS: dict[int, type[Any]] = {
     1: Append,
-    2: Beat,
+    2: LeaderHeartbeat,
     3: Ack,
     4: VoteRequest,
     5: Vote,

@@ -10,11 +10,11 @@ from collections import deque
 from collections.abc import Callable
 
 from tq.broker.replication.messages import Message
-from tq.broker.replication.ports import Links
+from tq.broker.replication.ports import PeerSender
 
 
 class Outbox:
-    def __init__(self, links: Links) -> None:
+    def __init__(self, links: PeerSender) -> None:
         self._links = links
         self._held: dict[str, list[Message]] = {}
         self._committed: deque[tuple[int, Callable[[], None]]] = deque()

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from tq.broker.replication.library import NEVER, load_library
 from tq.broker.replication.log_view import Item, LogView
-from tq.broker.replication.ports import Chance, Monotonic, RaftTimes
+from tq.broker.replication.ports import Monotonic, RaftTimeouts, Rng
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 """The library's numbers of the roles."""
@@ -22,7 +22,7 @@ APPLY_ENTRIES_MAX = 256
 """Entries applied in one tick; the rest follow in the next, so that neither heartbeats nor the loop wait."""
 
 
-class Seam(Protocol):
+class LibraryCallbacks(Protocol):
     """What the overrides ask of the core."""
 
     may_stand: bool
@@ -37,10 +37,10 @@ class Seam(Protocol):
     def role_changed(self, old: int, new: int) -> None: ...
 
 
-class Overrides:
+class SyncObjOverrides:
     """Mixed in before the library's class."""
 
-    seam: Seam
+    seam: LibraryCallbacks
     view: LogView
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
@@ -82,7 +82,7 @@ class _Transport:
 
     ready = True
 
-    def __init__(self, seam: Seam) -> None:
+    def __init__(self, seam: LibraryCallbacks) -> None:
         self._seam = seam
         self.receive: Callable[[Any, dict[str, Any]], None] = _nobody
 
@@ -101,7 +101,7 @@ class _Transport:
     setOnUtilityMessageCallback = _ignore  # noqa: N815
 
 
-class Raft:
+class SyncObjAdapter:
     """One node's library object behind words of our own. What is said of `voters` never includes this node."""
 
     def __init__(
@@ -109,11 +109,11 @@ class Raft:
         node_id: str,
         voters: Iterable[str],
         view: LogView,
-        seam: Seam,
+        seam: LibraryCallbacks,
         *,
         clock: Monotonic,
-        chance: Chance,
-        times: RaftTimes,
+        chance: Rng,
+        times: RaftTimeouts,
         applied: int,
     ) -> None:
         """applied: the entry at which the state stands; it is committed, and on this node's disk."""
@@ -136,7 +136,7 @@ class Raft:
             logCompactionMinTime=NEVER,
             onStateChanged=seam.role_changed,
         )
-        kind: Any = type("HardenedSyncObj", (Overrides, library.SyncObj), {})
+        kind: Any = type("HardenedSyncObj", (SyncObjOverrides, library.SyncObj), {})
         self._raft = kind.__new__(kind)
         self._raft.seam = seam
         self._raft.view = view

@@ -12,15 +12,15 @@ from __future__ import annotations
 from tq.broker.replication.messages import APPEND_ENTRIES_MAX
 
 NEVER = -1e18
-PACED_ENTRIES = 16
+THROTTLED_ENTRIES_MIN = 16
 """A paced message brings at least so many."""
 ENTRIES_PER_SECOND = 1_000
 """What catching up aims at: the 20,000 entries that a log keeps take twenty seconds, or forty beside 500 new ones a
 second."""
-REST_SECONDS_MAX = 0.02
+PAUSE_SECONDS_MAX = 0.02
 
 
-class Pace:
+class CatchUpThrottle:
     """Of one peer. Times by the leader's clock."""
 
     __slots__ = ("_asked_at", "_growth", "_keeps_up", "_last_index", "rests_until")
@@ -39,7 +39,7 @@ class Pace:
 
         last_index: where the leader's log ends.
         """
-        entries = PACED_ENTRIES
+        entries = THROTTLED_ENTRIES_MIN
         if self._asked_at != NEVER:
             passed, written = now - self._asked_at, last_index - self._last_index
             entries = max(entries, int(passed * ENTRIES_PER_SECOND), 2 * written)
@@ -53,7 +53,7 @@ class Pace:
 
     def answered(self, now: float) -> None:
         if self._asked_at != NEVER and self._keeps_up:
-            self.rests_until = now + min(now - self._asked_at, REST_SECONDS_MAX)
+            self.rests_until = now + min(now - self._asked_at, PAUSE_SECONDS_MAX)
 
     def is_resting(self, now: float) -> bool:
         if now >= self.rests_until:

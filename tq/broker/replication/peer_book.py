@@ -21,7 +21,7 @@ NAME = "peers.json"
 PEERS_MAX = 1_000
 
 
-class PeerBook:
+class PeerDisks:
     def __init__(self, directory: Path, *, is_spare: bool = False) -> None:
         """is_spare: what is in it stands in the log, too; then a damaged one is begun anew. Raises StoreDamaged."""
         self._path = directory / NAME
@@ -51,7 +51,7 @@ class PeerBook:
         if known == disk:
             return
         if known is not None:
-            raise other_disk(node_id)
+            raise disk_mismatch_error(node_id)
         if len(self._known) >= PEERS_MAX:
             raise AuthenticationFailed(f"{PEERS_MAX} nodes were seen already; {node_id} is one too many")
         self._known[node_id] = disk
@@ -75,7 +75,7 @@ class PeerBook:
         write_durably(self._path, json.dumps(document, indent=2).encode() + b"\n")
 
 
-def other_disk(node_id: str) -> AuthenticationFailed:
+def disk_mismatch_error(node_id: str) -> AuthenticationFailed:
     """Nobody can tell from here which of the three it is."""
     return AuthenticationFailed(
         f"{node_id} came with another data directory than before. If its own is lost, a leader lets it in again as an "

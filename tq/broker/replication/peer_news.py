@@ -30,12 +30,12 @@ class _Topic:
         self.withheld = 0
 
 
-class PeerNews:
+class PeerLogLimiter:
     def __init__(self, clock: Monotonic) -> None:
         self._clock = clock
         self._topics: dict[tuple[str, str], _Topic] = {}
 
-    def note(self, event: str, peer: str, text: str, /, **fields: object) -> None:
+    def info(self, event: str, peer: str, text: str, /, **fields: object) -> None:
         """At level info."""
         self._tell(_log.info, event, peer, text, fields, LINES_MAX)
 

@@ -18,7 +18,7 @@ class PeerSecurity:
     client: ssl.SSLContext | None = None
 
 
-def security_of(raft: RaftSection) -> PeerSecurity:
+def load_peer_security(raft: RaftSection) -> PeerSecurity:
     """Raises Unsupported when there is nothing by which nodes could know each other, OSError for unreadable files."""
     if not raft.tls_cert or not raft.tls_key or not raft.tls_ca:
         if not raft.secret:
@@ -35,10 +35,10 @@ def security_of(raft: RaftSection) -> PeerSecurity:
     return PeerSecurity(raft.secret or "", server, client)
 
 
-def renew(security: PeerSecurity, raft: RaftSection) -> None:
+def reload_peer_certificates(security: PeerSecurity, raft: RaftSection) -> None:
     """Read the files again; connections that stand go on. Raises OSError; then nothing has changed. An authority that is no
     longer in its file is believed until the next start."""
-    security_of(raft)
+    load_peer_security(raft)
     for context in (security.server, security.client):
         if context is not None:
             _load(context, raft)

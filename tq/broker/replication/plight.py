@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from tq.broker.replication.membership import Configuration
 
 
-def plight(
+def diagnose_no_leader(
     configuration: Configuration,
     node: str,
     *,
@@ -25,7 +25,9 @@ def plight(
     voters = configuration.voters
     needed = len(voters) // 2 + 1
     is_shut_out = holds_nothing and bool(refusals)
-    away = [peer for peer in configuration.voters_but(node) if peer not in connected and peer not in refusals]
+    away = [
+        peer for peer in configuration.voters_except(node) if peer not in connected and peer not in refusals
+    ]
     # Whatever the reason of a refusal, the two do not vote for each other; who is shut out votes for nobody.
     helpless = {node} if is_shut_out else set(refusals)
     if away and len(set(voters) - set(away) - helpless) < needed:

@@ -23,30 +23,30 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from tq.broker.replication.messages import Message
-from tq.broker.replication.records import Entry, Link
+from tq.broker.replication.records import Entry, EntryId
 from tq.errors import TqError
 
 Monotonic = Callable[[], float]
 """Seconds that never go back."""
-Chance = Callable[[], float]
+Rng = Callable[[], float]
 """The next random number, 0 <= n < 1."""
 
 
-class Behind(NamedTuple):
+class LogSlice(NamedTuple):
     """Entries of the log behind one that is held, each (term, data)."""
 
-    previous: Link
+    previous: EntryId
     entries: tuple[tuple[int, bytes], ...]
 
 
-Fetch = Callable[[int, int, Callable[[Behind | None], None]], None]
+Fetch = Callable[[int, int, Callable[[LogSlice | None], None]], None]
 """fetch(previous, entries_max, done): read what is behind entry `previous` where it takes its time; done gets it on the
 core's thread, at any later moment or at once, None when it is no longer held."""
-Answered = Callable[[int | TqError], None]
+OnDone = Callable[[int | TqError], None]
 """Told the index when it happened, or the error whose `outcome` says what became of it."""
 
 
-class Links(Protocol):
+class PeerSender(Protocol):
     """The way to the peers. Frames on one connection arrive in order or not at all.
 
     The owner tells the core of each connection with `connected(peer, epoch, shown)`, hands it frames with
@@ -66,12 +66,12 @@ class RaftJournal(Protocol):
     """
 
     @property
-    def base(self) -> Link:
+    def base(self) -> EntryId:
         """The last entry that is no longer held; index 0 when nothing was ever trimmed."""
         ...
 
     @property
-    def last(self) -> Link:
+    def last(self) -> EntryId:
         """The last entry, or base when none is held."""
         ...
 
@@ -93,7 +93,7 @@ class RaftJournal(Protocol):
 
     def set_members(self, members: bytes) -> None: ...
 
-    def controls(self) -> list[tuple[int, bytes]]:
+    def control_entries(self) -> list[tuple[int, bytes]]:
         """(index, data) of the entries held that begin with records.CONTROL, as of opening, in order."""
         ...
 
@@ -103,7 +103,7 @@ class RaftJournal(Protocol):
 
     def trim(self, upto: int) -> None: ...
 
-    def reset(self, base: Link) -> None: ...
+    def reset(self, base: EntryId) -> None: ...
 
     def set_term(self, term: int, voted_for: str) -> None: ...
 
@@ -111,15 +111,15 @@ class RaftJournal(Protocol):
 
     def entry(self, index: int) -> Entry: ...
 
-    def link(self, index: int) -> Link:
+    def entry_id(self, index: int) -> EntryId:
         """Of an entry that is held, or of base."""
         ...
 
-    def is_near(self, index: int) -> bool:
+    def is_cached(self, index: int) -> bool:
         """Whether `entry` gives this one without reading the disk; then all younger ones, too."""
         ...
 
-    def read_behind(self, previous: int, *, entries_max: int, bytes_max: int) -> Behind | None:
+    def read_after(self, previous: int, *, entries_max: int, bytes_max: int) -> LogSlice | None:
         """Entries behind `previous`, as many as fit and at least one if there is one; None when it is not held.
 
         May read the disk, and on any thread that no sync runs on meanwhile.
@@ -134,7 +134,7 @@ class SnapshotInfo(NamedTuple):
     they are equal.
     """
 
-    link: Link
+    entry_id: EntryId
     size: int
     digest: bytes
     members: bytes
@@ -180,7 +180,7 @@ class Snapshots(Protocol):
 
 
 @dataclass(frozen=True)
-class RaftTimes:
+class RaftTimeouts:
     """All in seconds.
 
     election_min, election_max: silence of the leader after which a node stands, drawn anew each time; a leader that
@@ -194,7 +194,7 @@ class RaftTimes:
     proposal: float = 5.0
 
 
-class Status(NamedTuple):
+class RaftStatus(NamedTuple):
     """For people and metrics. match: what each peer is known to hold; empty unless leading."""
 
     role: str
@@ -207,7 +207,7 @@ class Status(NamedTuple):
     match: dict[str, int]
 
 
-class Listener(Protocol):
+class RaftListener(Protocol):
     """The owner's ears."""
 
     def on_commit(self, index: int, data: bytes) -> None:
@@ -218,7 +218,7 @@ class Listener(Protocol):
         """
         ...
 
-    def on_installed(self, link: Link) -> None:
+    def on_installed(self, link: EntryId) -> None:
         """The state was replaced by a snapshot that ends with this entry; `on_commit` goes on behind it."""
         ...
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tq.broker.replication.ports import Answered
+from tq.broker.replication.ports import OnDone
 from tq.errors import BrokerUnavailable, OutcomeUnknown
 
 PROPOSALS_MAX = 64
@@ -21,10 +21,10 @@ class _Proposal(NamedTuple):
     term: int
     data: bytes
     deadline: float
-    done: Answered
+    done: OnDone
 
 
-class Proposals:
+class PendingProposals:
     def __init__(self) -> None:
         self._waiting: dict[int, _Proposal] = {}
 
@@ -32,7 +32,7 @@ class Proposals:
     def is_full(self) -> bool:
         return len(self._waiting) >= PROPOSALS_MAX
 
-    def add(self, index: int, term: int, data: bytes, deadline: float, done: Answered) -> None:
+    def add(self, index: int, term: int, data: bytes, deadline: float, done: OnDone) -> None:
         """An entry of this node was added to its log at `index`."""
         self._end(
             index, OutcomeUnknown(f"entry {index} gave way to one of a later term, and may still come back")
@@ -59,7 +59,7 @@ class Proposals:
         for index in [index for index in self._waiting if index <= upto]:
             self._end(index, OutcomeUnknown("the leader changed while the entry was on its way"))
 
-    def hurry(self, deadline: float) -> None:
+    def shorten_deadlines(self, deadline: float) -> None:
         """This node leads no more: wait no longer than this for the next leader to settle what was under way."""
         for index, waiting in self._waiting.items():
             self._waiting[index] = waiting._replace(deadline=min(waiting.deadline, deadline))

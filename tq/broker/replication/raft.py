@@ -13,30 +13,38 @@ from functools import partial
 from typing import NamedTuple
 
 from tq.broker.measures import LogMeasures
-from tq.broker.replication.alarm import Alarm
+from tq.broker.replication.alarm import DeadlineTimer
 from tq.broker.replication.core import RaftCore
-from tq.broker.replication.disk import Disk, done_on
-from tq.broker.replication.disk_watch import DiskWatch
+from tq.broker.replication.disk import Disk, run_on_disk
+from tq.broker.replication.disk_watch import SyncWatchdog
 from tq.broker.replication.journal import Journal
-from tq.broker.replication.local import WITNESS_SYNC_SECONDS
+from tq.broker.replication.local import MARKER_SYNC_SECONDS
 from tq.broker.replication.log import OnCommit, OnFatal
-from tq.broker.replication.lookout import Lookout
+from tq.broker.replication.lookout import ChangeNotifier
 from tq.broker.replication.membership import Configuration
 from tq.broker.replication.messages import APPEND_BYTES_MAX, Message
-from tq.broker.replication.ports import Behind, Chance, Links, Monotonic, RaftTimes, Snapshots, Status
-from tq.broker.replication.records import Link
-from tq.broker.replication.redirect import Redirect
-from tq.broker.replication.trust import FAMILIAR, Shown
+from tq.broker.replication.ports import (
+    LogSlice,
+    Monotonic,
+    PeerSender,
+    RaftStatus,
+    RaftTimeouts,
+    Rng,
+    Snapshots,
+)
+from tq.broker.replication.records import EntryId
+from tq.broker.replication.redirect import LeaderRedirect
+from tq.broker.replication.trust import KNOWN_PEER, PeerIdentity
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 from tq.logs import get_logger
 
 _log = get_logger("raft")
 
 
-DISK_IS_LATE = "this node's disk does not answer: another node leads, or will soon"
+DISK_STALLED = "this node's disk does not answer: another node leads, or will soon"
 
 
-class Identity(NamedTuple):
+class NodeIdentity(NamedTuple):
     """Who this node is, and what to begin with when its journal knows no configuration.
 
     disk: uuid and generation of its data directory, as its peers are shown them.
@@ -52,22 +60,22 @@ class RaftLog:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: NodeIdentity,
         journal: Journal,
         disk: Disk,
-        links: Links,
+        links: PeerSender,
         snapshots: Snapshots,
         on_fatal: OnFatal,
         *,
         clock: Monotonic,
-        chance: Chance,
-        times: RaftTimes,
+        chance: Rng,
+        times: RaftTimeouts,
         address_of: Callable[[str], str],
         on_role: Callable[[str, str, int], None],
         on_lead: Callable[[bool], None],
-        on_installed: Callable[[Link], None],
+        on_installed: Callable[[EntryId], None],
         on_members: Callable[[Configuration], None] | None = None,
-        installed: tuple[Link, bytes] | None = None,
+        installed: tuple[EntryId, bytes] | None = None,
     ) -> None:
         """address_of: node id -> where its clients go, empty = not known. on_role, on_installed: see `ports.Listener`.
         on_lead: proposals are taken from now on, or no more. on_members: told of each configuration that comes into
@@ -80,9 +88,9 @@ class RaftLog:
         self._disk = disk
         self._on_fatal = on_fatal
         self._clock = clock
-        self._redirect = Redirect(address_of)
+        self._redirect = LeaderRedirect(address_of)
         self._on_role = on_role
-        self._lookout = Lookout(identity.configuration, on_lead=on_lead, on_members=on_members)
+        self._lookout = ChangeNotifier(identity.configuration, on_lead=on_lead, on_members=on_members)
         self._on_installed = on_installed
         link, members = installed if installed is not None else (None, b"")
         self._make_core = partial(
@@ -109,11 +117,11 @@ class RaftLog:
         self._started: Future[None] | None = None
         self._replayed_at = 0
         self._is_alone = False
-        self._alarm: Alarm
+        self._alarm: DeadlineTimer
         self._witness_timer: TimerHandle | None = None
         self._wakes_up = False
         self._is_driving = False
-        self._watch = DiskWatch(clock, times)
+        self._watch = SyncWatchdog(clock, times)
         self._refusal = "the log is not started"
 
     # ------------------------------------------------------------ the port
@@ -138,7 +146,7 @@ class RaftLog:
         return self._core.leader if self._core is not None else ""
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RaftStatus:
         assert self._core is not None, "start the log before asking it"
         return self._core.status
 
@@ -160,7 +168,7 @@ class RaftLog:
         A cluster of one leads when this returns.
         """
         self._loop = get_running_loop()
-        self._alarm = Alarm(self._loop, self._clock, self._drive)
+        self._alarm = DeadlineTimer(self._loop, self._clock, self._drive)
         self._on_commit = on_commit
         self._core = self._make_core(applied=after)
         self._refusal = ""
@@ -179,7 +187,7 @@ class RaftLog:
         assert self._in_flight is None, "one entry may be in flight at a time"
         future: Future[int] = self._loop.create_future()
         if self._refusal or self._watch.is_late or self._core is None:
-            future.set_exception(BrokerUnavailable(self._refusal or DISK_IS_LATE))
+            future.set_exception(BrokerUnavailable(self._refusal or DISK_STALLED))
             return future
         self._in_flight, self._in_flight_data = future, data
         self._core.propose(data, lambda outcome: self._ended(future, outcome))
@@ -204,7 +212,7 @@ class RaftLog:
             if timer is not None:
                 timer.cancel()
         core.close()
-        await done_on(self._disk, self._journal.sync)
+        await run_on_disk(self._disk, self._journal.sync)
 
     # ------------------------------------------------------------ beyond the port
 
@@ -242,7 +250,7 @@ class RaftLog:
         """What those are told who wanted the leader."""
         return self._redirect.not_leader("" if self.leader == self._identity.node_id else self.leader)
 
-    def connected(self, peer: str, epoch: int, shown: Shown = FAMILIAR) -> None:
+    def connected(self, peer: str, epoch: int, shown: PeerIdentity = KNOWN_PEER) -> None:
         if self._core is not None:
             self._core.connected(peer, epoch, shown)
             self.wake_up()
@@ -279,7 +287,7 @@ class RaftLog:
             self._in_flight, self._in_flight_data = None, b""
         self._on_commit(index, data)
 
-    def on_installed(self, link: Link) -> None:
+    def on_installed(self, link: EntryId) -> None:
         self._on_installed(link)
 
     def on_role(self, role: str, leader: str, term: int) -> None:
@@ -313,18 +321,18 @@ class RaftLog:
         finally:
             self._is_driving = False
         self._look_at_start()
-        self._lookout.look(leads=self.is_leader, members=self.configuration)
+        self._lookout.update(leads=self.is_leader, members=self.configuration)
 
     def _look_at_disk(self, core: RaftCore) -> None:
         """While it syncs. See `disk_watch`; a node without peers can only wait."""
         if self._clock() < self._watch.due:
-            self._alarm.set(min(core.beat(), self._watch.due))
-        elif not self._watch.is_late and self.configuration.voters_but(self._identity.node_id):
+            self._alarm.set(min(core.send_heartbeats(), self._watch.due))
+        elif not self._watch.is_late and self.configuration.voters_except(self._identity.node_id):
             self._watch.is_late = True
-            _log.error("disk_late", f"{DISK_IS_LATE}; look at the disk")
+            _log.error("disk_late", f"{DISK_STALLED}; look at the disk")
             if self._in_flight is not None:
-                self._ended(self._in_flight, OutcomeUnknown(DISK_IS_LATE))
-            self._lookout.look(leads=False, members=self.configuration)
+                self._ended(self._in_flight, OutcomeUnknown(DISK_STALLED))
+            self._lookout.update(leads=False, members=self.configuration)
 
     def _synced(self, result: object) -> None:
         """On the loop: the disk has everything that the last step changed, or failed to take it."""
@@ -365,8 +373,8 @@ class RaftLog:
         """What the journal remembers beside its database survives a loss of power up to a second old."""
         assert self._loop is not None
         if self._core is not None:
-            self._disk.run(self._journal.sync_witness)
-            self._witness_timer = self._loop.call_later(WITNESS_SYNC_SECONDS, self._sync_witness)
+            self._disk.run(self._journal.flush_sync_marker)
+            self._witness_timer = self._loop.call_later(MARKER_SYNC_SECONDS, self._sync_witness)
 
     # ------------------------------------------------------------ inside
 
@@ -375,13 +383,13 @@ class RaftLog:
             self._in_flight, self._in_flight_data = None, b""
         self._redirect.settle(future, outcome)
 
-    def _fetch(self, previous: int, entries_max: int, done: Callable[[Behind | None], None]) -> None:
+    def _fetch(self, previous: int, entries_max: int, done: Callable[[LogSlice | None], None]) -> None:
         """For a follower that is behind what is in memory: the loop waits for no disk."""
 
-        def read() -> Behind | None:
-            return self._journal.read_behind(previous, entries_max=entries_max, bytes_max=APPEND_BYTES_MAX)
+        def read() -> LogSlice | None:
+            return self._journal.read_after(previous, entries_max=entries_max, bytes_max=APPEND_BYTES_MAX)
 
-        def found(result: Behind | None | Exception) -> None:
+        def found(result: LogSlice | None | Exception) -> None:
             if isinstance(result, Exception):
                 self._fail(result)
             elif self._core is not None:
@@ -392,7 +400,7 @@ class RaftLog:
 
     async def _ask(self, ask: Callable[[RaftCore, Callable[[int | TqError], None]], None]) -> int:
         if self._core is None or self._loop is None or self._watch.is_late:
-            raise BrokerUnavailable(self._refusal or DISK_IS_LATE)
+            raise BrokerUnavailable(self._refusal or DISK_STALLED)
         future: Future[int] = self._loop.create_future()
 
         ask(self._core, lambda outcome: self._redirect.settle(future, outcome))

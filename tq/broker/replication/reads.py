@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tq.broker.replication.ports import Answered
+from tq.broker.replication.ports import OnDone
 from tq.errors import BrokerUnavailable, TqError
 
 READS_MAX = 10_000
@@ -22,10 +22,10 @@ class _Read(NamedTuple):
     commit_index: int
     seq: int
     deadline: float
-    done: Answered
+    done: OnDone
 
 
-class Reads:
+class PendingReads:
     def __init__(self) -> None:
         self._waiting: list[_Read] = []
 
@@ -33,7 +33,7 @@ class Reads:
     def is_full(self) -> bool:
         return len(self._waiting) >= READS_MAX
 
-    def add(self, index: int, seq: int, deadline: float, done: Answered) -> None:
+    def add(self, index: int, seq: int, deadline: float, done: OnDone) -> None:
         self._waiting.append(_Read(index, seq, deadline, done))
 
     def confirm(self, majority_seq: int, applied: int) -> None:

@@ -27,7 +27,7 @@ _CRC = Struct(">I")
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class EntryId:
     """What the next entry must follow."""
 
     index: int
@@ -37,7 +37,7 @@ class Link:
 
 CONTROL = b"\xc1"
 """First byte of an entry that is the cluster's own: the one value that msgpack never begins with."""
-BEGINNING = Link(0, 0, 0)
+LOG_START = EntryId(0, 0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Entry:
     data: bytes
 
 
-class State(NamedTuple):
+class HardState(NamedTuple):
     """What a node must remember beside entries.
 
     version: goes up with every change. voted_for: node voted for in term, empty = nobody. base: the last entry
@@ -57,27 +57,27 @@ class State(NamedTuple):
     version: int = 0
     term: int = 0
     commit_index: int = 0
-    base: Link = BEGINNING
+    base: EntryId = LOG_START
     is_relaxed: bool = False
     voted_for: str = ""
 
 
-class Note(NamedTuple):
+class SyncPoint(NamedTuple):
     """How far the journal was synced: its last entry, and the version of its state."""
 
-    last: Link
+    last: EntryId
     version: int
 
 
-def pack_entry(previous: Link, term: int, data: bytes) -> tuple[Link, bytes]:
+def pack_entry(previous: EntryId, term: int, data: bytes) -> tuple[EntryId, bytes]:
     """(what the next entry must follow, record) of the entry that follows previous."""
     index = previous.index + 1
     body = _ENTRY.pack(previous.crc, index, term, previous.term)
     crc = zlib.crc32(data, zlib.crc32(body))
-    return Link(index, term, crc), b"".join((_CRC.pack(crc), body, data))
+    return EntryId(index, term, crc), b"".join((_CRC.pack(crc), body, data))
 
 
-def unpack_entry(record: bytes, previous: Link | None, index: int) -> tuple[Link, Entry]:
+def unpack_entry(record: bytes, previous: EntryId | None, index: int) -> tuple[EntryId, Entry]:
     """Raises StoreDamaged unless the record is whole, is entry `index`, and follows previous (None = not checked)."""
     if len(record) < _CRC.size + _ENTRY.size:
         raise StoreDamaged(f"entry {index} is {len(record)} bytes long, too short")
@@ -89,10 +89,10 @@ def unpack_entry(record: bytes, previous: Link | None, index: int) -> tuple[Link
         raise StoreDamaged(f"entry {found} stands where entry {index} should")
     if previous is not None and (previous.term, previous.crc) != (previous_term, previous_crc):
         raise StoreDamaged(f"entry {index} does not follow the entry before it")
-    return Link(index, term, crc), Entry(index, term, record[_CRC.size + _ENTRY.size :])
+    return EntryId(index, term, crc), Entry(index, term, record[_CRC.size + _ENTRY.size :])
 
 
-def walk(rows: Iterable[tuple[bytes, bytes]], base: Link) -> Iterator[tuple[Link, Entry]]:
+def verified_entries(rows: Iterable[tuple[bytes, bytes]], base: EntryId) -> Iterator[tuple[EntryId, Entry]]:
     """Every entry behind base with its link, verified. Raises StoreDamaged at a hole or a record that does not fit."""
     last = base
     for key, record in rows:
@@ -106,7 +106,7 @@ def entry_key(index: int) -> bytes:
     return index.to_bytes(_INDEX_BYTES, "big")
 
 
-def pack_state(state: State) -> bytes:
+def pack_state(state: HardState) -> bytes:
     base = state.base
     body = _STATE.pack(
         state.version, state.term, state.commit_index, base.index, base.term, base.crc, state.is_relaxed
@@ -115,14 +115,14 @@ def pack_state(state: State) -> bytes:
     return _CRC.pack(zlib.crc32(body)) + body
 
 
-def unpack_state(record: bytes) -> State:
+def unpack_state(record: bytes) -> HardState:
     """Raises StoreDamaged."""
     body = record[_CRC.size :]
     if len(body) < _STATE.size or _CRC.unpack_from(record)[0] != zlib.crc32(body):
         raise StoreDamaged("the record of term, vote and commit index does not match its checksum")
     version, term, commit_index, base_index, base_term, base_crc, is_relaxed = _STATE.unpack_from(body)
-    base = Link(base_index, base_term, base_crc)
-    return State(version, term, commit_index, base, is_relaxed, body[_STATE.size :].decode())
+    base = EntryId(base_index, base_term, base_crc)
+    return HardState(version, term, commit_index, base, is_relaxed, body[_STATE.size :].decode())
 
 
 def pack_members(members: bytes) -> bytes:
@@ -137,11 +137,11 @@ def unpack_members(record: bytes) -> bytes:
     return members
 
 
-def pack_note(note: Note) -> bytes:
+def pack_sync_point(note: SyncPoint) -> bytes:
     return _NOTE.pack(note.last.index, note.last.term, note.last.crc, note.version)
 
 
-def compare(note: Note, state: State, witnessed: Link, last: Link) -> None:
+def check_sync_point(note: SyncPoint, state: HardState, witnessed: EntryId, last: EntryId) -> None:
     """Raise StoreDamaged when the journal holds less than was synced.
 
     note: what the witness saw. witnessed: the link of the entry the note speaks of, as found now. The state's version
@@ -155,9 +155,9 @@ def compare(note: Note, state: State, witnessed: Link, last: Link) -> None:
         )
 
 
-def unpack_note(record: bytes) -> Note:
+def unpack_sync_point(record: bytes) -> SyncPoint:
     """The note of a journal that was never synced is empty, and reads as the beginning."""
     if not record:
-        return Note(BEGINNING, 0)
+        return SyncPoint(LOG_START, 0)
     index, term, crc, version = _NOTE.unpack(record)
-    return Note(Link(index, term, crc), version)
+    return SyncPoint(EntryId(index, term, crc), version)

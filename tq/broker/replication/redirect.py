@@ -8,7 +8,7 @@ from collections.abc import Callable
 from tq.errors import NotLeader, TqError
 
 
-class Redirect:
+class LeaderRedirect:
     def __init__(self, address_of: Callable[[str], str]) -> None:
         """address_of: node id -> where its clients go, empty = not known."""
         self._address_of = address_of

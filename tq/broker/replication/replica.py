@@ -12,7 +12,7 @@ from tq.broker.replication.membership import (
     unpack_configuration,
 )
 from tq.broker.replication.ports import RaftJournal
-from tq.broker.replication.records import Link
+from tq.broker.replication.records import EntryId
 from tq.errors import StoreDamaged, Unsupported
 
 
@@ -28,7 +28,7 @@ class Replica:
         configuration: Configuration,
         *,
         applied: int,
-        installed: Link | None,
+        installed: EntryId | None,
         installed_members: bytes,
         on_members: Callable[[], None],
     ) -> None:
@@ -44,7 +44,7 @@ class Replica:
         self.durable_index = journal.base.index if self.view.is_dirty else journal.last.index
         base = unpack_configuration(journal.members) if journal.members else None
         self.membership = Membership(base or configuration)
-        for index, data in journal.controls():
+        for index, data in journal.control_entries():
             self.membership.appended(index, data)
 
     def append(self, term: int, data: bytes) -> None:
@@ -66,7 +66,7 @@ class Replica:
         if base != before:
             self._rebase(base, self.membership.as_of(base))
 
-    def reset(self, base: Link, members: bytes) -> None:
+    def reset(self, base: EntryId, members: bytes) -> None:
         """The state was replaced by a snapshot that ends with `base`; the log goes on behind it."""
         self._journal.reset(base)
         self.view.is_dirty = True
@@ -74,11 +74,11 @@ class Replica:
         self.applied = base.index
 
     def _rebase(self, index: int, configuration: Configuration) -> None:
-        self.membership.based(index, configuration)
+        self.membership.rebase(index, configuration)
         self._journal.set_members(pack_configuration(configuration))
         self._on_members()
 
-    def _join(self, applied: int, installed: Link | None, members: bytes) -> None:
+    def _join(self, applied: int, installed: EntryId | None, members: bytes) -> None:
         """Make the log go on where the state stands.
 
         A crash between installing a snapshot and resetting the journal leaves a state that the log does not lead to.
@@ -93,7 +93,7 @@ class Replica:
                 "the others have a leader, empty this node's data directory instead: they teach it"
             )
         if installed is not None and installed.index >= journal.base.index:
-            is_held = installed.index <= journal.last.index and journal.link(installed.index) == installed
+            is_held = installed.index <= journal.last.index and journal.entry_id(installed.index) == installed
             if not is_held:
                 journal.reset(installed)
                 journal.set_members(members)

@@ -12,7 +12,7 @@ _log = get_logger("raft")
 
 SPARE_BYTES = 128 * 1024**2
 """Stays free: the log and the store of a node go on growing while it receives, by about as much."""
-REST_NS = 300 * 1_000_000_000
+BACKOFF_NS = 300 * 1_000_000_000
 """After each refusal the leader makes another snapshot, which reads its whole store; meanwhile it keeps its log."""
 
 FreeBytes = Callable[[Path], int]
@@ -22,7 +22,7 @@ def free_bytes_of(directory: Path) -> int:
     return shutil.disk_usage(directory).free
 
 
-class SnapshotRoom:
+class SnapshotSpace:
     def __init__(self, directory: Path, free_bytes: FreeBytes, elapsed_ns: Callable[[], int]) -> None:
         self._directory = directory
         self._free_bytes = free_bytes
@@ -49,8 +49,10 @@ class SnapshotRoom:
         )
 
     @property
-    def is_resting(self) -> bool:
+    def is_backing_off(self) -> bool:
         """One was refused a short time ago, and there still is no room for it."""
-        if self._needed and (self._elapsed_ns() - self._refused_ns >= REST_NS or self.suffices(self._needed)):
+        if self._needed and (
+            self._elapsed_ns() - self._refused_ns >= BACKOFF_NS or self.suffices(self._needed)
+        ):
             self._needed = 0
         return self._needed > 0

@@ -14,14 +14,14 @@ from tq.broker.replication.messages import (
     INDEX_MAX,
     Ack,
     Append,
-    Beat,
+    LeaderHeartbeat,
     Message,
 )
-from tq.broker.replication.pace import NEVER, Pace
-from tq.broker.replication.ports import Behind, Fetch, Monotonic, RaftJournal, RaftTimes
+from tq.broker.replication.pace import NEVER, CatchUpThrottle
+from tq.broker.replication.ports import Fetch, LogSlice, Monotonic, RaftJournal, RaftTimeouts
 
 
-class Progress:
+class PeerProgress:
     """One peer, as its leader knows it."""
 
     __slots__ = (
@@ -54,23 +54,23 @@ class Progress:
         self.heard_at = NEVER
         """When it last answered what was sent in this term, and since this process hung."""
         self.is_connected = is_connected
-        self.pace = Pace()
-        self.fetched: Behind | None = None
+        self.pace = CatchUpThrottle()
+        self.fetched: LogSlice | None = None
         """What comes next for it, read from the disk."""
         self.is_fetching = False
         self.is_short = False
         """It lost entries it had acknowledged in this term (ID3): its disk is not to be trusted, and gets no more."""
 
 
-class Sender:
+class Replicator:
     def __init__(
         self,
         journal: RaftJournal,
         send: Callable[[str, Message], None],
         *,
         clock: Monotonic,
-        times: RaftTimes,
-        send_snapshot: Callable[[str, Progress, int], bool],
+        times: RaftTimeouts,
+        send_snapshot: Callable[[str, PeerProgress, int], bool],
         fetch: Fetch,
     ) -> None:
         """fetch: see `ports.Fetch`; done is called within a step. send_snapshot: sends the next piece to a peer whose next entry is no longer held; False = nothing sent."""
@@ -81,7 +81,7 @@ class Sender:
         self._send_snapshot = send_snapshot
         self._fetch = fetch
         self._connected: set[str] = set()
-        self.peers: dict[str, Progress] = {}
+        self.peers: dict[str, PeerProgress] = {}
         self.seq = 0
         self._news_seq = 0
         """Answers to messages numbered lower say nothing of who is there now."""
@@ -104,8 +104,8 @@ class Sender:
             for peer, disk in sorted(peers.items())
         }
 
-    def _fresh(self, peer: str, disk: str) -> Progress:
-        return Progress(self._journal.last.index + 1, disk, is_connected=peer in self._connected)
+    def _fresh(self, peer: str, disk: str) -> PeerProgress:
+        return PeerProgress(self._journal.last.index + 1, disk, is_connected=peer in self._connected)
 
     def connected(self, peer: str) -> None:
         self._connected.add(peer)
@@ -129,7 +129,7 @@ class Sender:
             progress.pending = 0
             progress.pace.end()
 
-    def hung(self) -> None:
+    def on_stall(self) -> None:
         """This process stood still: the answers that came in meanwhile may be of peers that are gone."""
         self._news_seq = self.seq + 1
         for progress in self.peers.values():
@@ -168,7 +168,7 @@ class Sender:
             if is_sent:
                 progress.sent_at = now
 
-    def beat(self, term: int, commit: int) -> float:
+    def send_heartbeats(self, term: int, commit: int) -> float:
         """Heartbeats alone, to whom they are due; when the next ones are."""
         now, due = self._clock(), float("inf")
         for peer, progress in self.peers.items():
@@ -179,11 +179,11 @@ class Sender:
                 due = min(due, progress.sent_at + self._times.heartbeat)
         return due
 
-    def _beat(self, peer: str, progress: Progress, term: int, commit: int) -> None:
+    def _beat(self, peer: str, progress: PeerProgress, term: int, commit: int) -> None:
         self.seq += 1
-        self._send(peer, Beat(term, self.seq, min(commit, progress.match)))
+        self._send(peer, LeaderHeartbeat(term, self.seq, min(commit, progress.match)))
 
-    def _send_next(self, peer: str, progress: Progress, term: int, commit: int) -> bool:
+    def _send_next(self, peer: str, progress: PeerProgress, term: int, commit: int) -> bool:
         journal = self._journal
         previous_index = progress.next_index - 1
         if previous_index < journal.base.index:
@@ -205,14 +205,14 @@ class Sender:
         self._send(peer, Append(term, self.seq, previous.index, previous.term, previous.crc, commit, entries))
         return True
 
-    def _behind(self, progress: Progress, previous: int) -> Behind | None:
+    def _behind(self, progress: PeerProgress, previous: int) -> LogSlice | None:
         """What to send next, from memory or as it was fetched; None while it is being fetched."""
         journal = self._journal
         is_at_end = previous == journal.last.index
-        knows_previous = is_at_end or previous == journal.base.index or journal.is_near(previous)
-        if knows_previous and (is_at_end or journal.is_near(previous + 1)):
-            return Behind(
-                journal.link(previous), self._entries(previous + 1, self._entries_max(progress, previous))
+        knows_previous = is_at_end or previous == journal.base.index or journal.is_cached(previous)
+        if knows_previous and (is_at_end or journal.is_cached(previous + 1)):
+            return LogSlice(
+                journal.entry_id(previous), self._entries(previous + 1, self._entries_max(progress, previous))
             )
         behind, progress.fetched = progress.fetched, None
         if behind is not None and behind.previous.index == previous:
@@ -223,11 +223,11 @@ class Sender:
             self._fetch(previous, entries_max, lambda found: self._fetched(progress, found))
         return None
 
-    def _fetched(self, progress: Progress, found: Behind | None) -> None:
+    def _fetched(self, progress: PeerProgress, found: LogSlice | None) -> None:
         progress.is_fetching = False
         progress.fetched = found
 
-    def _entries_max(self, progress: Progress, previous: int) -> int:
+    def _entries_max(self, progress: PeerProgress, previous: int) -> int:
         now = self._clock()
         is_paced = (
             self._commit - previous > APPEND_ENTRIES_MAX and now - self._committed_at <= self._times.heartbeat
@@ -280,13 +280,13 @@ class Sender:
             progress.fence = self.seq + 1
         return False
 
-    def behind(self) -> set[str]:
+    def lagging_peers(self) -> set[str]:
         """Peers that lack entries which are not in memory any more."""
         journal = self._journal
         return {
             peer
             for peer, progress in self.peers.items()
-            if progress.match < journal.last.index and not journal.is_near(progress.match + 1)
+            if progress.match < journal.last.index and not journal.is_cached(progress.match + 1)
         }
 
     def majority_seq(self, voters: Iterable[str], node_id: str) -> int:
@@ -301,8 +301,8 @@ class Sender:
 def fetch_now(journal: RaftJournal) -> Fetch:
     """Reads where it is asked: for journals without a disk."""
 
-    def fetch(previous: int, entries_max: int, done: Callable[[Behind | None], None]) -> None:
-        done(journal.read_behind(previous, entries_max=entries_max, bytes_max=APPEND_BYTES_MAX))
+    def fetch(previous: int, entries_max: int, done: Callable[[LogSlice | None], None]) -> None:
+        done(journal.read_after(previous, entries_max=entries_max, bytes_max=APPEND_BYTES_MAX))
 
     return fetch
 

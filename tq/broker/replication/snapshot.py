@@ -30,8 +30,8 @@ import msgpack
 
 from tq.broker.measures import no_time
 from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import Link
-from tq.broker.replication.room import FreeBytes, SnapshotRoom, free_bytes_of
+from tq.broker.replication.records import EntryId
+from tq.broker.replication.room import FreeBytes, SnapshotSpace, free_bytes_of
 from tq.broker.rocksdb.files import sync_directory, write_durably
 from tq.errors import StoreDamaged
 from tq.logs import get_logger
@@ -48,7 +48,7 @@ _LENGTH_BYTES = 4
 Checkpointed = Callable[[int | Exception], None]
 
 
-class Piece(NamedTuple):
+class StreamSegment(NamedTuple):
     """Bytes of a stream: of a file, or (path None) the header. offset: where in the stream they begin."""
 
     path: Path | None
@@ -59,7 +59,7 @@ class Piece(NamedTuple):
 class _Made(NamedTuple):
     info: SnapshotInfo
     header: bytes
-    pieces: list[Piece]
+    pieces: list[StreamSegment]
 
 
 class StoreSnapshots:
@@ -71,7 +71,7 @@ class StoreSnapshots:
         loop: AbstractEventLoop,
         *,
         checkpoint: Callable[[str, Checkpointed], None],
-        link: Callable[[int], Link],
+        link: Callable[[int], EntryId],
         members: Callable[[int], bytes],
         restart: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
@@ -98,7 +98,7 @@ class StoreSnapshots:
         self._made_ns = 0
         self._is_making = False
         self._is_closed = False
-        self._room = SnapshotRoom(directory, free_bytes, elapsed_ns)
+        self._room = SnapshotSpace(directory, free_bytes, elapsed_ns)
         self._refused: SnapshotInfo | None = None
         shutil.rmtree(self._root / "made", ignore_errors=True)
         (self._root / "made").mkdir(parents=True)
@@ -159,7 +159,7 @@ class StoreSnapshots:
         held = _held(incoming, info)
         if not self._room.suffices(info.size - held):
             shutil.rmtree(incoming, ignore_errors=True)
-            self._room.refuse(info.link.index, info.size)
+            self._room.refuse(info.entry_id.index, info.size)
             self._refused = info
             return info.size
         self._refused = None
@@ -169,9 +169,9 @@ class StoreSnapshots:
         return held
 
     @property
-    def is_resting(self) -> bool:
+    def is_backing_off(self) -> bool:
         """There was no room for a snapshot a short time ago, and there still is none: no leader should be answered."""
-        return self._room.is_resting
+        return self._room.is_backing_off
 
     def write(self, info: SnapshotInfo, offset: int, data: bytes) -> None:
         with (self._root / "incoming" / "stream").open("ab") as file:
@@ -191,9 +191,9 @@ class StoreSnapshots:
             else:
                 _log.error(
                     "snapshot_damaged",
-                    f"the snapshot of entry {info.link.index} that was received does not match its digest, and is thrown "
+                    f"the snapshot of entry {info.entry_id.index} that was received does not match its digest, and is thrown "
                     "away; its sender makes another one: look at both disks",
-                    index=info.link.index,
+                    index=info.entry_id.index,
                 )
                 done(False)
                 self._wake_up()
@@ -225,12 +225,12 @@ class StoreSnapshots:
             self._thread.submit(job).add_done_callback(ended)
 
 
-def awaits_install(directory: Path) -> bool:
+def has_pending_install(directory: Path) -> bool:
     """Whether a received snapshot is to take the place of the store."""
     return (directory / NAME / "install.json").exists()
 
 
-def finish_install(directory: Path, free_bytes: FreeBytes = free_bytes_of) -> tuple[Link, bytes] | None:
+def finish_install(directory: Path, free_bytes: FreeBytes = free_bytes_of) -> tuple[EntryId, bytes] | None:
     """Put an unpacked snapshot in the place of the store, if one waits; (last entry, configuration) of the one
     installed last, None when none ever was. What is left of one that was not finished goes.
 
@@ -246,7 +246,7 @@ def finish_install(directory: Path, free_bytes: FreeBytes = free_bytes_of) -> tu
         (root / "install.json").unlink()
         sync_directory(root)
     installed = _read_info(root / "installed.json")
-    return (installed.link, installed.members) if installed is not None else None
+    return (installed.entry_id, installed.members) if installed is not None else None
 
 
 def _swap(directory: Path) -> None:
@@ -274,7 +274,7 @@ def _remove_remains(directory: Path, free_bytes: FreeBytes) -> None:
         info = _read_info(incoming / "info.json")
     except StoreDamaged:
         info = None
-    room = SnapshotRoom(directory, free_bytes, no_time)
+    room = SnapshotSpace(directory, free_bytes, no_time)
     if info is None or not room.suffices(info.size - _held(incoming, info)):
         shutil.rmtree(incoming, ignore_errors=True)
 
@@ -285,16 +285,16 @@ def _held(incoming: Path, info: SnapshotInfo) -> int:
     return min(stream.stat().st_size, info.size) if stream.exists() else 0
 
 
-def _describe(target: Path, link: Link, members: bytes) -> _Made:
+def _describe(target: Path, link: EntryId, members: bytes) -> _Made:
     """Read a checkpoint once, for its digest."""
     files = sorted(path for path in target.rglob("*") if path.is_file())
     names = [(str(path.relative_to(target)), path.stat().st_size) for path in files]
     listing = msgpack.packb(names)
     header = len(listing).to_bytes(_LENGTH_BYTES, "big") + listing
     digest = sha256(header)
-    pieces = [Piece(None, 0, len(header))]
+    pieces = [StreamSegment(None, 0, len(header))]
     for path, (_, size) in zip(files, names, strict=True):
-        pieces.append(Piece(path, pieces[-1].offset + pieces[-1].size, size))
+        pieces.append(StreamSegment(path, pieces[-1].offset + pieces[-1].size, size))
         with path.open("rb") as file:
             while block := file.read(BLOCK_BYTES):
                 digest.update(block)
@@ -355,7 +355,7 @@ def _cut_off(stream: BinaryIO, start: int, size: int, path: Path) -> None:
 
 
 def _pack_info(info: SnapshotInfo) -> bytes:
-    link = info.link
+    link = info.entry_id
     fields = [link.index, link.term, link.crc, info.size, info.digest.hex(), info.members.hex()]
     return json.dumps({"snapshot": fields, "crc32": zlib.crc32(repr(fields).encode())}).encode()
 
@@ -368,7 +368,7 @@ def _read_info(path: Path) -> SnapshotInfo | None:
         if document["crc32"] != zlib.crc32(repr(fields).encode()):
             raise ValueError("checksum")
         index, term, crc, size, digest, members = fields
-        return SnapshotInfo(Link(index, term, crc), size, bytes.fromhex(digest), bytes.fromhex(members))
+        return SnapshotInfo(EntryId(index, term, crc), size, bytes.fromhex(digest), bytes.fromhex(members))
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as error:

@@ -12,27 +12,27 @@ from asyncio import AbstractEventLoop, Task, TimerHandle
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
-from tq.broker.replication.membership import NODES_MAX, Configuration, Node
+from tq.broker.replication.membership import NODES_MAX, Configuration, MemberSpec
 from tq.broker.replication.raft import RaftLog
-from tq.config.values import ADDRESS, NODE_ID, Wrong
+from tq.config.values import ADDRESS, NODE_ID, InvalidSetting
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, TqError
 from tq.logs import get_logger
 
 _log = get_logger("raft")
 
-EVERY_ADDRESS = ("0.0.0.0", "[::]")
-LOOK_SECONDS = 0.25
+WILDCARD_HOSTS = ("0.0.0.0", "[::]")
+POLL_SECONDS = 0.25
 """How often a leader looks whether somebody has caught up, or has come back with another disk."""
 CHANGE_SECONDS = 10.0
 """How long a change may wait for the one before it, and for its own majority."""
 RETRY_SECONDS = 0.1
-STILL_SECONDS = 30.0
+STALL_SECONDS = 30.0
 """A node that is connected, lacks entries and takes none for so long is worth a line."""
 CATCHING_UP_MS = 500
 """When somebody who wants a node to lead that is behind may ask again."""
 
 
-class Steward:
+class Reconfigurator:
     """Works while this node leads; its methods raise NotLeader on any other."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Steward:
         self._task: Task[None] | None = None
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._timer = self._loop.call_later(POLL_SECONDS, self._look)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -69,7 +69,7 @@ class Steward:
         if self._task is not None:
             self._task.cancel()
 
-    def came_with(self, node: str, disk: str) -> None:
+    def on_disk_replaced(self, node: str, disk: str) -> None:
         """A node has proved that it is of this cluster, and has another data directory than it had."""
         self._strange[node] = disk
 
@@ -83,14 +83,14 @@ class Steward:
         _check_place(node, address)
         await self._check_move(node, address)
 
-        def add(known: dict[str, Node]) -> None:
+        def add(known: dict[str, MemberSpec]) -> None:
             if any(each.address == address for name, each in known.items() if name != node):
                 raise BadRequest(f"the address {address} is another node's already")
             before = known.get(node)
             if before is None and len(known) >= NODES_MAX:
                 raise BadRequest(f"a cluster has at most {NODES_MAX} nodes")
             if before is None:
-                known[node] = Node(address, votes=False, is_joining=votes)
+                known[node] = MemberSpec(address, votes=False, is_joining=votes)
             else:
                 keeps_voting = before.votes and votes
                 known[node] = before._replace(
@@ -132,7 +132,7 @@ class Steward:
         if target == self._node_id:
             return
         match = self._log.status.match
-        voters = self._log.configuration.voters_but(self._node_id)
+        voters = self._log.configuration.voters_except(self._node_id)
         others = list(filter(self._is_there, voters))
         if not voters:
             raise BadRequest(f"{self._node_id} is the only node that votes: nobody else can lead")
@@ -160,7 +160,7 @@ class Steward:
     # ------------------------------------------------------------ what is done unasked
 
     def _look(self) -> None:
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._timer = self._loop.call_later(POLL_SECONDS, self._look)
         if not self._log.is_leader:
             self._strange.clear()
             self._held.clear()
@@ -174,12 +174,12 @@ class Steward:
     def _look_who_stands_still(self) -> None:
         """One that lost entries it had acknowledged gets no more (ID3), and whoever put an old copy back must hear of it."""
         status, now = self._log.status, self._loop.time()
-        for node in self._log.configuration.nodes_but(self._node_id):
+        for node in self._log.configuration.nodes_except(self._node_id):
             held = status.match.get(node, 0)
             before, since = self._held.get(node, (-1, now))
             if held != before or held >= status.last_index or not self._is_there(node):
                 self._held[node] = (held, now)
-            elif now - since >= STILL_SECONDS:
+            elif now - since >= STALL_SECONDS:
                 self._held[node] = (held, now)
                 _log.warning(
                     "peer_stands_still",
@@ -189,7 +189,7 @@ class Steward:
                     peer=node,
                 )
 
-    def _readmission(self) -> Callable[[dict[str, Node]], object] | None:
+    def _readmission(self) -> Callable[[dict[str, MemberSpec]], object] | None:
         """A node of ours that is not here with its own disk, and was seen with another one."""
         strange, self._strange = self._strange, {}
         for node, disk in strange.items():
@@ -202,14 +202,14 @@ class Steward:
                 return partial(_begin_anew, node, disk)
         return None
 
-    def _promotion(self) -> Callable[[dict[str, Node]], object] | None:
+    def _promotion(self) -> Callable[[dict[str, MemberSpec]], object] | None:
         for node in self._log.configuration.joining:
             if self._is_connected(node) and self._log.has_caught_up(node):
                 _log.info("node_votes", f"{node} has caught up and votes from now on", peer=node)
                 return partial(_let_vote, node)
         return None
 
-    def _naming(self) -> Callable[[dict[str, Node]], object] | None:
+    def _naming(self) -> Callable[[dict[str, MemberSpec]], object] | None:
         """Disks that the log does not name yet: a node that begins anew must learn from it who is who, for whatever it
         sees first may have forgotten as much as itself."""
         configuration = self._log.configuration
@@ -217,22 +217,22 @@ class Steward:
         disks = {node: disk for node in unnamed if (disk := self._disk_of(node))}
         return partial(_name_disks, disks) if disks else None
 
-    async def _try(self, edit: Callable[[dict[str, Node]], object]) -> None:
+    async def _try(self, edit: Callable[[dict[str, MemberSpec]], object]) -> None:
         try:
             await self._change(edit)
         except TqError as error:
             _log.warning("membership_waits", f"the change of members is tried again: {error.text}")
 
-    async def _change(self, edit: Callable[[dict[str, Node]], object]) -> None:
+    async def _change(self, edit: Callable[[dict[str, MemberSpec]], object]) -> None:
         """Put an edited configuration through, after those before it. Raises what refused it."""
         deadline = self._loop.time() + CHANGE_SECONDS
         async with self._changes:
             while True:
                 if not self._log.is_leader:
                     raise self._log.not_leader()
-                known = self._log.configuration.known()
+                known = self._log.configuration.specs()
                 edit(known)
-                wanted = Configuration.made(known)
+                wanted = Configuration.from_specs(known)
                 if wanted == self._log.configuration and self._log.knows_members:
                     return
                 try:
@@ -247,22 +247,24 @@ class Steward:
                     return
 
 
-def _as_it_is(known: dict[str, Node]) -> None:
+def _as_it_is(known: dict[str, MemberSpec]) -> None:
     """The first leader puts what it was started with into the log: from then on no file changes who the members are."""
 
 
-def _begin_anew(node: str, disk: str, known: dict[str, Node]) -> None:
+def _begin_anew(node: str, disk: str, known: dict[str, MemberSpec]) -> None:
     before = known[node]
-    known[node] = Node(before.address, votes=False, is_joining=before.votes or before.is_joining, disk=disk)
+    known[node] = MemberSpec(
+        before.address, votes=False, is_joining=before.votes or before.is_joining, disk=disk
+    )
 
 
-def _name_disks(disks: Mapping[str, str], known: dict[str, Node]) -> None:
+def _name_disks(disks: Mapping[str, str], known: dict[str, MemberSpec]) -> None:
     for node, disk in disks.items():
         if node in known and not known[node].disk:
             known[node] = known[node]._replace(disk=disk)
 
 
-def _let_vote(node: str, known: dict[str, Node]) -> None:
+def _let_vote(node: str, known: dict[str, MemberSpec]) -> None:
     known[node] = known[node]._replace(votes=True, is_joining=False)
 
 
@@ -270,13 +272,13 @@ def _check_place(node: str, address: str) -> None:
     """The rules of the configuration file, for what would stand in it: else every start of a node would trip over it."""
     try:
         ADDRESS.read(address)
-    except Wrong as wrong:
+    except InvalidSetting as wrong:
         raise BadRequest(f"{wrong.text}: give host:port, as its peers reach it") from wrong
     host, _, port = address.rpartition(":")
-    if int(port) == 0 or host in EVERY_ADDRESS:
+    if int(port) == 0 or host in WILDCARD_HOSTS:
         raise BadRequest(f"{address!r} is not an address: give host:port, as its peers reach it")
     if node != address:  # which names a node where peers are a plain list
         try:
             NODE_ID.read(node)
-        except Wrong as wrong:
+        except InvalidSetting as wrong:
             raise BadRequest(f"the name {wrong.text}: {wrong.remedy}") from wrong

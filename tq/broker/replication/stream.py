@@ -12,8 +12,8 @@ from typing import Protocol, cast
 
 from tq.broker.replication.handshake import (
     HELLO_BYTES_MAX,
-    Hello,
-    Purpose,
+    ConnectionPurpose,
+    PeerHello,
     check_proof,
     pack_hello,
     prove,
@@ -34,18 +34,18 @@ USER_TIMEOUT_MS = 3_000
 """Sent data that nobody acknowledges for so long ends the stream: the peer's machine is gone."""
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """Whose streams they are: see `transport.PeerTransport`."""
 
     security: PeerSecurity
 
-    def hello(self, target: str, purpose: Purpose) -> Hello: ...
+    def hello(self, target: str, purpose: ConnectionPurpose) -> PeerHello: ...
 
-    def admit(self, stream: Stream) -> bool:
+    def admit(self, stream: PeerConnection) -> bool:
         """Whether a new connection may begin to prove itself."""
         ...
 
-    def check(self, hello: Hello) -> None:
+    def check(self, hello: PeerHello) -> None:
         """Raises AuthenticationFailed unless this hello is meant for us, from the disk its node always had."""
         ...
 
@@ -53,11 +53,11 @@ class Owner(Protocol):
         """What came over a stream was not believed. whom: the peer, or where the stranger is."""
         ...
 
-    def joined(self, stream: Stream, hello: Hello) -> int:
+    def joined(self, stream: PeerConnection, hello: PeerHello) -> int:
         """The stream is the peer's now; its epoch."""
         ...
 
-    def visited(self, hello: Hello) -> asyncio.Protocol:
+    def visited(self, hello: PeerHello) -> asyncio.Protocol:
         """Who takes a visit over. Raises TqError when nobody does."""
         ...
 
@@ -67,13 +67,13 @@ class Owner(Protocol):
         """More of a frame has come, and not the end of it."""
         ...
 
-    def left(self, stream: Stream, peer: str, epoch: int) -> None: ...
+    def left(self, stream: PeerConnection, peer: str, epoch: int) -> None: ...
 
 
-class Stream(asyncio.Protocol):
+class PeerConnection(asyncio.Protocol):
     """One connection."""
 
-    def __init__(self, owner: Owner, *, dials: str, visit: asyncio.Protocol | None = None) -> None:
+    def __init__(self, owner: ConnectionOwner, *, dials: str, visit: asyncio.Protocol | None = None) -> None:
         """dials: the node that was dialled; empty on the listening side. visit: takes the connection over once the
         handshake is through."""
         self._owner = owner
@@ -82,7 +82,7 @@ class Stream(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._own_hello = b""
-        self._peer_hello: tuple[Hello, bytes] | None = None
+        self._peer_hello: tuple[PeerHello, bytes] | None = None
         self.proven = ""
         """Who is at the other end, once it has proved that it is of this cluster."""
         self._peer = ""
@@ -114,9 +114,11 @@ class Stream(asyncio.Protocol):
             return
         _tune(transport.get_extra_info("socket"))
         loop = asyncio.get_running_loop()
-        self._deadline = loop.call_later(HANDSHAKE_SECONDS, self.cut)
+        self._deadline = loop.call_later(HANDSHAKE_SECONDS, self.abort)
         if self._dials:
-            self._say_hello(self._dials, Purpose.RAFT if self._visit is None else Purpose.VISIT)
+            self._say_hello(
+                self._dials, ConnectionPurpose.RAFT if self._visit is None else ConnectionPurpose.VISIT
+            )
 
     def give_up(self) -> None:
         """The dial was cut short: the connection may have been made already, and then nobody tells of its loss."""
@@ -149,7 +151,7 @@ class Stream(asyncio.Protocol):
             if self._is_told(error):
                 self.refuse(error.text)
             else:
-                self.cut()
+                self.abort()
             return
         if at:
             del buffer[:at]
@@ -167,7 +169,7 @@ class Stream(asyncio.Protocol):
     def _is_told(self, error: TqError) -> bool:
         """Only who has proved itself learns why it is not let in; a visit speaks another protocol."""
         is_visit = self._visit is not None or (
-            self._peer_hello is not None and self._peer_hello[0].purpose is Purpose.VISIT
+            self._peer_hello is not None and self._peer_hello[0].purpose is ConnectionPurpose.VISIT
         )
         return bool(self.proven) and isinstance(error, AuthenticationFailed) and not is_visit
 
@@ -178,9 +180,9 @@ class Stream(asyncio.Protocol):
         transport.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
         if transport.get_write_buffer_size() > OUT_BYTES_MAX:
             _log.warning("peer_stuck", f"{self._peer} does not read what it is sent", peer=self._peer)
-            self.cut()
+            self.abort()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 
@@ -192,7 +194,7 @@ class Stream(asyncio.Protocol):
         if self._deadline is not None:
             self._deadline.cancel()
         # One that does not read its last word would keep the stream for ever.
-        self._deadline = asyncio.get_running_loop().call_later(HANDSHAKE_SECONDS, self.cut)
+        self._deadline = asyncio.get_running_loop().call_later(HANDSHAKE_SECONDS, self.abort)
 
     def _frame(self, frame: bytes) -> None:
         if self._peer:
@@ -202,7 +204,7 @@ class Stream(asyncio.Protocol):
         else:
             self._hear_proof(frame)
 
-    def _say_hello(self, target: str, purpose: Purpose) -> None:
+    def _say_hello(self, target: str, purpose: ConnectionPurpose) -> None:
         self._own_hello = pack_hello(self._owner.hello(target, purpose))
         self.send(self._own_hello)
 
@@ -226,7 +228,7 @@ class Stream(asyncio.Protocol):
             check_proof(secret, "dialler", raw, self._own_hello, frame)
         self.proven = hello.node_id
         self._owner.check(hello)
-        if self._visit is not None or hello.purpose is Purpose.VISIT:
+        if self._visit is not None or hello.purpose is ConnectionPurpose.VISIT:
             self._hand_over(self._visit or self._owner.visited(hello))
             return
         self._peer = hello.node_id

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from tq.broker.replication.records import Link
+from tq.broker.replication.records import EntryId
 
 TAIL_ENTRIES_MAX = 1_024
 TAIL_BYTES_MAX = 4 * 1024**2
@@ -23,17 +23,17 @@ MARK_BYTES = 1024**2
 """How far apart the places for a cut are, at most."""
 
 
-class Tail:
+class EntryCache:
     """index -> (link, data), oldest first; at most TAIL_ENTRIES_MAX and TAIL_BYTES_MAX of what is durable."""
 
     def __init__(self) -> None:
-        self._held: dict[int, tuple[Link, bytes]] = {}
+        self._held: dict[int, tuple[EntryId, bytes]] = {}
         self._bytes = 0
 
-    def get(self, index: int) -> tuple[Link, bytes] | None:
+    def get(self, index: int) -> tuple[EntryId, bytes] | None:
         return self._held.get(index)
 
-    def add(self, link: Link, data: bytes, *, durable_index: int) -> None:
+    def add(self, link: EntryId, data: bytes, *, durable_index: int) -> None:
         """Hold one more, and let go of old ones up to durable_index; those above are nowhere else yet."""
         held = self._held
         held[link.index] = (link, data)
@@ -51,10 +51,10 @@ class Tail:
             self._bytes -= len(held[1]) if held is not None else 0
 
 
-class Mark(NamedTuple):
+class TrimMark(NamedTuple):
     """bytes_total: data appended up to and with this entry, counted from an arbitrary beginning."""
 
-    link: Link
+    link: EntryId
     bytes_total: int
 
 
@@ -62,13 +62,13 @@ class TrimMarks:
     """Where the journal can be cut without reading it: an entry now and then, with its link."""
 
     def __init__(self) -> None:
-        self._marks: deque[Mark] = deque()
-        self._base = Mark(Link(0, 0, 0), 0)
+        self._marks: deque[TrimMark] = deque()
+        self._base = TrimMark(EntryId(0, 0, 0), 0)
         self._last = self._base
 
-    def note(self, link: Link, data_bytes: int) -> None:
+    def note(self, link: EntryId, data_bytes: int) -> None:
         """One entry was added."""
-        self._last = Mark(link, self._last.bytes_total + data_bytes)
+        self._last = TrimMark(link, self._last.bytes_total + data_bytes)
         before = self._marks[-1] if self._marks else self._base
         if (
             link.index - before.link.index >= MARK_ENTRIES
@@ -76,18 +76,18 @@ class TrimMarks:
         ):
             self._marks.append(self._last)
 
-    def cut_from(self, last: Link) -> None:
+    def cut_from(self, last: EntryId) -> None:
         """Entries behind `last` are gone."""
         while self._marks and self._marks[-1].link.index > last.index:
             self._marks.pop()
         # How many bytes went is not known; counting them still only keeps a little less than the trailing window.
-        self._last = Mark(last, self._last.bytes_total)
+        self._last = TrimMark(last, self._last.bytes_total)
 
-    def reset(self, base: Link) -> None:
+    def reset(self, base: EntryId) -> None:
         self._marks.clear()
-        self._base = self._last = Mark(base, 0)
+        self._base = self._last = TrimMark(base, 0)
 
-    def take(self, upto: int) -> Link | None:
+    def take(self, upto: int) -> EntryId | None:
         """The last entry to trim away, at most `upto`; None when it is not worth it."""
         chosen = None
         for mark in self._marks:
@@ -105,6 +105,6 @@ class TrimMarks:
         self._base = chosen
         return chosen.link
 
-    def _is_worth_it(self, mark: Mark) -> bool:
+    def _is_worth_it(self, mark: TrimMark) -> bool:
         entries = mark.link.index - self._base.link.index
         return entries >= TRIM_ENTRIES_MIN or mark.bytes_total - self._base.bytes_total >= TRIM_BYTES_MIN

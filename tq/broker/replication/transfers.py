@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from tq.broker.replication.messages import CHUNK_BYTES_MAX, Message, SnapshotAck, SnapshotChunk
 from tq.broker.replication.outbox import Outbox
 from tq.broker.replication.ports import Monotonic, RaftJournal, SnapshotInfo, Snapshots
-from tq.broker.replication.records import Link
+from tq.broker.replication.records import EntryId
 
 UNKNOWN = -1
 KEPT_SECONDS = 1_800.0
@@ -97,7 +97,7 @@ class SnapshotSender:
                 # It was replaced by a newer one meanwhile; the next call begins with that.
                 transfer.info = None
                 return False
-        link = info.link
+        link = info.entry_id
         self._send(
             peer,
             SnapshotChunk(
@@ -118,14 +118,14 @@ class SnapshotSender:
     def _choose(self, transfer: _Transfer) -> SnapshotInfo | None:
         """The newest snapshot, if the log goes on from it."""
         newest = self._snapshots.newest()
-        if newest is None or newest.link.index < self._journal.base.index:
+        if newest is None or newest.entry_id.index < self._journal.base.index:
             return None
-        transfer.info, transfer.kept, transfer.offset = newest, newest.link.index, UNKNOWN
+        transfer.info, transfer.kept, transfer.offset = newest, newest.entry_id.index, UNKNOWN
         return newest
 
     def on_ack(self, peer: str, ack: SnapshotAck) -> None:
         transfer = self._transfers.get(peer)
-        if transfer is None or transfer.info is None or transfer.info.link.index != ack.last_index:
+        if transfer is None or transfer.info is None or transfer.info.entry_id.index != ack.last_index:
             return
         size = transfer.info.size
         if transfer.offset >= size and ack.offset == 0:
@@ -163,7 +163,7 @@ class SnapshotReceiver:
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Keep a piece of a snapshot that is wanted: its last entry is above everything committed here."""
         info = SnapshotInfo(
-            Link(chunk.last_index, chunk.last_term, chunk.crc), chunk.size, chunk.digest, chunk.members
+            EntryId(chunk.last_index, chunk.last_term, chunk.crc), chunk.size, chunk.digest, chunk.members
         )
         self._seq = chunk.seq
         if not self.is_installing:
@@ -188,4 +188,4 @@ class SnapshotReceiver:
             self._answer(peer, info, 0)
 
     def _answer(self, peer: str, info: SnapshotInfo, offset: int) -> None:
-        self._outbox.hold(peer, SnapshotAck(self._term(), self._seq, info.link.index, offset))
+        self._outbox.hold(peer, SnapshotAck(self._term(), self._seq, info.entry_id.index, offset))

@@ -15,12 +15,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, Protocol
 
-from tq.broker.replication.handshake import NONCE_BYTES, Hello, Purpose
-from tq.broker.replication.late_beats import LateBeats
+from tq.broker.replication.handshake import NONCE_BYTES, ConnectionPurpose, PeerHello
+from tq.broker.replication.late_beats import HeartbeatRepeater
 from tq.broker.replication.messages import Message, Refusal, WallTime, pack_message, unpack_message
-from tq.broker.replication.peer_news import PeerNews
+from tq.broker.replication.peer_news import PeerLogLimiter
 from tq.broker.replication.peer_security import PeerSecurity
-from tq.broker.replication.stream import HANDSHAKE_SECONDS, Stream
+from tq.broker.replication.stream import HANDSHAKE_SECONDS, PeerConnection
 from tq.errors import AuthenticationFailed, BrokerUnavailable
 from tq.logs import get_logger
 
@@ -28,7 +28,7 @@ _log = get_logger("raft")
 
 REDIAL_SECONDS = (0.05, 1.0)
 """Pause before dialling again: the first, and the longest it grows to."""
-STREAMS_MAX = 64
+UNAUTHENTICATED_MAX = 64
 """Connections from outside that have not proved themselves yet; a port scan must not use up the descriptors, nor keep
 peers out: when there are more, the host that holds the most of them loses its oldest."""
 FIRST_DIAL_SECONDS = 0.2
@@ -36,11 +36,11 @@ FIRST_DIAL_SECONDS = 0.2
 forgotten everything must hear so before it elects anybody."""
 STEADY_SECONDS = 1.0
 """A stream that ended sooner was refused by the other side: it is dialled again as patiently as one that never was."""
-MISSED_SECONDS = 5.0
+UNREACHABLE_SECONDS = 5.0
 """A peer that cannot be reached for so long is worth a line; starts and restarts are not."""
 
 
-class Ears(Protocol):
+class TransportCallbacks(Protocol):
     """Who hears of streams and frames: see `ports.Links`."""
 
     def connected(self, peer: str, epoch: int, disk: str) -> None: ...
@@ -62,7 +62,7 @@ class PeerTransport:
         self,
         node_id: str,
         disk: tuple[str, int],
-        ears: Ears,
+        ears: TransportCallbacks,
         security: PeerSecurity,
         *,
         check_disk: Callable[[str, str], bool],
@@ -82,27 +82,27 @@ class PeerTransport:
         self._peers: dict[str, _Peer] = {}
         self._dialled: dict[str, str] = {}
         """Node -> where it was dialled last."""
-        self._streams: dict[str, Stream] = {}
-        self._strangers: dict[Stream, None] = {}
+        self._streams: dict[str, PeerConnection] = {}
+        self._strangers: dict[PeerConnection, None] = {}
         """From outside, the oldest first."""
-        self._open: set[Stream] = set()
-        self._late_beats = LateBeats(lambda: asyncio.get_running_loop().time())
+        self._open: set[PeerConnection] = set()
+        self._late_beats = HeartbeatRepeater(lambda: asyncio.get_running_loop().time())
         self._client_addresses: dict[str, str] = {}
         self._disks: dict[str, str] = {}
         self._believed: set[str] = set()
         self._epoch = 0
         self.refusals: dict[str, str] = {}
         """Peer -> why it does not let this node in, or is not let in; until it says anything else."""
-        self._news = PeerNews(lambda: asyncio.get_running_loop().time())
+        self._news = PeerLogLimiter(lambda: asyncio.get_running_loop().time())
         self._is_closed = False
-        self.on_visit: Callable[[str], asyncio.Protocol] | None = None
+        self.on_tunnel: Callable[[str], asyncio.Protocol] | None = None
         """Given the visitor's node id, who takes the connection over."""
 
     async def open(self, host: str, port: int) -> tuple[str, int]:
         """Listen; the bound address."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            lambda: Stream(self, dials=""),
+            lambda: PeerConnection(self, dials=""),
             host,
             port,
             ssl=self.security.server,
@@ -120,7 +120,7 @@ class PeerTransport:
             self._peers.pop(node).dialler.cancel()
             self._dialled.pop(node, None)
             if node not in wanted and (stream := self._streams.get(node)) is not None:
-                stream.cut()
+                stream.abort()
         for node, address in wanted.items():
             if node not in self._peers:
                 task = asyncio.get_running_loop().create_task(self._dial_for_ever(node, address))
@@ -160,7 +160,7 @@ class PeerTransport:
         if stream is not None:
             stream.send(pack_message(message))
 
-    async def visit(self, node: str, visitor: asyncio.Protocol) -> None:
+    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
         """Connect to a peer on behalf of `visitor`, who takes the connection over. Raises BrokerUnavailable."""
         peer = self._peers.get(node)
         if peer is None or self._is_closed:
@@ -204,7 +204,7 @@ class PeerTransport:
             self._server.close()
         streams = list(self._open)
         for stream in streams:
-            stream.cut()
+            stream.abort()
         await asyncio.gather(*(stream.ended() for stream in streams))
         if self._server is not None:
             await self._server.wait_closed()
@@ -239,14 +239,14 @@ class PeerTransport:
             pause = min(2 * pause, longest)
 
     def _missed(self, node: str, address: str, reason: str, seconds: float) -> None:
-        if seconds >= MISSED_SECONDS:
+        if seconds >= UNREACHABLE_SECONDS:
             text = f"{node} at {address} cannot be reached for {seconds:.0f} s: {reason}"
             self._news.warn("peer_unreachable", node, text, lines_max=1, peer=node)
 
-    async def _dial(self, node: str, address: str, visitor: asyncio.Protocol | None) -> Stream:
+    async def _dial(self, node: str, address: str, visitor: asyncio.Protocol | None) -> PeerConnection:
         """Raises OSError, ValueError for a host's name that cannot be one."""
         host, _, port = address.rpartition(":")
-        stream = Stream(self, dials=node, visit=visitor)
+        stream = PeerConnection(self, dials=node, visit=visitor)
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 await asyncio.get_running_loop().create_connection(
@@ -266,19 +266,19 @@ class PeerTransport:
 
     # ------------------------------------------------------------ for streams
 
-    def hello(self, target: str, purpose: Purpose) -> Hello:
+    def hello(self, target: str, purpose: ConnectionPurpose) -> PeerHello:
         uuid, generation = self._disk
         nonce = secrets.token_bytes(NONCE_BYTES)
-        return Hello(self.node_id, uuid, generation, target, self._client_address(), nonce, purpose)
+        return PeerHello(self.node_id, uuid, generation, target, self._client_address(), nonce, purpose)
 
-    def admit(self, stream: Stream) -> bool:
+    def admit(self, stream: PeerConnection) -> bool:
         """Whether a new connection may begin to prove itself."""
         self._open.add(stream)
         # One that was accepted just before the port was closed would keep the server waiting for it.
         if self._is_closed:
             return False
         if not stream.is_dialled:
-            if len(self._strangers) >= STREAMS_MAX:
+            if len(self._strangers) >= UNAUTHENTICATED_MAX:
                 self._make_room()
             self._strangers[stream] = None
         return True
@@ -290,12 +290,12 @@ class PeerTransport:
         self._news.warn(
             "port_crowded",
             greediest,
-            f"{STREAMS_MAX} connections have not proved themselves, {held[greediest]} of them from {greediest}: "
+            f"{UNAUTHENTICATED_MAX} connections have not proved themselves, {held[greediest]} of them from {greediest}: "
             "its oldest is let go",
             lines_max=1,
         )
         del self._strangers[oldest]
-        oldest.cut()
+        oldest.abort()
 
     def refused(self, whom: str, text: str) -> None:
         """What came over a stream was not believed. whom: the peer, or where the stranger is."""
@@ -303,7 +303,7 @@ class PeerTransport:
             self.refusals[whom] = f"{whom} is not let in: {text}"
         self._news.warn("peer_refused", whom, f"{whom}: {text}")
 
-    def check(self, hello: Hello) -> None:
+    def check(self, hello: PeerHello) -> None:
         """Raises AuthenticationFailed unless this hello is meant for us, from a disk that is let in: see `trust`."""
         if hello.target != self.node_id or hello.node_id == self.node_id:
             raise AuthenticationFailed(
@@ -311,19 +311,19 @@ class PeerTransport:
             )
         self._check_disk(hello.node_id, _disk_of(hello))
 
-    def joined(self, stream: Stream, hello: Hello) -> int:
+    def joined(self, stream: PeerConnection, hello: PeerHello) -> int:
         """The stream is the peer's now; its epoch."""
         peer = hello.node_id
         older = self._streams.pop(peer, None)
         if older is not None:
-            older.cut()
+            older.abort()
         self._strangers.pop(stream, None)
         self._epoch += 1
         self._streams[peer] = stream
         self._client_addresses[peer] = hello.client_address
         self._disks[peer] = disk = _disk_of(hello)
         self._take_in(peer, disk)
-        self._news.note("peer_connected", peer, f"{peer} is connected", peer=peer, epoch=self._epoch)
+        self._news.info("peer_connected", peer, f"{peer} is connected", peer=peer, epoch=self._epoch)
         self._ears.connected(peer, self._epoch, disk)
         return self._epoch
 
@@ -337,13 +337,13 @@ class PeerTransport:
                 "peer_unbelieved", f"{peer} is followed, and not counted before the log says who it is"
             )
 
-    def visited(self, hello: Hello) -> asyncio.Protocol:
+    def visited(self, hello: PeerHello) -> asyncio.Protocol:
         """Raises AuthenticationFailed for a node that is not among the peers, BrokerUnavailable when nobody is in."""
         if hello.node_id not in self._peers:
             raise AuthenticationFailed(f"{hello.node_id} is no node of this cluster")
-        if self.on_visit is None or self._is_closed:
+        if self.on_tunnel is None or self._is_closed:
             raise BrokerUnavailable("this node takes no visits now")
-        return self.on_visit(hello.node_id)
+        return self.on_tunnel(hello.node_id)
 
     def received(self, peer: str, epoch: int, frame: bytes) -> None:
         message = unpack_message(frame)
@@ -364,13 +364,13 @@ class PeerTransport:
         # By the words, not by the peer: they are repeated with every connection, and others are news.
         self._news.warn("refused_by_peer", told, told, lines_max=1, peer=peer)
 
-    def left(self, stream: Stream, peer: str, epoch: int) -> None:
+    def left(self, stream: PeerConnection, peer: str, epoch: int) -> None:
         self._open.discard(stream)
         self._strangers.pop(stream, None)
         if peer:
             if self._streams.get(peer) is stream:
                 del self._streams[peer]
-            self._news.note("peer_disconnected", peer, f"{peer} is disconnected", peer=peer, epoch=epoch)
+            self._news.info("peer_disconnected", peer, f"{peer} is disconnected", peer=peer, epoch=epoch)
             self._ears.disconnected(peer, epoch)
 
 
@@ -381,7 +381,7 @@ class _Knock(asyncio.Protocol):
         transport.close()
 
 
-def _disk_of(hello: Hello) -> str:
+def _disk_of(hello: PeerHello) -> str:
     return _named(hello.node_uuid, hello.generation)
 
 

@@ -30,7 +30,7 @@ from typing import NamedTuple
 from tq.broker.replication.membership import Configuration, Membership
 
 
-class Shown(NamedTuple):
+class PeerIdentity(NamedTuple):
     """What a peer proved when its stream began.
 
     disk: uuid and generation of its data directory. is_familiar: this node never saw it with another one.
@@ -40,17 +40,17 @@ class Shown(NamedTuple):
     is_familiar: bool = True
 
 
-FAMILIAR = Shown()
+KNOWN_PEER = PeerIdentity()
 """Of peers whose disks nobody asks for."""
 
 
-def believes(configuration: Configuration, peer: str, shown: Shown) -> bool:
+def believes(configuration: Configuration, peer: str, shown: PeerIdentity) -> bool:
     """Whether this is the disk that counts as the peer's: by the log, or, where that says nothing, as seen first."""
     known = configuration.disk(peer)
     return shown.disk == known if known else shown.is_familiar
 
 
-class Trust:
+class VoterIdentities:
     """What each peer proved, and for whom was vouched."""
 
     def __init__(self, membership: Membership, node_id: str, disk: str) -> None:
@@ -58,14 +58,14 @@ class Trust:
         self._membership = membership
         self._node_id = node_id
         self._disk = disk
-        self._shown: dict[str, Shown] = {}
+        self._shown: dict[str, PeerIdentity] = {}
         self._vouched: set[tuple[str, str]] = set()
 
-    def connected(self, peer: str, shown: Shown) -> None:
+    def connected(self, peer: str, shown: PeerIdentity) -> None:
         self._shown[peer] = shown
 
     def believes(self, peer: str) -> bool:
-        return believes(self._membership.current, peer, self._shown.get(peer, FAMILIAR))
+        return believes(self._membership.current, peer, self._shown.get(peer, KNOWN_PEER))
 
     def vouchers(self, leader: str, commit_index: int) -> dict[str, str]:
         """Node -> the disk that is its own for certain: of the leader, or, where there is none (empty), of all nodes."""
@@ -88,7 +88,7 @@ class Trust:
 
     def may_elect(self, peer: str) -> bool:
         """Whether this node, while it hears no leader, votes for a peer that its log does not call a voter."""
-        is_vouched_for = self.is_vouched_for(peer, self._shown.get(peer, FAMILIAR).disk)
+        is_vouched_for = self.is_vouched_for(peer, self._shown.get(peer, KNOWN_PEER).disk)
         learns = bool(self._membership.current.disks) and not self._judges()
         return self.believes(peer) or is_vouched_for or learns
 

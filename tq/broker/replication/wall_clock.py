@@ -18,9 +18,9 @@ TOLERANCE_MS = 1_000
 """A node that is off by less goes by its own clock: what comes over the network comes late."""
 FRESH_MS = 10_000
 """What a peer said longer ago does not count: it is gone, or hangs."""
-TELL_SECONDS = 2.0
+REPORT_SECONDS = 2.0
 """How often nodes tell each other."""
-DOUBT_MS = 3_000
+CONFIRM_MS = 3_000
 """Longer than from one word to the next. A peer that falls behind is believed once it has said so for this long, with no
 pause as long."""
 
@@ -38,16 +38,16 @@ class ClusterClock:
         """Peer -> since when its words are behind what counts of it."""
         self._is_off = False
 
-    def told(self, peer: str, now_ms: int) -> None:
+    def on_peer_time(self, peer: str, now_ms: int) -> None:
         """A peer says what time it is; a later word takes the place of an earlier one."""
         at_ms = self.monotonic_ms()
         ahead_ms = now_ms - at_ms
         before_ms, said_ms = self._heard.get(peer, (ahead_ms, at_ms))
         since_ms = self._doubted_ms.pop(peer, at_ms)
-        if at_ms - said_ms > DOUBT_MS:
+        if at_ms - said_ms > CONFIRM_MS:
             since_ms = at_ms
         # What waited behind something large, or while this process was stopped, comes late and makes the peer look behind.
-        if ahead_ms < before_ms - TOLERANCE_MS // 2 and at_ms - since_ms < DOUBT_MS:
+        if ahead_ms < before_ms - TOLERANCE_MS // 2 and at_ms - since_ms < CONFIRM_MS:
             ahead_ms, self._doubted_ms[peer] = before_ms, since_ms
         self._heard[peer] = (ahead_ms, at_ms)
         self._look()

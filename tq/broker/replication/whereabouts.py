@@ -12,7 +12,7 @@ from tq.logs import get_logger
 _log = get_logger("raft")
 
 
-class Whereabouts:
+class ConfiguredAddresses:
     def __init__(self, file: Configuration) -> None:
         self.by_file = {node: file.address(node) for node in file.nodes}
         """Node id -> host:port; this node's own, too."""

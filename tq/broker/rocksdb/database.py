@@ -21,11 +21,11 @@ from rocksdict import Cache, Checkpoint, ColumnFamily, Rdict, WriteBatch, WriteO
 
 from tq.broker.rocksdb import rows
 from tq.broker.rocksdb.files import has_database, manifest_number, manifest_path, sync_directory
-from tq.broker.rocksdb.inspection import OnVerified, inspect, unheard
-from tq.broker.rocksdb.opening import damaged, mapped, open_rdict
+from tq.broker.rocksdb.inspection import OnVerified, check_integrity, ignore_progress
+from tq.broker.rocksdb.opening import corruption_error, open_rdict, translate_error
 from tq.broker.rocksdb.options import Family
-from tq.broker.rocksdb.room import make_room
-from tq.broker.rocksdb.witness import Sighting, Witness, read_witness
+from tq.broker.rocksdb.room import preallocate_wal
+from tq.broker.rocksdb.witness import SyncMarker, SyncPosition, read_sync_marker
 from tq.errors import StoreDamaged
 
 Row: TypeAlias = tuple[bytes, bytes]
@@ -34,7 +34,7 @@ Row: TypeAlias = tuple[bytes, bytes]
 class Database:
     """An open database. `families` maps a name to what reads it, `handles` to what a batch writes to."""
 
-    def __init__(self, path: str, rdict: Rdict, families: Sequence[Family], witness: Witness) -> None:
+    def __init__(self, path: str, rdict: Rdict, families: Sequence[Family], witness: SyncMarker) -> None:
         self.path = path
         self._rdict = rdict
         self._witness = witness
@@ -57,7 +57,7 @@ class Database:
         *,
         create: bool,
         cache_bytes: int,
-        on_verified: OnVerified = unheard,
+        on_verified: OnVerified = ignore_progress,
     ) -> Database:
         """Open for reading and writing.
 
@@ -67,26 +67,26 @@ class Database:
         """
         cache = Cache(cache_bytes)
         if not create or _was_synced(path):
-            inspect(path, families, cache, on_verified=on_verified)
+            check_integrity(path, families, cache, on_verified=on_verified)
             create = False
         elif not has_database(path):
             os.makedirs(path, exist_ok=True)
-            Witness.create(path)
+            SyncMarker.create(path)
         try:
-            witness = Witness.open(path)
+            witness = SyncMarker.open(path)
             rdict = open_rdict(path, families, cache, create=create)
         except StoreDamaged as error:
-            raise damaged(error.text) from error
+            raise corruption_error(error.text) from error
         database = cls(path, rdict, families, witness)
         # Opening wrote a new manifest and dropped the logs it replayed: from here on the old one would be damage.
         database._testify(database.note)
-        database.sync_witness()
+        database.fsync_marker()
         return database
 
     @property
     def note(self) -> bytes:
         """What was noted at the last sync."""
-        return self._witness.sighting.note
+        return self._witness.position.note
 
     @property
     def failure(self) -> OSError | None:
@@ -97,13 +97,13 @@ class Database:
         try:
             return cast("bytes | None", family.get(key))
         except Exception as error:
-            raise mapped(error, self.path) from error
+            raise translate_error(error, self.path) from error
 
     def get_many(self, family: Rdict, keys: Sequence[bytes]) -> list[bytes | None]:
         try:
             return cast("list[bytes | None]", family.get(list(keys)))
         except Exception as error:
-            raise mapped(error, self.path) from error
+            raise translate_error(error, self.path) from error
 
     def scan(
         self, family: Rdict, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
@@ -113,7 +113,7 @@ class Database:
         try:
             yield from found(family, start, stop)
         except Exception as error:
-            raise mapped(error, self.path) from error
+            raise translate_error(error, self.path) from error
 
     def batch(self) -> WriteBatch:
         """An empty batch: `put(key, value, handle)`, `delete(key, handle)`, `delete_range(start, stop, handle)`."""
@@ -149,7 +149,7 @@ class Database:
             raise self._failed(error) from error
         self._testify(self.note if note is None else note)
 
-    def sync_witness(self) -> None:
+    def fsync_marker(self) -> None:
         """Make the witness survive a loss of power, too. Before this it survives the death of the process.
 
         To be called about once a second while there are writes.
@@ -162,10 +162,10 @@ class Database:
         except OSError as error:
             raise self._failed(error) from error
 
-    def make_room(self) -> None:
+    def preallocate_wal(self) -> None:
         """Let the syncs to come be quicker. Only for those who sync every write before the next; see `room`."""
         self._check_usable()
-        make_room(self.path)
+        preallocate_wal(self.path)
 
     def checkpoint(self, directory: str) -> None:
         """Make a copy that opens by itself; made beside and renamed, so that it is there whole or not at all."""
@@ -182,13 +182,13 @@ class Database:
                 family.flush()
             Checkpoint(self._rdict).create_checkpoint(beside)
         except Exception as error:
-            raise mapped(error, self.path) from error
-        Witness.create(beside)
-        witness = Witness.open(beside)
+            raise translate_error(error, self.path) from error
+        SyncMarker.create(beside)
+        witness = SyncMarker.open(beside)
         try:
             number = manifest_number(beside)
             size = manifest_path(beside, number).stat().st_size
-            witness.write(Sighting(self._rdict.latest_sequence_number(), number, size, self.note))
+            witness.write(SyncPosition(self._rdict.latest_sequence_number(), number, size, self.note))
             witness.fsync()
         finally:
             witness.close()
@@ -206,7 +206,7 @@ class Database:
         try:
             if self._failure is None:
                 self.sync()
-                self.sync_witness()
+                self.fsync_marker()
         finally:
             self.abandon()
 
@@ -223,12 +223,12 @@ class Database:
             self._rdict.close()
         except Exception as error:
             if self._failure is None:
-                raise mapped(error, self.path) from error
+                raise translate_error(error, self.path) from error
 
     def _testify(self, note: bytes) -> None:
         sequence = self._rdict.latest_sequence_number()
         try:
-            self._witness.write(Sighting(sequence, self._manifest, self._manifest_bytes, note))
+            self._witness.write(SyncPosition(sequence, self._manifest, self._manifest_bytes, note))
         except OSError as error:
             raise self._failed(error) from error
 
@@ -250,11 +250,11 @@ class Database:
 
     def _failed(self, error: Exception) -> OSError:
         """A write or sync that failed may be half on the disk, and is never tried again: refuse all that follow."""
-        found = mapped(error, self.path)
+        found = translate_error(error, self.path)
         self._failure = found if isinstance(found, OSError) else OSError(errno.EIO, str(found), self.path)
         return self._failure
 
 
 def _was_synced(path: str) -> bool:
     """Whether something was ever synced here: then there is something to lose, whatever the caller believes."""
-    return has_database(path) and read_witness(path)[1].sequence > 0
+    return has_database(path) and read_sync_marker(path)[1].sequence > 0

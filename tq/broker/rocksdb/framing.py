@@ -52,7 +52,7 @@ def records(path: Path) -> Iterator[Record]:
             if kind == _TORN:
                 return
             if is_inside != (kind in (_MIDDLE, _LAST)):
-                raise broken(path, start, "records run into each other")
+                raise corruption_at(path, start, "records run into each other")
             if not is_inside:
                 head = b""
             head += content[start : min(stop, start + HEAD_BYTES - len(head))]
@@ -110,7 +110,7 @@ def _is_right(content: mmap.mmap, start: int, stop: int) -> bool:
     return bool(checksum == masked_crc32c(content[start - 1 : stop]))
 
 
-def broken(path: Path, place: int, what: str) -> StoreDamaged:
+def corruption_at(path: Path, place: int, what: str) -> StoreDamaged:
     return StoreDamaged(f"{path} is damaged at byte {place}: {what}")
 
 
@@ -139,7 +139,7 @@ def _fragments(content: mmap.mmap, path: Path, place: int = 0) -> Iterator[tuple
         _, length, kind = _FRAGMENT.unpack_from(content, place)
         stop = start + length
         if kind in _RECYCLED_TYPES or (kind == _PADDING and length) or stop > place + room:
-            raise broken(path, place, f"a fragment of type {kind} and {length} bytes cannot be")
+            raise corruption_at(path, place, f"a fragment of type {kind} and {length} bytes cannot be")
         if stop > size:
             yield _TORN, start, size
             return

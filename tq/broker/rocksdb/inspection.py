@@ -18,48 +18,48 @@ from rocksdict import Cache, Rdict
 
 from tq.broker.rocksdb import rows, wal
 from tq.broker.rocksdb.files import CURRENT, has_database, manifest_number, manifest_path, wal_files
-from tq.broker.rocksdb.framing import broken, end_of_records
-from tq.broker.rocksdb.opening import damaged, mapped, open_rdict
+from tq.broker.rocksdb.framing import corruption_at, end_of_records
+from tq.broker.rocksdb.opening import corruption_error, open_rdict, translate_error
 from tq.broker.rocksdb.options import Family
-from tq.broker.rocksdb.witness import Sighting, read_witness
+from tq.broker.rocksdb.witness import SyncPosition, read_sync_marker
 from tq.errors import StoreDamaged
 
 OnVerified = Callable[[str, int], None]
 """Told a family's name and how many of its rows were read and found good, now and then and at its end."""
-OnDamage = Callable[[StoreDamaged], None]
+OnCorruption = Callable[[StoreDamaged], None]
 
 
-def unheard(name: str, rows_read: int) -> None:
+def ignore_progress(name: str, rows_read: int) -> None:
     """For those who do not want to know how far it got."""
 
 
-def stop(error: StoreDamaged) -> NoReturn:
+def raise_corruption(error: StoreDamaged) -> NoReturn:
     """For those who give up at the first damage."""
     raise error
 
 
-def inspect(
-    path: str, families: Sequence[Family], cache: Cache, *, on_verified: OnVerified = unheard
+def check_integrity(
+    path: str, families: Sequence[Family], cache: Cache, *, on_verified: OnVerified = ignore_progress
 ) -> None:
     """Raise StoreDamaged, naming place and remedy, unless everything synced is there.
 
     Reads every row of every family: about two seconds for 1,000,000 tasks of 1 KB that are in the page cache.
     """
     try:
-        with inspected(path, families, cache, on_verified=on_verified):
+        with open_verified(path, families, cache, on_verified=on_verified):
             pass
     except StoreDamaged as error:
-        raise damaged(error.text) from error
+        raise corruption_error(error.text) from error
 
 
 @contextmanager
-def inspected(
+def open_verified(
     path: str,
     families: Sequence[Family],
     cache: Cache,
     *,
-    on_verified: OnVerified = unheard,
-    on_damage: OnDamage = stop,
+    on_verified: OnVerified = ignore_progress,
+    on_damage: OnCorruption = raise_corruption,
 ) -> Iterator[Rdict]:
     """The database, open for reading only, after all of it was looked at; closed with the context.
 
@@ -68,7 +68,7 @@ def inspected(
     """
     if not has_database(path):
         raise StoreDamaged(f"{Path(path, CURRENT)} is missing: there is no database where one was")
-    _, sighting = read_witness(path)
+    _, sighting = read_sync_marker(path)
     _check_framing(path, sighting)
     try:
         rdict = open_rdict(path, families, cache, is_read_only=True)
@@ -97,7 +97,7 @@ def _located(path: str, text: str) -> str:
     return f"{text} in a write-ahead log ({', '.join(logs)})" if logs else text
 
 
-def _check_framing(path: str, seen: Sighting) -> None:
+def _check_framing(path: str, seen: SyncPosition) -> None:
     """Raise StoreDamaged when a log cannot be walked through, or the manifest is shorter than it was.
 
     Before RocksDB sees them: a fragment whose type a flipped bit made that of a recycled log keeps it reading for
@@ -111,12 +111,12 @@ def _check_framing(path: str, seen: Sighting) -> None:
         raise StoreDamaged(f"{manifest} is missing, and {Path(path, CURRENT)} names it")
     whole = end_of_records(manifest)
     if number == seen.manifest and whole < seen.manifest_bytes:
-        raise broken(manifest, whole, f"it ends here, and was {seen.manifest_bytes} bytes long")
+        raise corruption_at(manifest, whole, f"it ends here, and was {seen.manifest_bytes} bytes long")
     for _, log in wal_files(path):
         end_of_records(log)
 
 
-def _compare(path: str, rdict: Rdict, seen: Sighting) -> None:
+def _compare(path: str, rdict: Rdict, seen: SyncPosition) -> None:
     """Raise StoreDamaged when something that was synced is not here any more."""
     needed_from = rdict.property_int_value("rocksdb.min-log-number-to-keep") or 0
     wal.check_wals(path, needed_from=needed_from, manifest=manifest_number(path))
@@ -133,7 +133,7 @@ def _verify(path: str, rdict: Rdict, name: str, on_verified: OnVerified) -> None
     try:
         total = rows.count(family, lambda rows_read: on_verified(name, rows_read))
     except Exception as error:
-        raise mapped(error, path) from error
+        raise translate_error(error, path) from error
     finally:
         family.close()
     on_verified(name, total)

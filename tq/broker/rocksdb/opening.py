@@ -34,10 +34,10 @@ def open_rdict(
             access_type=access,
         )
     except Exception as error:
-        raise mapped(error, path) from error
+        raise translate_error(error, path) from error
 
 
-def mapped(error: Exception, path: str) -> Exception:
+def translate_error(error: Exception, path: str) -> Exception:
     """What to raise instead of something rocksdict raised: StoreDamaged or an OSError."""
     if isinstance(error, (StoreDamaged, OSError)):
         return error
@@ -49,6 +49,6 @@ def mapped(error: Exception, path: str) -> Exception:
     return OSError(errno.ENOSPC if _NO_SPACE in text else errno.EIO, text, path)
 
 
-def damaged(what: str) -> StoreDamaged:
+def corruption_error(what: str) -> StoreDamaged:
     """The error for damage found at start: what it is, and what to do."""
     return StoreDamaged(f"{what}. {_REMEDY}")

@@ -18,15 +18,15 @@ from typing import NamedTuple
 
 from tq.broker.rocksdb.files import has_database, wal_files
 from tq.broker.rocksdb.framing import HEAD_BYTES, has_later_record, is_intact, records
-from tq.broker.rocksdb.wal import changes_of
-from tq.broker.rocksdb.witness import read_witness
+from tq.broker.rocksdb.wal import parse_batch_header
+from tq.broker.rocksdb.witness import read_sync_marker
 from tq.errors import StoreDamaged
 
-ROOM_BYTES = 16 * 1024**2
+PREALLOCATED_BYTES = 16 * 1024**2
 """About what a log of the journal comes to before the next one is begun."""
 
 
-def make_room(directory: str) -> None:
+def preallocate_wal(directory: str) -> None:
     """Give the newest log its length ahead, unless it is empty or longer than that.
 
     To be called on the thread that writes, when all that was written is synced, and only where every write is synced
@@ -34,10 +34,10 @@ def make_room(directory: str) -> None:
     """
     _, log = wal_files(directory)[-1]
     size = log.stat().st_size
-    if 0 < size < ROOM_BYTES:
+    if 0 < size < PREALLOCATED_BYTES:
         try:
             with open(log, "r+b") as file:
-                os.posix_fallocate(file.fileno(), 0, ROOM_BYTES)
+                os.posix_fallocate(file.fileno(), 0, PREALLOCATED_BYTES)
         except OSError:
             # The log grows as it is written, then. A full disk gave what it had left, and others need it.
             os.truncate(log, size)
@@ -50,7 +50,7 @@ class _Write(NamedTuple):
     change: int
 
 
-def cut_torn_write(directory: str) -> None:
+def truncate_torn_write(directory: str) -> None:
     """Cut a write that a crash tore off the journal's newest log; nobody was told that it is there.
 
     To be called before the database is looked at, by who may open it. Nothing is touched where more than the last write
@@ -61,7 +61,7 @@ def cut_torn_write(directory: str) -> None:
         return
     log = logs[-1][1]
     try:
-        synced = read_witness(directory)[1].sequence
+        synced = read_sync_marker(directory)[1].sequence
     except StoreDamaged:
         return  # `inspection` is about to say so
     before, last = _last_writes(log)
@@ -81,7 +81,7 @@ def _last_writes(log: Path) -> tuple[_Write, _Write]:
         for record in records(log):
             if len(record.head) < HEAD_BYTES:
                 break
-            sequence, changes = changes_of(record.head)
+            sequence, changes = parse_batch_header(record.head)
             if last.change and sequence != last.change + 1:
                 break
             before, last = last, _Write(record.stop, sequence + changes - 1)

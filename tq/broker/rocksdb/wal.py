@@ -12,13 +12,13 @@ from __future__ import annotations
 from struct import Struct
 
 from tq.broker.rocksdb.files import wal_files
-from tq.broker.rocksdb.framing import HEAD_BYTES, broken, records
+from tq.broker.rocksdb.framing import HEAD_BYTES, corruption_at, records
 from tq.errors import StoreDamaged
 
 _HEAD = Struct("<QI")
 
 
-def changes_of(head: bytes) -> tuple[int, int]:
+def parse_batch_header(head: bytes) -> tuple[int, int]:
     """(sequence number of the first change, how many there are) of a write, from the HEAD_BYTES of its record."""
     sequence, changes = _HEAD.unpack(head)
     return sequence, changes
@@ -43,8 +43,8 @@ def check_wals(directory: str, *, needed_from: int, manifest: int) -> None:
     for number, path in wals:
         for head, stop in records(path):
             if len(head) < HEAD_BYTES:
-                raise broken(path, stop, "a record is too short")
-            sequence, changes = changes_of(head)
+                raise corruption_at(path, stop, "a record is too short")
+            sequence, changes = parse_batch_header(head)
             if sequence != expected and (expected or number != wals[0][0]):
                 raise StoreDamaged(
                     f"{path} is damaged: write {sequence} follows where {expected or 'an older one'} should, "

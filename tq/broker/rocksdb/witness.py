@@ -31,7 +31,7 @@ _SLOT = Struct(f">8sQQQQH{NOTE_BYTES_MAX}s")
 _CRC = Struct(">I")
 
 
-class Sighting(NamedTuple):
+class SyncPosition(NamedTuple):
     """What the witness last saw.
 
     sequence: RocksDB's number of the last synced write. manifest, manifest_bytes: the number of the manifest and the
@@ -44,20 +44,20 @@ class Sighting(NamedTuple):
     note: bytes = b""
 
 
-class Witness:
+class SyncMarker:
     """The open file. Used by one thread at a time."""
 
-    def __init__(self, descriptor: int, turn: int, sighting: Sighting) -> None:
+    def __init__(self, descriptor: int, turn: int, sighting: SyncPosition) -> None:
         self._descriptor = descriptor
         self._turn = turn
-        self.sighting = sighting
+        self.position = sighting
         """What the file says."""
 
     @staticmethod
     def create(directory: str) -> None:
         """Make a witness that has seen nothing. Durable on return; replaces one that is there."""
         path = Path(directory, FILE_NAME)
-        blank = _pack(1, Sighting()).ljust(_SLOT_BYTES, b"\0")
+        blank = _pack(1, SyncPosition()).ljust(_SLOT_BYTES, b"\0")
         with open(path, "wb") as file:
             file.write(blank + bytes(_SLOT_BYTES))
             file.flush()
@@ -65,14 +65,14 @@ class Witness:
         sync_directory(directory)
 
     @classmethod
-    def open(cls, directory: str) -> Witness:
+    def open(cls, directory: str) -> SyncMarker:
         """Raises StoreDamaged when the file is missing or neither slot can be read."""
-        turn, sighting = read_witness(directory)
+        turn, sighting = read_sync_marker(directory)
         return cls(os.open(Path(directory, FILE_NAME), os.O_RDWR | os.O_CLOEXEC), turn, sighting)
 
-    def write(self, sighting: Sighting) -> None:
+    def write(self, sighting: SyncPosition) -> None:
         """Say that this much is synced. Raises OSError."""
-        self.sighting = sighting
+        self.position = sighting
         self._turn += 1
         slot = _pack(self._turn, sighting)
         written = os.pwrite(self._descriptor, slot, (self._turn & 1) * _SLOT_BYTES)
@@ -89,7 +89,7 @@ class Witness:
             os.close(descriptor)
 
 
-def read_witness(directory: str) -> tuple[int, Sighting]:
+def read_sync_marker(directory: str) -> tuple[int, SyncPosition]:
     """(turn, what it says) of the newer of the two slots that is whole."""
     path = Path(directory, FILE_NAME)
     try:
@@ -105,7 +105,7 @@ def read_witness(directory: str) -> tuple[int, Sighting]:
     return max(whole)
 
 
-def _pack(turn: int, sighting: Sighting) -> bytes:
+def _pack(turn: int, sighting: SyncPosition) -> bytes:
     if len(sighting.note) > NOTE_BYTES_MAX:
         raise ValueError(f"a note of {len(sighting.note)} bytes does not fit into {NOTE_BYTES_MAX}")
     sequence, manifest, manifest_bytes, note = sighting
@@ -113,11 +113,11 @@ def _pack(turn: int, sighting: Sighting) -> bytes:
     return body + _CRC.pack(zlib.crc32(body))
 
 
-def _unpack(slot: bytes) -> tuple[int, Sighting] | None:
+def _unpack(slot: bytes) -> tuple[int, SyncPosition] | None:
     if len(slot) < _SLOT.size + _CRC.size:
         return None
     magic, turn, sequence, manifest, manifest_bytes, note_bytes, note = _SLOT.unpack_from(slot)
     (crc,) = _CRC.unpack_from(slot, _SLOT.size)
     if magic != _MAGIC or crc != zlib.crc32(slot[: _SLOT.size]):
         return None
-    return turn, Sighting(sequence, manifest, manifest_bytes, note[:note_bytes])
+    return turn, SyncPosition(sequence, manifest, manifest_bytes, note[:note_bytes])

@@ -11,12 +11,12 @@ from tq.clock import Clock
 from tq.errors import StoreDamaged
 from tq.ids import new_id, to_text
 
-ASIDE_PREFIX = "damaged-"
-ASIDE_MAX = 2
+QUARANTINE_PREFIX = "damaged-"
+QUARANTINES_MAX = 2
 """Kept; older ones go, so that a disk that fails again and again does not fill itself."""
 
 
-def set_aside(directory: Path, clock: Clock) -> Path | None:
+def quarantine(directory: Path, clock: Clock) -> Path | None:
     """Move everything in the data directory into one of its own within it, and begin a new disk generation.
 
     None, and nothing done, for a directory that was never used: what is damaged there is not data. To be called with
@@ -31,12 +31,12 @@ def set_aside(directory: Path, clock: Clock) -> Path | None:
     # Of an unreadable marker nothing is known but what earlier ones were set aside as.
     generation = 2 + _newest_aside(directory) if marker is None else marker.disk_generation + 1
     uuid = to_text(new_id()) if marker is None else marker.node_uuid
-    aside = directory / f"{ASIDE_PREFIX}{generation - 1}"
+    aside = directory / f"{QUARANTINE_PREFIX}{generation - 1}"
     aside.mkdir(exist_ok=True)
     # The peers' book stays: who they are is not in doubt, and a node that knows nobody would believe everybody.
     stays = {LOCK_NAME, MARKER_NAME, "peers.json"}
     for path in sorted(directory.iterdir()):
-        if path.name not in stays and not path.name.startswith(ASIDE_PREFIX):
+        if path.name not in stays and not path.name.startswith(QUARANTINE_PREFIX):
             path.rename(aside / path.name)
     sync_directory(aside)
     begun = Marker(FORMAT, uuid, generation, clock.now_ms(), is_new=True)
@@ -46,7 +46,7 @@ def set_aside(directory: Path, clock: Clock) -> Path | None:
 
 
 def _forget_older(directory: Path) -> None:
-    for path in _asides(directory)[:-ASIDE_MAX]:
+    for path in _asides(directory)[:-QUARANTINES_MAX]:
         shutil.rmtree(path)
 
 
@@ -55,8 +55,10 @@ def _newest_aside(directory: Path) -> int:
 
 
 def _asides(directory: Path) -> list[Path]:
-    return sorted((path for path in directory.iterdir() if path.name.startswith(ASIDE_PREFIX)), key=_number)
+    return sorted(
+        (path for path in directory.iterdir() if path.name.startswith(QUARANTINE_PREFIX)), key=_number
+    )
 
 
 def _number(aside: Path) -> int:
-    return int(aside.name.removeprefix(ASIDE_PREFIX))
+    return int(aside.name.removeprefix(QUARANTINE_PREFIX))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from tq.broker.rocksdb.database import Database
-from tq.broker.rocksdb.inspection import OnVerified, unheard
+from tq.broker.rocksdb.inspection import OnVerified, ignore_progress
 from tq.broker.rocksdb.options import Family
 from tq.broker.storage.store import Write
 from tq.broker.tables import Table
@@ -35,7 +35,7 @@ class RocksStore:
         self._handles = database.handles
 
     @classmethod
-    def open(cls, path: str, *, create: bool, on_verified: OnVerified = unheard) -> RocksStore:
+    def open(cls, path: str, *, create: bool, on_verified: OnVerified = ignore_progress) -> RocksStore:
         """create: nothing was ever acknowledged from here, so a missing or half-made database is made.
 
         on_verified: every row is read first, about 2 s per 1,000,000 rows of 1 KB; this is told how far it got.
@@ -72,7 +72,7 @@ class RocksStore:
 
     def sync(self) -> None:
         self._database.sync()
-        self._database.sync_witness()
+        self._database.fsync_marker()
 
     def checkpoint(self, directory: str) -> None:
         self._database.checkpoint(directory)

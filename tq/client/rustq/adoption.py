@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 from aiormq import exceptions, spec
 from aiormq.channel import Channel
 
-from tq.client.fitting import misfit
+from tq.client.fitting import validation_problem
 from tq.client.rustq.adopted import STATE_OF, ended_of, task_of
 from tq.client.rustq.amqp import LOST, RPC_SECONDS, Link, answered, close_channel
 from tq.client.rustq.job import BadJob, Job, JobStatus, from_json
@@ -203,7 +203,7 @@ class Adoption:
         for job in jobs:
             try:
                 task = task_for(job)
-                reason = misfit(task.spec_with(b"") if isinstance(task, Task) else task)
+                reason = validation_problem(task.spec_with(b"") if isinstance(task, Task) else task)
             except (BadRequest, PayloadTooLarge) as error:
                 reason = error.text
             if reason:

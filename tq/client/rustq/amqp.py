@@ -21,7 +21,7 @@ from aiormq.abc import AbstractConnection
 from aiormq.channel import Channel
 from pamqp.constants import DOMAIN_REGEX
 
-from tq.addresses import check_address
+from tq.addresses import check_url
 from tq.client.routing import Rng, back_off_s
 from tq.client.rustq.names import Declaration
 from tq.errors import BadRequest, BrokerUnavailable
@@ -223,7 +223,7 @@ def on_closed(channel: Channel, call: Callable[[str], None]) -> None:
 
 def amqp_url(url: str) -> str:
     """The address with a heartbeat. Raises BadRequest for one that is not RabbitMQ's; the text shows no password."""
-    check_address(url, "amqp_url")
+    check_url(url, "amqp_url")
     parts = urlsplit(url)
     if parts.scheme not in ("amqp", "amqps") or not parts.hostname:
         raise BadRequest("amqp_url: the address is not as in amqp://user:password@host:port/")

@@ -14,7 +14,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.commands.core import AsyncScript
 
-from tq.addresses import check_address, read_redis
+from tq.addresses import check_url, parse_redis_url
 from tq.client.rustq import redis_scripts
 from tq.client.rustq.job import BadJob, Job, JobStatus, from_json
 from tq.client.rustq.storage import CRASHES_MAX, LEASE_MS, Claim, End, Entry, Verdict
@@ -77,10 +77,10 @@ class RedisStorage:
 
     def __init__(self, url: str) -> None:
         """Raises BadRequest for an address that redis-py does not understand."""
-        check_address(url, "redis_url")
+        check_url(url, "redis_url")
         try:
             pool = BlockingConnectionPool.from_url(
-                read_redis(url).url,
+                parse_redis_url(url).url,
                 max_connections=CONNECTIONS_MAX,
                 timeout=SOCKET_SECONDS,  # of waiting for one of them
                 socket_timeout=SOCKET_SECONDS,

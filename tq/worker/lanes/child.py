@@ -23,11 +23,11 @@ from tq.verbs import Delivery
 from tq.worker.app import App
 from tq.worker.context import TaskContext
 from tq.worker.definition import Kind
-from tq.worker.ending import Ending, ending_of_error
+from tq.worker.ending import AttemptResult, result_from_exception
 from tq.worker.invoke import invoke_async, invoke_sync, run_until_done
 from tq.worker.lanes.pipe import ENDED, EXTEND, LENGTH_BYTES, PROGRESS, READY, length_of, pack, unpack
 from tq.worker.loading import load_app
-from tq.worker.signals import end_forks_as_usual, overhear
+from tq.worker.signals import ignore_stop_signals, reset_signals_after_fork
 
 SHUT_DOWN_WAIT_S = 5.0
 
@@ -48,7 +48,7 @@ class Child:
         self._has_ended = threading.Event()
         self._sending = threading.Lock()
 
-    def live(self) -> None:
+    def serve(self) -> None:
         """Run tasks until the pipe closes."""
         with asyncio.Runner() as runner:
             surroundings = self._app.running()
@@ -68,10 +68,12 @@ class Child:
     def request_extension(self, delivery: Delivery, ms: int) -> None:
         self._tell(delivery, EXTEND, ms)
 
-    def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> Ending:
+    def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> AttemptResult:
         definition = self._registry.get(delivery.task_type)
         if definition is None:
-            return ending_of_error(LookupError(f"the child process knows no task {delivery.task_type!r}"))
+            return result_from_exception(
+                LookupError(f"the child process knows no task {delivery.task_type!r}")
+            )
         context = TaskContext(delivery, self, self._clock, self._clock.monotonic_ms())
         if definition.is_coroutine:
             attempt = invoke_async(self._app, definition, context, delivery.payload)
@@ -119,11 +121,11 @@ def main() -> None:
     """Entry of the child; its arguments come from `processes.py`."""
     _, fd, app_path, kind = sys.argv
     # A terminal's Ctrl-C and a service manager's SIGTERM to the whole group are for the worker, which drains.
-    overhear()
-    end_forks_as_usual()
+    ignore_stop_signals()
+    reset_signals_after_fork()
     pipe = socket.socket(fileno=int(fd))
     sys.path.insert(0, os.getcwd())
-    Child(pipe, load_app(app_path), cast("Kind", kind)).live()
+    Child(pipe, load_app(app_path), cast("Kind", kind)).serve()
 
 
 if __name__ == "__main__":

@@ -15,24 +15,24 @@ from contextlib import suppress
 from typing import Protocol, cast
 
 from tq.logs import get_logger
-from tq.worker.ending import Ending
-from tq.worker.lanes.pipe import ENDED, EXTEND, PROGRESS, READY, Reassembly, pack
-from tq.worker.run import Run
+from tq.worker.ending import AttemptResult
+from tq.worker.lanes.pipe import ENDED, EXTEND, PROGRESS, READY, MessageBuffer, pack
+from tq.worker.run import RunningAttempt
 
 log = get_logger("worker")
 
 START_WAIT_S = 30.0
 """A child that has not loaded the app by then is killed."""
-LAST_WORDS_WAIT_S = 0.2
+PIPE_CLOSE_WAIT_S = 0.2
 """How long after its exit a child's pipe may stay open: some descendant that left its process group holds it."""
 
 
-class Owner(Protocol):
+class ChildListener(Protocol):
     """The lane. Called on the main loop."""
 
     def on_ready(self, child: ChildProcess) -> None: ...
 
-    def on_ended(self, child: ChildProcess, run: Run, ending: Ending) -> None: ...
+    def on_ended(self, child: ChildProcess, run: RunningAttempt, ending: AttemptResult) -> None: ...
 
     def on_exited(self, child: ChildProcess, how: str) -> None: ...
 
@@ -41,10 +41,10 @@ class ChildProcess:
     """run: what it works on. started: it is ready, or it never will be. exited: it is gone. is_killed: it soon will be."""
 
     def __init__(
-        self, owner: Owner, loop: asyncio.AbstractEventLoop, command: tuple[str, str], directory: str
+        self, owner: ChildListener, loop: asyncio.AbstractEventLoop, command: tuple[str, str], directory: str
     ) -> None:
         """Starts at once, in the background, in this directory. command: (MODULE:APP, kind)."""
-        self.run: Run | None = None
+        self.run: RunningAttempt | None = None
         self.pid = 0
         self.is_ready = False
         self.tasks_run = 0
@@ -52,13 +52,13 @@ class ChildProcess:
         self.exited = asyncio.Event()
         self._owner = owner
         self._loop = loop
-        self._reassembly = Reassembly()
+        self._reassembly = MessageBuffer()
         self._pipe: asyncio.WriteTransport | None = None
         self._process: asyncio.SubprocessTransport | None = None
         self.is_killed = False
         self._birth = loop.create_task(self._start(command, directory))
 
-    def take(self, run: Run) -> None:
+    def take(self, run: RunningAttempt) -> None:
         """Run this task. Only when ready and without one."""
         assert self._pipe is not None and self.run is None
         self.run = run
@@ -138,7 +138,7 @@ class ChildProcess:
             return
         elif word == ENDED:
             self.run = None
-            self._owner.on_ended(self, run, Ending(*fields))  # type: ignore[arg-type]
+            self._owner.on_ended(self, run, AttemptResult(*fields))  # type: ignore[arg-type]
         elif word == PROGRESS:
             permille, text = fields
             run.context.progress(cast("int", permille) / 1000, cast("str", text))
@@ -152,7 +152,7 @@ class ChildProcess:
     def on_process_exited(self) -> None:
         self._end_group()
         self._check_gone()
-        self._loop.call_later(LAST_WORDS_WAIT_S, self.retire)
+        self._loop.call_later(PIPE_CLOSE_WAIT_S, self.retire)
 
     def _check_gone(self) -> None:
         code = self._process.get_returncode() if self._process is not None else None

@@ -23,7 +23,7 @@ LOWER_EVERY_S = 0.01
 """The longest that traced threads stand still at a time."""
 
 
-class Pulse:
+class ThreadInterrupter:
     """Does a thread run, or does it sit in a blocking call? Its processor time tells. Made by the thread itself."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Pulse:
         self._clock_id = time.pthread_getcpuclockid(self._thread_id)
         self._last_ns = time.clock_gettime_ns(self._clock_id)
 
-    def has_beaten(self) -> bool:
+    def has_run(self) -> bool:
         """Has it run since this was last asked? A thread that has ended has not."""
         try:
             now_ns = time.clock_gettime_ns(self._clock_id)

@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
-from tq.worker.ending import RELEASED, Ending
-from tq.worker.run import Run
+from tq.worker.ending import RELEASED, AttemptResult
+from tq.worker.run import RunningAttempt
 
 INTERRUPT_AFTER_S = 0.2
 """A handler told to stop has so long to leave by itself (`ctx.cancelled`) before an exception is thrown into it."""
 ABANDON_AFTER_MS = 500
 """A handler told to stop that is still there after this is abandoned. With the sweep that finds it, a slot is free
 within 0.7 s of the deadline; the promise is 1 s."""
-RELEASE_UNRUN_MS = 5_000
+REQUEUE_DELAY_MS = 5_000
 """How long a task waits that goes back because the app could not start where it was to run: another worker may do better."""
-NOT_STARTED = Ending(RELEASED, error="stopped before it started", delay_ms=0)
+NOT_STARTED = AttemptResult(RELEASED, error="stopped before it started", delay_ms=0)
 
-Finished: TypeAlias = Callable[[Run, Ending], None]
+FinishedCallback: TypeAlias = Callable[[RunningAttempt, AttemptResult], None]
 """Called on the main loop when a handler has ended by itself. May come after the run was abandoned."""
 
 
-class Lane(Protocol):
+class Executor(Protocol):
     @property
     def abandoned(self) -> int:
         """Handlers given up that still hold a thread or a loop."""
@@ -31,15 +31,15 @@ class Lane(Protocol):
         """Make ready; what a handler needs to start at once is there afterwards. Raises what a start-up hook raised."""
         ...
 
-    def start(self, run: Run) -> None:
+    def start(self, run: RunningAttempt) -> None:
         """Begin. The consumer never has more runs under way than the worker has slots."""
         ...
 
-    def stop(self, run: Run) -> None:
+    def stop(self, run: RunningAttempt) -> None:
         """Make it end soon. Its ending comes through Finished, or never."""
         ...
 
-    def abandon(self, run: Run) -> None:
+    def abandon(self, run: RunningAttempt) -> None:
         """It did not end. See to it that others do not suffer: its place is needed."""
         ...
 

@@ -20,18 +20,18 @@ import uvloop
 
 from tq.logs import get_logger
 from tq.worker.app import App
-from tq.worker.ending import RELEASED, Ending
+from tq.worker.ending import RELEASED, AttemptResult
 from tq.worker.invoke import invoke_async, run_until_done
-from tq.worker.lanes.interrupt import Pulse
-from tq.worker.lanes.lane import INTERRUPT_AFTER_S, NOT_STARTED, RELEASE_UNRUN_MS, Finished
-from tq.worker.lanes.mailbox import Mailbox
-from tq.worker.run import Run
+from tq.worker.lanes.interrupt import ThreadInterrupter
+from tq.worker.lanes.lane import INTERRUPT_AFTER_S, NOT_STARTED, REQUEUE_DELAY_MS, FinishedCallback
+from tq.worker.lanes.mailbox import ResultMailbox
+from tq.worker.run import RunningAttempt
 
 log = get_logger("worker")
 
 LAST_CANCEL_WAIT_S = 0.5
 """How long handlers that were abandoned may take to notice that the loop ends."""
-LOOK_AGAIN_S = 0.1
+INTERRUPT_RETRY_S = 0.1
 """How often a run that blocks its loop in a call that cannot be interrupted is looked at."""
 HOOKS_PAUSE_S = 0.5
 """Between a loop whose start-up hooks failed and the next."""
@@ -43,16 +43,16 @@ class HookFailed(Exception):
     """A start-up or shut-down hook of the app failed."""
 
 
-class LoopLane:
+class AsyncExecutor:
     """Loops are bounded by one plus the condemned, which the consumer bounds."""
 
-    def __init__(self, app: App, loop: asyncio.AbstractEventLoop, finished: Finished) -> None:
+    def __init__(self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
         self._app = app
         self._loop = loop
         self._finished = finished
-        self._mailbox = Mailbox(loop, self._on_finished)
+        self._mailbox = ResultMailbox(loop, self._on_finished)
         self._home = HandlerLoop(app, self._mailbox, loop)
-        self._abandoned: set[Run] = set()
+        self._abandoned: set[RunningAttempt] = set()
         self._is_closed = False
 
     @property
@@ -63,16 +63,16 @@ class LoopLane:
         self._home.start()
         await self._home.opened
 
-    def start(self, run: Run) -> None:
+    def start(self, run: RunningAttempt) -> None:
         self._home.put(run)
 
-    def stop(self, run: Run) -> None:
+    def stop(self, run: RunningAttempt) -> None:
         home = self._home_of(run)
-        home.feel_pulse()
+        home.mark_cpu_time()
         home.cancel(run)
         self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
 
-    def abandon(self, run: Run) -> None:
+    def abandon(self, run: RunningAttempt) -> None:
         self._abandoned.add(run)
         home = self._home_of(run)
         if not run.stop_seen and home is self._home:
@@ -82,11 +82,11 @@ class LoopLane:
         self._is_closed = True
         await self._home.close()
 
-    def _interrupt(self, run: Run) -> None:
+    def _interrupt(self, run: RunningAttempt) -> None:
         """Throw the run out of its thread if it blocks the loop; look again when it sits in a blocking call."""
         home = self._home_of(run)
         if not run.stop_seen and not self._is_closed and not home.interrupt(run):
-            self._loop.call_later(LOOK_AGAIN_S, self._interrupt, run)
+            self._loop.call_later(INTERRUPT_RETRY_S, self._interrupt, run)
 
     def _condemn(self, home: HandlerLoop) -> None:
         self._move(after_s=0.0)
@@ -97,14 +97,14 @@ class LoopLane:
             f"{name} blocks its event loop; the worker goes on with a new one. "
             "Blocking code belongs in a plain def (thread) or in kind='process'",
         )
-        others = [run for run in home.residents() if run is not blocker]
+        others = [run for run in home.unfinished() if run is not blocker]
         home.retire(others)
         reason = f"its event loop was blocked by {name}"
         # Those that were told to stop as well: each would be given up by itself, and seem to block the new loop.
         for run in others:
             if not run.ended:
                 run.context.mark_stopped(reason)
-                self._finished(run, Ending(RELEASED, error=reason, delay_ms=0))
+                self._finished(run, AttemptResult(RELEASED, error=reason, delay_ms=0))
 
     def _move(self, after_s: float) -> None:
         """To a new loop. Runs wait there until its start-up hooks are through."""
@@ -118,17 +118,17 @@ class LoopLane:
             return
         self._move(HOOKS_PAUSE_S)
         error = f"it did not run: {opened.exception()}"
-        for run in home.residents():
+        for run in home.unfinished():
             run.stop_seen = True  # nothing of it is there to be thrown out
-            self._on_finished(run, Ending(RELEASED, error=error, delay_ms=RELEASE_UNRUN_MS))
+            self._on_finished(run, AttemptResult(RELEASED, error=error, delay_ms=REQUEUE_DELAY_MS))
 
-    def _on_finished(self, run: Run, ending: Ending) -> None:
+    def _on_finished(self, run: RunningAttempt, ending: AttemptResult) -> None:
         self._abandoned.discard(run)
         self._finished(run, ending)
 
-    def _home_of(self, run: Run) -> HandlerLoop:
+    def _home_of(self, run: RunningAttempt) -> HandlerLoop:
         """What has not begun waits at the loop that is the lane's now."""
-        return run.vehicle if isinstance(run.vehicle, HandlerLoop) else self._home
+        return run.runner if isinstance(run.runner, HandlerLoop) else self._home
 
 
 class HandlerLoop:
@@ -137,7 +137,7 @@ class HandlerLoop:
     opened: done, on the main loop, when the start-up hooks are through; carries what they raised.
     """
 
-    def __init__(self, app: App, mailbox: Mailbox, main_loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, app: App, mailbox: ResultMailbox, main_loop: asyncio.AbstractEventLoop) -> None:
         self.opened: asyncio.Future[None] = main_loop.create_future()
         self._ended: asyncio.Future[None] = main_loop.create_future()
         self._app = app
@@ -145,12 +145,12 @@ class HandlerLoop:
         self._main_loop = main_loop
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._live, name="tq-loop", daemon=True)
-        self._arrived: deque[Run] = deque()
+        self._arrived: deque[RunningAttempt] = deque()
         self._is_waking = True  # until it is open: what arrives before waits for the start-up hooks
         self._leaving = asyncio.Event()
         self._is_retiring = False
-        self._pulse: Pulse | None = None
-        self._tasks: dict[Run, asyncio.Task[None]] = {}
+        self._pulse: ThreadInterrupter | None = None
+        self._tasks: dict[RunningAttempt, asyncio.Task[None]] = {}
 
     def start(self) -> None:
         """Begin to live; `opened` tells when and whether it does."""
@@ -162,44 +162,44 @@ class HandlerLoop:
         if self._thread.is_alive() and self.opened.done() and not self.opened.cancelled():
             await asyncio.wait([self._ended], timeout=CLOSE_WAIT_S)
 
-    def put(self, run: Run) -> None:
+    def put(self, run: RunningAttempt) -> None:
         self._arrived.append(run)
         if not self._is_waking:
             self._is_waking = True
             self._call(self._take)
 
-    def cancel(self, run: Run) -> None:
+    def cancel(self, run: RunningAttempt) -> None:
         self._call(self._cancel, run)
 
-    def feel_pulse(self) -> None:
+    def mark_cpu_time(self) -> None:
         """What it runs from now on is what `interrupt` goes by."""
         if self._pulse is not None:
-            self._pulse.has_beaten()
+            self._pulse.has_run()
 
-    def interrupt(self, run: Run) -> bool:
+    def interrupt(self, run: RunningAttempt) -> bool:
         """Throw Stopped into this run if it keeps the loop from turning. False: it may have to be tried again."""
-        if self._pulse is None or not self._pulse.has_beaten() or self.blocker() is not run:
+        if self._pulse is None or not self._pulse.has_run() or self.blocker() is not run:
             return False
         self._pulse.throw_stopped(lambda: run in self._tasks and self._thread.is_alive())
         return True
 
-    def blocker(self) -> Run | None:
+    def blocker(self) -> RunningAttempt | None:
         """The run whose step the loop is in."""
         task = asyncio.current_task(self._loop)
         return next((run for run, its_task in list(self._tasks.items()) if its_task is task), None)
 
-    def residents(self) -> list[Run]:
+    def unfinished(self) -> list[RunningAttempt]:
         """Every run that was put here and has not ended here."""
         return [*self._tasks, *self._arrived]
 
-    def retire(self, handed_back: list[Run]) -> None:
+    def retire(self, handed_back: list[RunningAttempt]) -> None:
         """Cancel these, and end when nothing runs here any more."""
         for run in handed_back:
             self._call(self._cancel, run)
         self._call(self._retire)
 
     def _live(self) -> None:
-        self._pulse = Pulse()
+        self._pulse = ThreadInterrupter()
         asyncio.set_event_loop(self._loop)
         failure: HookFailed | None = None
         try:
@@ -230,13 +230,13 @@ class HandlerLoop:
         self._is_waking = False
         while self._arrived:
             run = self._arrived.popleft()
-            run.vehicle = self
+            run.runner = self
             if run.context.cancelled:  # while the start-up hooks ran
                 self._mailbox.post(run, NOT_STARTED)
             else:
                 self._tasks[run] = self._loop.create_task(self._attempt(run))
 
-    async def _attempt(self, run: Run) -> None:
+    async def _attempt(self, run: RunningAttempt) -> None:
         ending = await invoke_async(self._app, run.definition, run.context, run.delivery.payload)
         self._tasks.pop(run, None)
         self._mailbox.post(run, ending)
@@ -248,7 +248,7 @@ class HandlerLoop:
         if not self._tasks:
             self._leaving.set()
 
-    def _cancel(self, run: Run) -> None:
+    def _cancel(self, run: RunningAttempt) -> None:
         run.stop_seen = True
         task = self._tasks.get(run)
         if task is not None:
@@ -256,7 +256,7 @@ class HandlerLoop:
             task.add_done_callback(lambda _: self._post_unstarted(run))
             task.cancel()
 
-    def _post_unstarted(self, run: Run) -> None:
+    def _post_unstarted(self, run: RunningAttempt) -> None:
         if self._tasks.pop(run, None) is not None:
             self._mailbox.post(run, NOT_STARTED)
             if self._is_retiring:

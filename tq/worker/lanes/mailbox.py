@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from tq.worker.ending import Ending
-from tq.worker.lanes.lane import Finished
-from tq.worker.run import Run
+from tq.worker.ending import AttemptResult
+from tq.worker.lanes.lane import FinishedCallback
+from tq.worker.run import RunningAttempt
 
 
-class Mailbox:
+class ResultMailbox:
     """Bounded by the worker's slots: each run posts once."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, finished: Finished) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
         self._loop = loop
         self._finished = finished
-        self._posted: deque[tuple[Run, Ending]] = deque()
+        self._posted: deque[tuple[RunningAttempt, AttemptResult]] = deque()
         self._is_waking = False
 
-    def post(self, run: Run, ending: Ending) -> None:
+    def post(self, run: RunningAttempt, ending: AttemptResult) -> None:
         """From any thread. After the main loop has closed it does nothing."""
         self._posted.append((run, ending))
         if self._is_waking:

@@ -39,7 +39,7 @@ def unpack(body: bytes | bytearray) -> list[object]:
     return cast("list[object]", msgpack.unpackb(body, strict_map_key=False))
 
 
-class Reassembly:
+class MessageBuffer:
     """Bytes as they come, messages as they are complete. Bounded by one message of FRAME_BYTES_MAX."""
 
     def __init__(self) -> None:

@@ -14,10 +14,10 @@ from collections import deque
 from contextlib import suppress
 
 from tq.logs import get_logger
-from tq.worker.ending import CRASH, RELEASED, Ending
+from tq.worker.ending import CRASH, RELEASED, AttemptResult
 from tq.worker.lanes.child_process import ChildProcess
-from tq.worker.lanes.lane import RELEASE_UNRUN_MS, Finished
-from tq.worker.run import Run
+from tq.worker.lanes.lane import REQUEUE_DELAY_MS, FinishedCallback
+from tq.worker.run import RunningAttempt
 
 log = get_logger("worker")
 
@@ -30,11 +30,11 @@ START_PAUSE_S = 0.5
 CLOSE_WAIT_S = 2.0
 
 
-class ProcessLane:
+class ProcessExecutor:
     """At most `size` children. Runs wait in `_waiting` only while a child starts."""
 
     def __init__(
-        self, app_path: str, kind: str, size: int, loop: asyncio.AbstractEventLoop, finished: Finished
+        self, app_path: str, kind: str, size: int, loop: asyncio.AbstractEventLoop, finished: FinishedCallback
     ) -> None:
         """kind: the worker's --kind, which the child applies to the app as the worker did."""
         self._command = (app_path, kind)
@@ -42,7 +42,7 @@ class ProcessLane:
         self._size = size
         self._loop = loop
         self._finished = finished
-        self._waiting: deque[Run] = deque()
+        self._waiting: deque[RunningAttempt] = deque()
         self._idle: list[ChildProcess] = []
         self._children: set[ChildProcess] = set()
         self._start_failures = 0
@@ -66,21 +66,23 @@ class ProcessLane:
                 f"the child process could not load {self._command[0]}; its own output says why"
             )
 
-    def start(self, run: Run) -> None:
+    def start(self, run: RunningAttempt) -> None:
         if self._idle:
             self._dispatch(self._idle.pop(), run)
         else:
             self._waiting.append(run)
         self._add_children()
 
-    def stop(self, run: Run) -> None:
-        if isinstance(run.vehicle, ChildProcess):
-            run.vehicle.kill()
+    def stop(self, run: RunningAttempt) -> None:
+        if isinstance(run.runner, ChildProcess):
+            run.runner.kill()
         elif run in self._waiting:
             self._waiting.remove(run)
-            self._finished(run, Ending(RELEASED, error="no child process was ready for it", delay_ms=0))
+            self._finished(
+                run, AttemptResult(RELEASED, error="no child process was ready for it", delay_ms=0)
+            )
 
-    def abandon(self, run: Run) -> None:
+    def abandon(self, run: RunningAttempt) -> None:
         self.stop(run)
 
     async def close(self) -> None:
@@ -99,7 +101,7 @@ class ProcessLane:
         self._start_failures = 0
         self._give_work(child)
 
-    def on_ended(self, child: ChildProcess, run: Run, ending: Ending) -> None:
+    def on_ended(self, child: ChildProcess, run: RunningAttempt, ending: AttemptResult) -> None:
         if child.tasks_run >= TASKS_PER_CHILD_MAX:
             child.retire()
             self._children.discard(child)
@@ -116,7 +118,7 @@ class ProcessLane:
         if run is not None:
             if run.stop_cause < 0:
                 log.error("child_died", f"a child process {how}", pid=child.pid, task_id=run.context.task_id)
-            self._finished(run, Ending(CRASH, error=f"the process that ran the task {how}"))
+            self._finished(run, AttemptResult(CRASH, error=f"the process that ran the task {how}"))
         if self._is_closing:
             return
         if not child.is_ready:
@@ -134,8 +136,8 @@ class ProcessLane:
         else:
             self._idle.append(child)
 
-    def _dispatch(self, child: ChildProcess, run: Run) -> None:
-        run.vehicle = child
+    def _dispatch(self, child: ChildProcess, run: RunningAttempt) -> None:
+        run.runner = child
         run.context.begin()  # the time it waited for a child to start is not the handler's
         child.take(run)
 
@@ -160,6 +162,6 @@ class ProcessLane:
             error = f"it did not run: the process for it {how}"
             while self._waiting:
                 self._finished(
-                    self._waiting.popleft(), Ending(RELEASED, error=error, delay_ms=RELEASE_UNRUN_MS)
+                    self._waiting.popleft(), AttemptResult(RELEASED, error=error, delay_ms=REQUEUE_DELAY_MS)
                 )
         self._loop.call_later(START_PAUSE_S, self._add_children)

@@ -19,7 +19,7 @@ from tq.broker.adapters.stackduck.stores import StoreAway, outward
 from tq.broker.backend import Answer, Peer
 from tq.broker.compat.stackduck.enqueue import LEASE_MS
 from tq.broker.compat.stackduck.stored import BadJob, read_job
-from tq.broker.engine.roster import not_registered
+from tq.broker.engine.roster import not_registered_error
 from tq.errors import TqError, WorkerNotFound
 from tq.ids import to_text
 from tq.logs import get_logger
@@ -81,7 +81,7 @@ class Attendance:
             await self.hold(known)
         await self._forget_ended(_unheard(session, listed))
         if parts.sessions.get(session.session_id) is not session:
-            answer(not_registered())
+            answer(not_registered_error())
             return
         session.capacity = 0 if session.is_drained else request.capacity
         parts.announce_worker(session, "registered")
@@ -162,7 +162,7 @@ class Attendance:
     def _close(self, session: Session) -> list[Held]:
         """What is still to be ended of it."""
         held = self._parts.sessions.close(session)
-        self._parts.roster.forget(session.session_id)
+        self._parts.roster.remove(session.session_id)
         return [each for each in held if not each.settling]
 
     async def _end_left(self, left: Sequence[Held], cause: int, error: str) -> None:
@@ -201,7 +201,7 @@ class Attendance:
     def heartbeat(self, peer: Peer, request: Heartbeat, answer: Answer) -> None:
         session = self._session_of(peer, answer)
         if session is not None:
-            self._parts.roster.beat(session.session_id, request, session.held)
+            self._parts.roster.record_heartbeat(session.session_id, request, session.held)
             answer(Done())
 
     def set_capacity(self, peer: Peer, request: SetCapacity, answer: Answer) -> None:
@@ -245,7 +245,7 @@ class Attendance:
     def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
         session = self._parts.sessions.get(self._parts.roster.session_of(peer))
         if session is None and any(item.token for item in request.items):
-            answer(not_registered())
+            answer(not_registered_error())
         else:
             self._settle_sure(session, request.items, answer)
 
@@ -377,7 +377,7 @@ class Attendance:
     def _session_of(self, peer: Peer, answer: Answer) -> Session | None:
         session = self._parts.sessions.get(self._parts.roster.session_of(peer))
         if session is None:
-            answer(not_registered())
+            answer(not_registered_error())
         return session
 
 

@@ -29,8 +29,8 @@ from tq.broker.adapters.stackduck.taking import Taking
 from tq.broker.adapters.stackduck.watch import Watch
 from tq.broker.backend import Answer, Capabilities, Peer
 from tq.broker.compat.stackduck.names import QUEUE
-from tq.broker.engine.roster import Roster
-from tq.broker.engine.standstill import Standstill
+from tq.broker.engine.roster import WorkerRegistry
+from tq.broker.engine.standstill import StallDetector
 from tq.broker.engine.waiters import Waiters
 from tq.broker.feed import Feed
 from tq.broker.measures import DISK_BOUNDS_NS, Histogram, LogMeasures, Measures, StoreMeasures
@@ -140,7 +140,7 @@ class StackDuckBackend:
         """new_id: names this broker among those that share the deployment."""
         self.log = NoLog()
         self._redis_store, self._row_store = Store("Redis", clock), Store("PostgreSQL", clock)
-        roster = Roster(clock, grace_ms=settings.grace_ms)
+        roster = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         self._parts = parts = Parts(
             clock=clock,
             redis=RedisQueue(
@@ -175,7 +175,7 @@ class StackDuckBackend:
         self._node_id = settings.node_id
         self._handlers = self._table()
         self._taker: asyncio.Task[None] | None = None
-        self._standstill = Standstill(asyncio.get_running_loop(), roster, clock.now_ms)
+        self._standstill = StallDetector(asyncio.get_running_loop(), roster, clock.now_ms)
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
@@ -234,7 +234,7 @@ class StackDuckBackend:
         await self._watch.look()
         self._watch.begin()
         self._taker = self._parts.spawn(self._taking.run())
-        self._standstill.begin()
+        self._standstill.reset()
         self._sweep()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
@@ -342,7 +342,7 @@ class StackDuckBackend:
     # ------------------------------------------------------------ inside
 
     def _look_back(self) -> None:
-        listened_ms = self._standstill.look()
+        listened_ms = self._standstill.check()
         if listened_ms is not None:
             self._parts.sessions.excuse(self._parts.clock.now_ms() - listened_ms)
 
@@ -352,7 +352,7 @@ class StackDuckBackend:
 
     def _sweep(self) -> None:
         self._look_back()
-        for session_id in self._parts.roster.lost():
+        for session_id in self._parts.roster.take_lost():
             self._attendance.close_lost(session_id)
         self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
 

@@ -18,7 +18,7 @@ import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 
-from tq.addresses import check_address
+from tq.addresses import check_url
 from tq.broker.adapters.stackduck.portions import PAGE
 from tq.broker.adapters.stackduck.postgres_rows import OLDEST, PostgresRows
 from tq.broker.adapters.stackduck.redis_queue import RedisQueue
@@ -267,8 +267,8 @@ def main(arguments: Sequence[str]) -> int:
         return 2
 
     async def run(redis_url: str, database_url: str) -> None:
-        check_address(redis_url, "redis_url")
-        check_address(database_url, "database_url")
+        check_url(redis_url, "redis_url")
+        check_url(database_url, "database_url")
         deployment = Deployment(redis_url, database_url)
         try:
             await deployment.open()

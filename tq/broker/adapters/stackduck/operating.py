@@ -169,9 +169,9 @@ class Operating:
             queues=said.queues,
             task_types=said.task_types,
             task_ids=tuple(session.held),
-            cpu_percent=presence.beat.cpu_percent if presence else 0,
-            memory_bytes=presence.beat.memory_bytes if presence else 0,
-            last_heartbeat_ms=presence.beat_wall_ms if presence else 0,
+            cpu_percent=presence.heartbeat.cpu_percent if presence else 0,
+            memory_bytes=presence.heartbeat.memory_bytes if presence else 0,
+            last_heartbeat_ms=presence.last_seen_wall_ms if presence else 0,
             connected_ms=presence.connected_ms if presence else 0,
         )
 

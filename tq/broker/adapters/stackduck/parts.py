@@ -17,7 +17,7 @@ from tq.broker.backend import Peer
 from tq.broker.compat.stackduck.names import QUEUE, task_type_of
 from tq.broker.compat.stackduck.stored import StoredJob
 from tq.broker.compat.stackduck.tasks import state_of, view_of
-from tq.broker.engine.roster import Roster
+from tq.broker.engine.roster import WorkerRegistry
 from tq.broker.engine.waiters import Waiters
 from tq.broker.feed import Feed
 from tq.broker.measures import TASK_BOUNDS_MS, Histogram, Labels
@@ -63,7 +63,7 @@ class Parts:
     clock: Clock
     redis: RedisQueue
     rows: PostgresRows
-    roster: Roster
+    roster: WorkerRegistry
     sessions: Sessions
     waiters: Waiters
     feed: Feed
@@ -145,4 +145,4 @@ class Parts:
 
 def moment(ms: int) -> str:
     """For what is written into Redis for people."""
-    return documents.moment(ms) or ""
+    return documents.iso_timestamp(ms) or ""

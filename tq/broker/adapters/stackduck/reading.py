@@ -76,7 +76,7 @@ class Reading:
 
     async def _wait(self, peer: Peer, request: GetTask, ended: asyncio.Event) -> TaskView:
         # Waiting begins before the look, so that an end in between is not missed.
-        take_back = self._parts.waiters.call(request.task_id, ended.set)
+        take_back = self._parts.waiters.add_callback(request.task_id, ended.set)
         try:
             view = await self._view(request.task_id, request)
             if view.has_ended:

@@ -18,7 +18,7 @@ from redis import exceptions
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from tq.addresses import read_redis
+from tq.addresses import parse_redis_url
 from tq.broker.adapters.stackduck.portions import PAGE, PAGE_BYTES
 from tq.broker.adapters.stackduck.stores import Refused, Store
 from tq.broker.adapters.stackduck.wire import Argument, OnSent, Script, Wire
@@ -45,10 +45,11 @@ class RedisLine:
         """Raises BadRequest for a parameter in the URL whose value nobody understands."""
         self._store = store
         self._room = asyncio.Semaphore(QUESTIONS_MAX)
-        address = read_redis(url)
-        if address.left_out:
+        address = parse_redis_url(url)
+        if address.ignored_parameters:
             _log.warning(
-                "parameters_left_out", f"redis_url: {', '.join(address.left_out)} not used here; left out"
+                "parameters_left_out",
+                f"redis_url: {', '.join(address.ignored_parameters)} not used here; left out",
             )
         # The library types every answer as bytes or str; this one only ever gives bytes.
         try:

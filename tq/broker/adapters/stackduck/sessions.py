@@ -11,7 +11,7 @@ from tq.broker.backend import Answer
 from tq.broker.compat.stackduck.names import job_type_of
 from tq.broker.compat.stackduck.stored import StoredJob
 from tq.broker.compat.stackduck.tasks import QUEUES, delivery_of
-from tq.broker.engine.roster import Roster
+from tq.broker.engine.roster import WorkerRegistry
 from tq.protocol.limits import HEARTBEAT_MS_MAX
 from tq.verbs import Abort, Claimed, Deliver, Delivery, Register
 
@@ -86,7 +86,7 @@ class Session:
 
 
 class Sessions:
-    def __init__(self, roster: Roster) -> None:
+    def __init__(self, roster: WorkerRegistry) -> None:
         self._roster = roster
         self._open: dict[bytes, Session] = {}
         self._held: dict[bytes, Held] = {}

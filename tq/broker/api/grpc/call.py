@@ -42,7 +42,7 @@ class Prompt(NamedTuple):
     begin: Callable[[Call, bytes], None]
 
 
-class Asked(NamedTuple):
+class UnaryRequestHandler(NamedTuple):
     """A method of one request, as a coroutine. serve: gets the call and the request's bytes, and answers or writes."""
 
     serve: Callable[[Call, bytes], Awaitable[None]]
@@ -55,7 +55,7 @@ class TwoWay(NamedTuple):
     serve: Callable[[Call], Awaitable[None]]
 
 
-Handler: TypeAlias = Prompt | Asked | TwoWay
+Handler: TypeAlias = Prompt | UnaryRequestHandler | TwoWay
 """A coroutine that returns has ended its call: with the status OK, if it has not said another."""
 
 
@@ -133,7 +133,7 @@ class Call:
             self._host.refuse(self, Unsupported("there is no such method"))
         elif isinstance(handler, TwoWay):
             self._run(handler.serve, self)
-        elif isinstance(handler, Asked) and not handler.needs_key:
+        elif isinstance(handler, UnaryRequestHandler) and not handler.needs_key:
             self._receive()
         else:
             self._host.admit(self, self._receive)
@@ -268,7 +268,7 @@ class Call:
             self._host.hold()
             handler.begin(self, data)
         else:
-            assert isinstance(handler, Asked), "the others ask for no single request"
+            assert isinstance(handler, UnaryRequestHandler), "the others ask for no single request"
             self._run(handler.serve, self, data)
 
     def _run(self, serve: Callable[..., Awaitable[None]], *asked: object) -> None:

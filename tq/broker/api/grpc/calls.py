@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError, Message
 
 from tq.broker.access import Principal, denial
 from tq.broker.admission import Admission
-from tq.broker.api.grpc.call import Asked, Call, CallOver, Handler, TwoWay
+from tq.broker.api.grpc.call import Call, CallOver, Handler, TwoWay, UnaryRequestHandler
 from tq.broker.api.recognition import bearer_of, recognise
 from tq.broker.api.status_map import status_of
 from tq.broker.backend import Peer
@@ -133,7 +133,7 @@ class Calls:
             finally:
                 self.give_back(len(data))
 
-        return Asked(serve)
+        return UnaryRequestHandler(serve)
 
     def streaming(
         self, method: Callable[[Context, bytes], Awaitable[None]], *, needs_key: bool = True
@@ -143,7 +143,7 @@ class Calls:
         async def serve(context: Context, data: bytes) -> None:
             await self.guard(context, method(context, data))
 
-        return Asked(serve, needs_key)
+        return UnaryRequestHandler(serve, needs_key)
 
     def two_way(self, method: Callable[[Context], Awaitable[None]]) -> Handler:
         """A handler that reads from the context and writes to it."""

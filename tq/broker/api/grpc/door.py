@@ -170,7 +170,7 @@ class GrpcDoor:
         for addition in self._additions:
             addition.stop()
 
-    def announce(self, push: Push) -> None:
+    def broadcast(self, push: Push) -> None:
         """Push to every stream of a worker, and end every wait."""
         self._calls.announce(push)
 

@@ -11,7 +11,7 @@ from tq.broker.api.field_names import renamed
 from tq.broker.api.grpc.ids import read_id
 from tq.errors import BadRequest, TqError
 from tq.protocol.limits import TIME_MS_MAX
-from tq.protocol.validate import FAULTS_SHOWN_MAX, check_request
+from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request
 from tq.verbs import Request
 
 NUMBER_MAX = 2.0**53
@@ -38,7 +38,7 @@ class Findings:
         self._note(f"{field}: {text}")
 
     def _note(self, fault: str) -> None:
-        if len(self._wrong) < FAULTS_SHOWN_MAX:
+        if len(self._wrong) < ERRORS_SHOWN_MAX:
             self._wrong.append(fault)
 
     def id(self, text: str, field: str) -> bytes:

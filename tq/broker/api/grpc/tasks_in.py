@@ -15,7 +15,7 @@ from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.limits import BATCH_ITEMS_MAX, FACTOR_PERMILLE_MAX, GET_WAIT_MS_MAX, METADATA_ITEMS_MAX
 from tq.protocol.validate import check_tasks
 from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
-from tq.spans import carried
+from tq.spans import with_trace_headers
 from tq.task import (
     DEFAULT_MAX_RETRIES,
     DEFAULT_PRIORITY,
@@ -80,7 +80,7 @@ def traced(submit: Submit, headers: Mapping[str, str]) -> Submit:
     """The submit with the trace context of its call. headers: the call's metadata."""
     if TRACEPARENT not in headers:
         return submit
-    return Submit(carried(submit.tasks, headers[TRACEPARENT], headers.get(TRACESTATE, "")))
+    return Submit(with_trace_headers(submit.tasks, headers[TRACEPARENT], headers.get(TRACESTATE, "")))
 
 
 def of_one(error: TqError) -> TqError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from tq.documents import cause_word
+from tq.documents import cause_name
 from tq.ids import to_text
 from tq.proto import taskqueue_pb2 as pb
 from tq.retry import RetryPolicy
@@ -80,7 +80,7 @@ def _attempt(attempt: Attempt) -> pb.Attempt:
         worker_id=attempt.worker_id,
         started_at=stamp(attempt.started_ms),
         ended_at=stamp(attempt.ended_ms) if attempt.ended_ms else None,
-        outcome=cause_word(attempt.cause) if attempt.ended_ms else "",
+        outcome=cause_name(attempt.cause) if attempt.ended_ms else "",
         error=attempt.error,
         fencing_token=attempt.token,
     )

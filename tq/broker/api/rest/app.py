@@ -14,29 +14,29 @@ from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import Response
 
 from tq.broker.access import PERMISSION_OF
-from tq.broker.api.rest.bodies import Bodies
-from tq.broker.api.rest.clusters import add_clusters
-from tq.broker.api.rest.description import Description
+from tq.broker.api.rest.bodies import BodyReader
+from tq.broker.api.rest.clusters import add_cluster_routes
+from tq.broker.api.rest.description import ApiDocs
 from tq.broker.api.rest.errors import (
-    ErrorAnswers,
-    HttpFault,
-    failed,
-    invalid,
+    ErrorResponder,
+    HttpError,
+    internal_error,
     no_such_method,
     no_such_path,
+    validation_error,
 )
-from tq.broker.api.rest.events import CHECK_S, add_events
-from tq.broker.api.rest.front import Front, without_query
-from tq.broker.api.rest.gate import CALL_S_MAX, Gate, charged
-from tq.broker.api.rest.many import add_many
+from tq.broker.api.rest.events import KEY_CHECK_S, add_event_routes
+from tq.broker.api.rest.front import RootMiddleware, without_query
+from tq.broker.api.rest.gate import CALL_S_MAX, RestDispatcher, charge_if_malformed
+from tq.broker.api.rest.many import add_bulk_routes
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
-from tq.broker.api.rest.operations import add_operations
-from tq.broker.api.rest.overview import add_overview
-from tq.broker.api.rest.parameters import refuse_repetition
-from tq.broker.api.rest.probes import RenderMetrics, add_probes
-from tq.broker.api.rest.reads import Pages, add_reads
-from tq.broker.api.rest.site import Site, read_site
-from tq.broker.api.rest.tasks import Submits, add_tasks
+from tq.broker.api.rest.operations import add_admin_routes
+from tq.broker.api.rest.overview import add_overview_routes
+from tq.broker.api.rest.parameters import reject_repeated_parameters
+from tq.broker.api.rest.probes import RenderMetrics, add_health_routes
+from tq.broker.api.rest.reads import TaskListHandler, add_read_routes
+from tq.broker.api.rest.site import DashboardFiles, load_dashboard
+from tq.broker.api.rest.tasks import SubmitHandlers, add_task_routes
 from tq.broker.feed import Feed
 from tq.broker.observe import Observer
 from tq.broker.offload import Offload
@@ -49,7 +49,7 @@ API = "/api/v1"
 
 
 @dataclass(slots=True)
-class Parts:
+class RestContext:
     """What the application is made of.
 
     stopping: set when the broker begins to stop. render_metrics: None = not served here. call_s_max: longest wait
@@ -63,57 +63,63 @@ class Parts:
     new_id: Callable[[], bytes]
     render_metrics: RenderMetrics | None = None
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
-    bodies: Bodies = field(default_factory=Bodies)
+    bodies: BodyReader = field(default_factory=BodyReader)
     offload: Offload = field(default_factory=Offload)
     call_s_max: float = CALL_S_MAX
-    check_s: float = CHECK_S
-    site: Site = field(default_factory=read_site)
+    check_s: float = KEY_CHECK_S
+    site: DashboardFiles = field(default_factory=load_dashboard)
     node_id: str = ""
 
 
-def make_app(parts: Parts, answers: ErrorAnswers) -> Front:
+def make_app(parts: RestContext, answers: ErrorResponder) -> RootMiddleware:
     """The whole REST interface as ASGI."""
-    gate = Gate(parts.service, call_s_max=parts.call_s_max)
-    submits = Submits(gate, parts.bodies, parts.offload, parts.new_id)
-    pages = Pages(gate)
+    gate = RestDispatcher(parts.service, call_s_max=parts.call_s_max)
+    submits = SubmitHandlers(gate, parts.bodies, parts.offload, parts.new_id)
+    pages = TaskListHandler(gate)
     app = make_fastapi(parts, gate, submits, pages, answers)
     shortcuts = {
         ("POST", f"{API}/tasks"): without_query(submits.one),
         ("POST", f"{API}/tasks/batch"): without_query(submits.many),
         ("GET", f"{API}/tasks"): pages.shortcut,
     }
-    return Front(app, shortcuts, parts.site, f"{API}/events", parts.service, answers)
+    return RootMiddleware(app, shortcuts, parts.site, f"{API}/events", parts.service, answers)
 
 
-def make_fastapi(parts: Parts, gate: Gate, submits: Submits, pages: Pages, answers: ErrorAnswers) -> FastAPI:
+def make_fastapi(
+    parts: RestContext,
+    gate: RestDispatcher,
+    submits: SubmitHandlers,
+    pages: TaskListHandler,
+    answers: ErrorResponder,
+) -> FastAPI:
     """Every route, with what OpenAPI says of it."""
     app = FastAPI(
         title="tq",
         version=VERSION,
         openapi_url=None,
         redirect_slashes=False,
-        dependencies=[Depends(_who_asks(gate))],
+        dependencies=[Depends(_authorize(gate))],
     )
-    description = Description(app)
-    for kind, handler in _handlers(parts.service, answers, description).items():
+    description = ApiDocs(app)
+    for kind, handler in _exception_handlers(parts.service, answers, description).items():
         app.add_exception_handler(kind, handler)
     api = APIRouter(prefix=API)
     # First, so that `batch` and `purge` are no ids.
-    _refuse_ids_that_are_none(api)
-    add_operations(api, gate, parts.bodies)
-    add_many(api, gate, parts.bodies)
-    add_clusters(api, gate, parts.bodies)
-    add_overview(api, gate, parts.node_id)
-    add_tasks(api, gate, parts.bodies, submits)
-    add_reads(api, gate, pages, parts.stopping)
-    add_events(api, gate, parts.feed, answers, parts.stopping, parts.check_s)
+    _reserve_task_paths(api)
+    add_admin_routes(api, gate, parts.bodies)
+    add_bulk_routes(api, gate, parts.bodies)
+    add_cluster_routes(api, gate, parts.bodies)
+    add_overview_routes(api, gate, parts.node_id)
+    add_task_routes(api, gate, parts.bodies, submits)
+    add_read_routes(api, gate, pages, parts.stopping)
+    add_event_routes(api, gate, parts.feed, answers, parts.stopping, parts.check_s)
     app.include_router(api)
-    add_probes(app.router, gate, parts.stopping, parts.render_metrics)
+    add_health_routes(app.router, gate, parts.stopping, parts.render_metrics)
     description.add_pages()
     return app
 
 
-def _refuse_ids_that_are_none(router: APIRouter) -> None:
+def _reserve_task_paths(router: APIRouter) -> None:
     """Without this, `GET /tasks/batch` would be a look at a task of that name."""
 
     @router.api_route("/tasks/batch", methods=["GET", "DELETE"], include_in_schema=False)
@@ -122,7 +128,7 @@ def _refuse_ids_that_are_none(router: APIRouter) -> None:
         raise HTTPException(405)
 
 
-def _who_asks(gate: Gate) -> Callable[[HTTPConnection], Awaitable[None]]:
+def _authorize(gate: RestDispatcher) -> Callable[[HTTPConnection], Awaitable[None]]:
     """What every call begins with: who asks, and whether they may, comes before what they ask."""
     verbs = {verb.__name__: verb for verb in PERMISSION_OF}
 
@@ -134,42 +140,42 @@ def _who_asks(gate: Gate) -> Callable[[HTTPConnection], Awaitable[None]]:
         if told.get(PERMISSION) == ANY_KEY:
             await gate.caller(request)
         elif told.get(PERMISSION, NO_PERMISSION) != NO_PERMISSION:
-            await gate.permit(request, verbs[told[VERB]])
-        refuse_repetition(request.scope["query_string"])
+            await gate.authorize(request, verbs[told[VERB]])
+        reject_repeated_parameters(request.scope["query_string"])
 
     return check
 
 
-def _handlers(service: Service, answers: ErrorAnswers, description: Description) -> dict[Any, Any]:
+def _exception_handlers(service: Service, answers: ErrorResponder, description: ApiDocs) -> dict[Any, Any]:
     """FastAPI's own errors in our shape; ours are passed on to the same function."""
 
-    async def ours(request: Request, error: TqError | HttpFault) -> Response:
-        return answers.response(charged(service, request.scope, error))
+    async def ours(request: Request, error: TqError | HttpError) -> Response:
+        return answers.response(charge_if_malformed(service, request.scope, error))
 
     async def left(request: Request, error: ClientDisconnect) -> Response:
         return Response()  # to nobody
 
     async def defect(request: Request, error: Exception) -> Response:
         # It is raised again after this, and logged by `Front`.
-        return answers.response(failed())
+        return answers.response(internal_error())
 
     async def wrong_parameter(request: Request, error: RequestValidationError) -> Response:
         faults = [{**fault, "loc": fault["loc"][1:]} for fault in error.errors()]
-        return answers.response(charged(service, request.scope, invalid(faults)))
+        return answers.response(charge_if_malformed(service, request.scope, validation_error(faults)))
 
     async def not_found(request: Request, error: HTTPException) -> Response:
-        fault: HttpFault | TqError
+        fault: HttpError | TqError
         if error.status_code == 404:
             fault = no_such_path(request.url.path)
         elif error.status_code == 405:
-            fault = no_such_method(request.method, await description.methods_of(request.url.path))
+            fault = no_such_method(request.method, await description.allowed_methods(request.url.path))
         else:
-            fault = HttpFault(error.status_code, "BAD_REQUEST", str(error.detail))
+            fault = HttpError(error.status_code, "BAD_REQUEST", str(error.detail))
         return answers.response(fault)
 
     return {
         TqError: ours,
-        HttpFault: ours,
+        HttpError: ours,
         RequestValidationError: wrong_parameter,
         HTTPException: not_found,
         ClientDisconnect: left,

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
-from tq.broker.api.rest.errors import FAULTS_SHOWN_MAX, HttpFault, invalid, unsupported_media
+from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, HttpError, unsupported_media, validation_error
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge
 from tq.protocol.limits import FRAME_BYTES_MAX
 
@@ -24,7 +24,7 @@ JSON_TYPE = "application/json"
 M = TypeVar("M", bound=BaseModel)
 
 
-class Bodies:
+class BodyReader:
     """All bodies that are held now."""
 
     def __init__(self, *, total_bytes_max: int = BODIES_BYTES_MAX) -> None:
@@ -67,9 +67,9 @@ class Bodies:
         """
         async with self.read(request, BODY_BYTES_MAX) as body:
             if not body:
-                return parsed(model, b"{}")
+                return parse_body(model, b"{}")
             check_media_type(request)
-            return parsed(model, body)
+            return parse_body(model, body)
 
 
 def check_media_type(request: Request) -> None:
@@ -81,7 +81,7 @@ def check_media_type(request: Request) -> None:
         raise unsupported_media("the body must not be compressed; leave out Content-Encoding")
 
 
-def parsed(model: type[M], body: bytes, *, further: Callable[[], Iterable[dict[str, Any]]] = tuple) -> M:
+def parse_body(model: type[M], body: bytes, *, further: Callable[[], Iterable[dict[str, Any]]] = tuple) -> M:
     """The body as a model. Raises BadRequest that names each wrong field.
 
     further: what else is wrong, in the form of pydantic's errors; asked only of a JSON object that the model refuses.
@@ -90,10 +90,12 @@ def parsed(model: type[M], body: bytes, *, further: Callable[[], Iterable[dict[s
         return model.model_validate_json(body)
     except ValidationError as error:
         faults = error.errors(include_url=False, include_context=False, include_input=False)
-        if len(faults) >= FAULTS_SHOWN_MAX or not faults[0]["loc"]:
-            raise invalid(faults) from None
+        if len(faults) >= FIELD_ERRORS_MAX or not faults[0]["loc"]:
+            raise validation_error(faults) from None
         named = {fault["loc"] for fault in faults}
-        raise invalid([*faults, *(fault for fault in further() if fault["loc"] not in named)]) from None
+        raise validation_error(
+            [*faults, *(fault for fault in further() if fault["loc"] not in named)]
+        ) from None
 
 
 def _length_of(request: Request) -> int:
@@ -102,7 +104,7 @@ def _length_of(request: Request) -> int:
     if not lengths:
         return 0
     if request.headers.get("transfer-encoding"):
-        raise HttpFault(
+        raise HttpError(
             400,
             "BAD_REQUEST",
             "a body has a Content-Length or a Transfer-Encoding, never both",

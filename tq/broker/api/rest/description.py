@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from starlette.responses import Response
 
 from tq.broker.api.rest.docs_page import POLICY, docs_page
-from tq.broker.api.rest.openapi import describe
+from tq.broker.api.rest.openapi import build_openapi
 
 Paths = list[tuple[re.Pattern[str], frozenset[str]]]
 
@@ -22,7 +22,7 @@ class _Made(NamedTuple):
     paths: Paths
 
 
-class Description:
+class ApiDocs:
     """Made once, when it is first asked for, on a thread.
 
     It costs as much as half of a broker's start, which should not wait for it, and any stranger may ask, which
@@ -45,7 +45,7 @@ class Description:
             headers = {"content-type": "text/html; charset=utf-8", "content-security-policy": POLICY}
             return Response((await self._made()).page, headers=headers)
 
-    async def methods_of(self, path: str) -> str:
+    async def allowed_methods(self, path: str) -> str:
         """As the Allow header has them; of a path that several templates fit, of the most literal one.
 
         A router knows only the first route that fits.
@@ -60,7 +60,7 @@ class Description:
 
 
 def _make(app: FastAPI) -> _Made:
-    document = describe(app)
+    document = build_openapi(app)
     return _Made(json.dumps(document).encode(), docs_page(document), _paths(document["paths"]))
 
 

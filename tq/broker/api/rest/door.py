@@ -16,8 +16,8 @@ from uvicorn.config import Config
 from uvicorn.server import ServerState
 
 from tq.broker.admission import Admission
-from tq.broker.api.rest.app import Parts, make_app
-from tq.broker.api.rest.errors import ErrorAnswers
+from tq.broker.api.rest.app import RestContext, make_app
+from tq.broker.api.rest.errors import ErrorResponder
 from tq.broker.api.rest.event_socket import EventSocket
 from tq.broker.api.rest.http_connection import HttpConnection
 from tq.broker.api.sweeper import Sweeper
@@ -36,19 +36,19 @@ PING_S = 20.0
 EVICTABLE_MS = 250
 """A connection that has not asked anything for so long makes room for a new one when the door is full. Clients that
 mean to ask do so at once; under a flood of connections this is the time that each of them gets."""
-LOOKS_MAX = 8
+EVICTION_CANDIDATES_MAX = 8
 """Connections looked at for one that may go; the others are in the middle of a large request, and go on."""
-CUT_S = 1.0
+ABORT_TIMEOUT_S = 1.0
 """An aborted socket is gone at the next turn of the loop; this only bounds a defect."""
 
 
-class RestDoor:
+class RestServer:
     """Every HTTP connection of a broker. All methods run on the event loop."""
 
-    def __init__(self, parts: Parts, admission: Admission) -> None:
+    def __init__(self, parts: RestContext, admission: Admission) -> None:
         self.limits = admission.limits
         self.now_ms = parts.clock.monotonic_ms
-        self.answers = ErrorAnswers(parts.clock, parts.observer)
+        self.answers = ErrorResponder(parts.clock, parts.observer)
         self.state = ServerState()
         self.config = Config(
             make_app(parts, self.answers),
@@ -116,16 +116,16 @@ class RestDoor:
         if refusal is not None and (longest := self._longest_waiting()) is not None:
             # The place of one that had none of its own is none either.
             refusal = longest.refusal
-            longest.give_way()
+            longest.evict()
         self._fresh[connection] = self.now_ms()
         self._parts.observer.http_connections_open += 1
         return refusal
 
-    def waits(self, connection: HttpConnection) -> None:
+    def mark_idle(self, connection: HttpConnection) -> None:
         """It has its answer, and may ask again."""
         self._idle[connection] = self.now_ms()
 
-    def asks(self, connection: HttpConnection) -> None:
+    def mark_busy(self, connection: HttpConnection) -> None:
         """A whole request has come; from now on the broker is what it waits for."""
         self._fresh.pop(connection, None)
         self._idle.pop(connection, None)
@@ -134,7 +134,7 @@ class RestDoor:
         """Who gives way: somebody who has asked nothing yet, before somebody who did."""
         by_ms = self.now_ms() - EVICTABLE_MS
         for waiting in (self._fresh, self._idle):
-            for _ in range(LOOKS_MAX):
+            for _ in range(EVICTION_CANDIDATES_MAX):
                 longest = next(iter(waiting), None)
                 if longest is None or waiting[longest] > by_ms:
                     break
@@ -148,10 +148,10 @@ class RestDoor:
         """So many are being told that there is no room that one more goes without a word."""
         return self.connections_held > self.limits.connections_max + self.limits.refusals_max
 
-    def left(self, connection: HttpConnection | EventSocket) -> None:
+    def on_closed(self, connection: HttpConnection | EventSocket) -> None:
         self._parts.observer.http_connections_open -= 1
         if isinstance(connection, HttpConnection):
-            self.asks(connection)
+            self.mark_busy(connection)
         if not self.state.connections:
             self._emptied.set()
 
@@ -172,7 +172,7 @@ class RestDoor:
             self._server.close()
             self._server = None
 
-    def announce(self, push: Push) -> None:
+    def broadcast(self, push: Push) -> None:
         """Nobody here takes pushes: streams are told by `stop_accepting`."""
 
     async def close(self, grace_ms: int) -> None:
@@ -186,7 +186,7 @@ class RestDoor:
             _log.info("connections_cut", f"{self.connections_held} HTTP peers did not hang up in time")
             for connection in cast("list[HttpConnection | EventSocket]", list(self.state.connections)):
                 connection.transport.abort()
-            await self._is_emptied(CUT_S)
+            await self._is_emptied(ABORT_TIMEOUT_S)
         for task in list(self.state.tasks):
             task.cancel()
         await asyncio.gather(*self.state.tasks, return_exceptions=True)

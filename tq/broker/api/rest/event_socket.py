@@ -17,15 +17,15 @@ from uvicorn.server import ServerState
 from websockets.exceptions import WebSocketException
 from websockets.http11 import Response
 
-from tq.broker.api.rest.errors import JSON, HttpFault, failed, upgrade_required
-from tq.broker.api.rest.http_connection import Stuck
+from tq.broker.api.rest.errors import JSON, HttpError, internal_error, upgrade_required
+from tq.broker.api.rest.http_connection import SlowReaderDetector
 from tq.errors import BadRequest, TqError
 from tq.logs import get_logger
 
 if TYPE_CHECKING:
     from uvicorn._types import ASGISendEvent
 
-    from tq.broker.api.rest.door import RestDoor
+    from tq.broker.api.rest.door import RestServer
 
 
 _log = get_logger("rest")
@@ -35,17 +35,17 @@ class EventSocket(WebSocketsSansIOProtocol):
     """Can be closed with a reason even while its peer takes nothing."""
 
     def __init__(
-        self, door: RestDoor, config: Config, server_state: ServerState, app_state: dict[str, Any]
+        self, door: RestServer, config: Config, server_state: ServerState, app_state: dict[str, Any]
     ) -> None:
         super().__init__(config, server_state, app_state)
         self._door = door
-        self._stuck = Stuck()
+        self._stuck = SlowReaderDetector()
         self._refuse = self.conn.reject
         self.conn.reject = self._reject  # type: ignore[method-assign]  # the library's words, in our shape
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._door.left(self)
+        self._door.on_closed(self)
 
     async def send(self, message: ASGISendEvent) -> None:
         if message["type"] == "websocket.close":
@@ -68,11 +68,11 @@ class EventSocket(WebSocketsSansIOProtocol):
 
     def _reject(self, status: int | HTTPStatus, text: str) -> Response:
         """A handshake that is none, answered like any wrong request."""
-        fault: TqError | HttpFault = BadRequest(text.strip())
+        fault: TqError | HttpError = BadRequest(text.strip())
         if status == HTTPStatus.UPGRADE_REQUIRED:
             fault = upgrade_required(text.strip())
         elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            fault = failed()
+            fault = internal_error()
         code, document = self._door.answers.document(fault)
         response = self._refuse(code, json.dumps(document, ensure_ascii=False))
         del response.headers["Content-Type"]
@@ -98,5 +98,5 @@ class EventSocket(WebSocketsSansIOProtocol):
 
     def sweep(self, now_ms: int) -> None:
         """Cut the connection when its peer takes nothing; pings look after one that says nothing."""
-        if self._stuck.is_over(self.transport, self._door.limits, now_ms):
+        if self._stuck.has_timed_out(self.transport, self._door.limits, now_ms):
             self.transport.abort()

@@ -21,11 +21,11 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from tq import ids
-from tq.broker.api.rest.errors import ErrorAnswers, invalid
-from tq.broker.api.rest.event_texts import EventTexts, compact
-from tq.broker.api.rest.gate import Gate
+from tq.broker.api.rest.errors import ErrorResponder, validation_error
+from tq.broker.api.rest.event_texts import EventEncoder, compact_json
+from tq.broker.api.rest.gate import RestDispatcher
 from tq.broker.api.rest.kinds import Name, TaskIdText
-from tq.broker.api.rest.origins import refuse_foreign_origin
+from tq.broker.api.rest.origins import check_origin
 from tq.broker.api.rest.schemas import Status
 from tq.broker.feed import Feed, FeedEvent, Subscription
 from tq.broker.service import Caller
@@ -37,11 +37,11 @@ SUBPROTOCOL = "tq.events"
 BEARER = "tq.bearer."
 """A browser cannot send an Authorization header with a WebSocket; it may offer `tq.bearer.` + base64url(KEY) beside
 `tq.events` instead. That a key never stands in the address is the point: addresses end up in logs."""
-EVENTS_AT_ONCE = 100
+EVENTS_PER_BATCH = 100
 """Events sent before the loop gets a turn."""
-CHECK_S = 5.0
+KEY_CHECK_S = 5.0
 """How soon a stream whose key was withdrawn ends."""
-BAD_MESSAGE, KEY_WITHDRAWN, TOO_SLOW, RESTARTING = 4000, 4001, 4008, 1012
+BAD_MESSAGE, KEY_REVOKED, TOO_SLOW, RESTARTING = 4000, 4001, 4008, 1012
 NAMES_MAX = 100
 REASON_BYTES_MAX = 120
 """A close frame holds 125 bytes, two of which are the code."""
@@ -49,7 +49,7 @@ REASON_BYTES_MAX = 120
 EventType = Literal["task_update", "worker_update", "stats"]
 
 
-class Filter(BaseModel):
+class EventFilter(BaseModel):
     """What a client wants to hear; an empty list is everything. Names narrow task updates, and leave the others alone.
 
     What no event can have is refused: a stream that is silent for ever would be all there is to see of a typing error.
@@ -91,11 +91,11 @@ class Filter(BaseModel):
         )
 
 
-class Stream:
+class EventStream:
     """One client's stream. Two things run beside each other: what is sent, and what the client says."""
 
     def __init__(
-        self, socket: WebSocket, feed: Feed, texts: EventTexts, wishes: Filter, since: int | None
+        self, socket: WebSocket, feed: Feed, texts: EventEncoder, wishes: EventFilter, since: int | None
     ) -> None:
         self._socket = socket
         self._texts = texts
@@ -115,7 +115,7 @@ class Stream:
             narrow = {"task_id": self._filter.only_task}
         return self._feed.subscribe(self._wants, since=since, on_ready=self._on_ready, **narrow)
 
-    def _replace_filter(self, wishes: Filter) -> None:
+    def _replace_filter(self, wishes: EventFilter) -> None:
         """What was heard under the old one and is not sent yet is looked at under the new one."""
         before = self._subscription
         self._filter = wishes
@@ -126,16 +126,16 @@ class Stream:
     async def send(self) -> None:
         """Send events as they come, for ever."""
         if self._subscription.missed:
-            await self._socket.send_text(compact({"type": "gap", "since": self.last_seq}))
+            await self._socket.send_text(compact_json({"type": "gap", "since": self.last_seq}))
         while True:
-            events = self._subscription.take(EVENTS_AT_ONCE)
+            events = self._subscription.take(EVENTS_PER_BATCH)
             if not events:
                 self._ready.clear()
                 await self._ready.wait()
                 continue
             for event in events:
                 if self._filter.wants(event):
-                    await self._socket.send_text(self._texts.of(event))
+                    await self._socket.send_text(self._texts.encode(event))
                 self.last_seq = event.seq
             await asyncio.sleep(0)
 
@@ -149,10 +149,10 @@ class Stream:
             if message["type"] == "websocket.disconnect":
                 raise WebSocketDisconnect(message["code"])
             try:
-                self._replace_filter(Filter.model_validate_json(message.get("text") or ""))
+                self._replace_filter(EventFilter.model_validate_json(message.get("text") or ""))
             except ValidationError as error:
-                return invalid(_faults(error)).text
-            await self._socket.send_text(compact({"type": "filter", **self._filter.model_dump()}))
+                return validation_error(_faults(error)).text
+            await self._socket.send_text(compact_json({"type": "filter", **self._filter.model_dump()}))
 
     def close(self) -> None:
         self._subscription.close()
@@ -166,23 +166,28 @@ class Stream:
         self._ready.set()
 
 
-def add_events(
-    router: APIRouter, gate: Gate, feed: Feed, answers: ErrorAnswers, stopping: asyncio.Event, check_s: float
+def add_event_routes(
+    router: APIRouter,
+    gate: RestDispatcher,
+    feed: Feed,
+    answers: ErrorResponder,
+    stopping: asyncio.Event,
+    check_s: float,
 ) -> None:
     """check_s: how often it is asked whether a stream's key still holds."""
-    texts = EventTexts()
+    texts = EventEncoder()
 
     @router.websocket("/events")
     async def events(socket: WebSocket) -> None:
         try:
-            refuse_foreign_origin(socket.scope, asks_for_keys=gate.asks_for_keys)
-            caller = await gate.permit(socket, Watch, token=_offered_key(socket))
+            check_origin(socket.scope, asks_for_keys=gate.asks_for_keys)
+            caller = await gate.authorize(socket, Watch, token=_offered_key(socket))
             wishes, since = _asked_for(socket)
         except TqError as error:
             await socket.send_denial_response(answers.response(error))
             return
         await socket.accept(SUBPROTOCOL if SUBPROTOCOL in socket.scope["subprotocols"] else None)
-        stream = Stream(socket, feed, texts, wishes, since)
+        stream = EventStream(socket, feed, texts, wishes, since)
         try:
             code, reason = await _run(stream, gate, caller, stopping, check_s)
             await socket.close(code, reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore"))
@@ -193,7 +198,7 @@ def add_events(
 
 
 async def _run(
-    stream: Stream, gate: Gate, caller: Caller, stopping: asyncio.Event, check_s: float
+    stream: EventStream, gate: RestDispatcher, caller: Caller, stopping: asyncio.Event, check_s: float
 ) -> tuple[int, str]:
     """Run a stream until it must end; why. Raises WebSocketDisconnect when the client has gone."""
     sending = asyncio.ensure_future(stream.send())
@@ -212,15 +217,15 @@ async def _run(
                 return BAD_MESSAGE, listening.result()
             if sending in done:
                 sending.result()
-            if not gate.knows(caller):
-                return KEY_WITHDRAWN, "the key was withdrawn"
+            if not gate.is_key_valid(caller):
+                return KEY_REVOKED, "the key was withdrawn"
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _asked_for(socket: WebSocket) -> tuple[Filter, int | None]:
+def _asked_for(socket: WebSocket) -> tuple[EventFilter, int | None]:
     """The filter and the number to go on from, from the address. Raises BadRequest."""
     wishes: dict[str, list[str]] = {}
     since: int | None = None
@@ -234,9 +239,9 @@ def _asked_for(socket: WebSocket) -> tuple[Filter, int | None]:
         else:
             wishes.setdefault(name, []).extend(filter(None, value.split(",")))
     try:
-        return Filter.model_validate(wishes), since
+        return EventFilter.model_validate(wishes), since
     except ValidationError as error:
-        raise invalid(_faults(error)) from None
+        raise validation_error(_faults(error)) from None
 
 
 def _offered_key(socket: WebSocket) -> str | None:

@@ -18,15 +18,15 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
 from tq.broker.api.rest.errors import (
-    ErrorAnswers,
-    HttpFault,
-    failed,
+    ErrorResponder,
+    HttpError,
+    internal_error,
     no_such_path,
     upgrade_required,
 )
-from tq.broker.api.rest.gate import charged, rate_headers
-from tq.broker.api.rest.origins import refuse_foreign_origin
-from tq.broker.api.rest.site import Site
+from tq.broker.api.rest.gate import charge_if_malformed, rate_headers
+from tq.broker.api.rest.origins import check_origin
+from tq.broker.api.rest.site import DashboardFiles
 from tq.broker.service import Service
 from tq.errors import TqError
 from tq.logs import get_logger
@@ -41,7 +41,7 @@ SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _NOSNIFF = (b"x-content-type-options", b"nosniff")
 
 
-class Front:
+class RootMiddleware:
     """ASGI. shortcuts: (method, path) -> shortcut; then the dashboard's files; everything else goes to `app`.
 
     socket_path: of the one WebSocket.
@@ -51,10 +51,10 @@ class Front:
         self,
         app: ASGIApp,
         shortcuts: Mapping[tuple[str, str], Shortcut],
-        site: Site,
+        site: DashboardFiles,
         socket_path: str,
         service: Service,
-        answers: ErrorAnswers,
+        answers: ErrorResponder,
     ) -> None:
         self._app = app
         self._site = site
@@ -80,12 +80,14 @@ class Front:
             await self._answer(scope, receive, send_more)
         except ClientDisconnect:
             return
-        except (TqError, HttpFault) as error:
-            await self._answers.response(charged(self._service, scope, error))(scope, receive, send_more)
+        except (TqError, HttpError) as error:
+            await self._answers.response(charge_if_malformed(self._service, scope, error))(
+                scope, receive, send_more
+            )
         except Exception as error:  # noqa: BLE001  the top of a request: a defect costs this request, and is told
             _log.error("unexpected", f"{scope['method']} failed: {type(error).__name__}", exc_info=error)
             if not is_started:
-                await self._answers.response(failed())(scope, receive, send_more)
+                await self._answers.response(internal_error())(scope, receive, send_more)
 
     async def _open_socket(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == self._socket_path:
@@ -97,12 +99,12 @@ class Front:
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope["method"]
         if method not in SAFE_METHODS:
-            refuse_foreign_origin(scope, asks_for_keys=self._service.asks_for_keys)
+            check_origin(scope, asks_for_keys=self._service.asks_for_keys)
         shortcut = self._shortcuts.get((method, scope["path"]))
         if shortcut is not None and (answer := shortcut(Request(scope, receive))) is not None:
             response = await answer
             await response(scope, receive, send)
-        elif method in ("GET", "HEAD") and (page := self._site.answer(scope["path"], Headers(scope=scope))):
+        elif method in ("GET", "HEAD") and (page := self._site.respond(scope["path"], Headers(scope=scope))):
             # What its address asks for is the page's own affair: it tells people what cannot be.
             await page(scope, receive, send)
         elif scope["path"] == self._socket_path:

@@ -9,7 +9,7 @@ from starlette.requests import HTTPConnection
 
 from tq.broker.access import PERMISSION_OF, Permission, denial
 from tq.broker.api.recognition import bearer_of, recognise
-from tq.broker.api.rest.errors import HttpFault, would_be_unknown
+from tq.broker.api.rest.errors import HttpError, write_timeout
 from tq.broker.api.unknown_submit import with_task_ids
 from tq.broker.backend import Peer
 from tq.broker.service import Caller, Service, Silent
@@ -20,19 +20,19 @@ CALL_S_MAX = 30.0
 """Longest wait for the service's answer. Only a disk that hangs or a cluster without a majority takes so long."""
 CALLER = "tq.caller"
 """Where the caller of a request is found in its scope once it is known: the rate limit's headers are made from it."""
-ASKED = "tq.asked"
+DISPATCHED = "tq.asked"
 """In the scope of a request that became a verb."""
-SILENT = Silent()
+NULL_PEER = Silent()
 
 _OF_READS = (Permission.READ_TASKS, None)
 """What a verb takes that changes nothing. Of any other it is not known whether it happened when its answer does not come."""
 
-_MALFORMED = (HttpFault, BadRequest, PayloadTooLarge)
+_MALFORMED = (HttpError, BadRequest, PayloadTooLarge)
 
 R = TypeVar("R", bound=Reply)
 
 
-class Gate:
+class RestDispatcher:
     """What handlers call. Raises TqError; handlers let it pass."""
 
     def __init__(self, service: Service, *, call_s_max: float) -> None:
@@ -40,16 +40,18 @@ class Gate:
         self._call_s_max = call_s_max
         self._loop = asyncio.get_running_loop()
 
-    async def ask(self, request: HTTPConnection, verb: Request, kind: type[R], *, peer: Peer = SILENT) -> R:
+    async def call(
+        self, request: HTTPConnection, verb: Request, kind: type[R], *, peer: Peer = NULL_PEER
+    ) -> R:
         """Find out who calls and send one verb for them; `kind` is the reply class that belongs to it.
 
         peer: who is pushed to. Only the first verb of a request counts for the rate limit.
         """
         caller = await self.caller(request)
-        if ASKED in request.scope:
+        if DISPATCHED in request.scope:
             caller = caller._replace(has_paid=True)
-        request.scope[ASKED] = True
-        return await self.send(caller if peer is SILENT else caller._replace(peer=peer), verb, kind)
+        request.scope[DISPATCHED] = True
+        return await self.send(caller if peer is NULL_PEER else caller._replace(peer=peer), verb, kind)
 
     async def send(self, caller: Caller, verb: Request, kind: type[R]) -> R:
         """The reply. Raises OutcomeUnknown for a write, BrokerUnavailable for a read, that gets none in time."""
@@ -74,7 +76,7 @@ class Gate:
     def _overdue(self, verb: Request) -> TqError:
         if PERMISSION_OF[type(verb)] in _OF_READS:
             return BrokerUnavailable(f"no answer within {self._call_s_max:g} s; ask again")
-        return would_be_unknown(self._call_s_max)
+        return write_timeout(self._call_s_max)
 
     async def caller(self, request: HTTPConnection, *, token: str | None = None) -> Caller:
         """Whoever holds the key of `Authorization: Bearer KEY`; nobody in particular while keys are off.
@@ -86,12 +88,12 @@ class Gate:
             return known
         address = request.client.host if request.client else ""
         if token is None:
-            token = token_of(request.headers.getlist("authorization"))
+            token = parse_authorization(request.headers.getlist("authorization"))
         who = await recognise(self._service, token, address, wait_s_max=self._call_s_max)
-        caller = request.scope[CALLER] = Caller(SILENT, who, address)
+        caller = request.scope[CALLER] = Caller(NULL_PEER, who, address)
         return caller
 
-    async def permit(
+    async def authorize(
         self, request: HTTPConnection, verb: type[Request], *, token: str | None = None
     ) -> Caller:
         """The caller, once they may send this verb: for what is answered from elsewhere than the service.
@@ -103,7 +105,7 @@ class Gate:
             raise denial(caller.principal, verb)
         return caller
 
-    async def refuse_debtor(self, request: HTTPConnection) -> None:
+    async def check_quota(self, request: HTTPConnection) -> None:
         """Before work that is dear by itself: raises RateLimited when the caller could not pay for any request now."""
         caller = await self.caller(request)
         quota = self._service.quota(caller)
@@ -114,27 +116,27 @@ class Gate:
     def asks_for_keys(self) -> bool:
         return self._service.asks_for_keys
 
-    def knows(self, caller: Caller) -> bool:
+    def is_key_valid(self, caller: Caller) -> bool:
         """False once the key has been withdrawn: a stream that was opened with it ends."""
         return self._service.knows(caller)
 
-    def forget(self, peer: Peer) -> None:
+    def disconnect(self, peer: Peer) -> None:
         """A peer that watched tasks is done."""
         self._service.disconnected(peer)
 
 
-def token_of(authorization: list[str]) -> str:
+def parse_authorization(authorization: list[str]) -> str:
     """The key in the Authorization headers of a request, empty when there is none. Raises AuthenticationFailed."""
     if len(authorization) > 1:
         raise AuthenticationFailed("send one header `Authorization: Bearer KEY`")
     return bearer_of(authorization[0] if authorization else "")
 
 
-def charged(service: Service, scope: object, error: TqError | HttpFault) -> TqError | HttpFault:
+def charge_if_malformed(service: Service, scope: object, error: TqError | HttpError) -> TqError | HttpError:
     """What the caller is told of an error: RateLimited, when the request was malformed and that cannot be paid for."""
     found = cast("dict[str, object]", scope)
     caller = found.get(CALLER)
-    if ASKED in found or not isinstance(caller, Caller) or not isinstance(error, _MALFORMED):
+    if DISPATCHED in found or not isinstance(caller, Caller) or not isinstance(error, _MALFORMED):
         return error
     return service.charge(caller) or error
 

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
-from tq.broker.api.rest.errors import HttpFault, request_timeout
+from tq.broker.api.rest.errors import HttpError, request_timeout
 from tq.broker.api.rest.lean import LeanCycle, PlainRequest, plain_request
 from tq.errors import BadRequest, TqError
 
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     import asyncio
 
     from tq.broker.admission import Limits
-    from tq.broker.api.rest.door import RestDoor
+    from tq.broker.api.rest.door import RestServer
 
 
 HEAD_BYTES_MAX = 16 * 1024
 """Request line, headers and the empty line. Room for a signed token."""
-PIECES_MAX, PIECE_BYTES_MIN = 2_000, 64
+CHUNKS_MAX, CHUNK_BYTES_MIN = 2_000, 64
 """A body in more chunks has so many bytes in each, on average."""
 _HEAD_END = re.compile(rb"\n\r?\n")
 """As h11 takes it; empty lines before a request are nothing to it."""
@@ -61,7 +61,7 @@ class Phase(Enum):
 class HttpConnection(H11Protocol):
     """Counted, timed, and with errors in our shape."""
 
-    def __init__(self, door: RestDoor) -> None:
+    def __init__(self, door: RestServer) -> None:
         super().__init__(door.config, door.state, {})
         self.conn = _Conversation(h11.SERVER, HEAD_BYTES_MAX)
         self._door = door
@@ -74,7 +74,7 @@ class HttpConnection(H11Protocol):
         self._early = b""
         self._begun = bytearray()  # a plain request whose body is still coming, and
         self._begun_whole = 0  # how long it will be
-        self._stuck = Stuck()
+        self._stuck = SlowReaderDetector()
 
     # ------------------------------------------------------------ called by the event loop
 
@@ -126,7 +126,7 @@ class HttpConnection(H11Protocol):
         if self._is_last:
             self.transport.close()
         elif self.phase in (Phase.IDLE, Phase.HEAD):
-            self._door.waits(self)
+            self._door.mark_idle(self)
 
     @property
     def is_sending(self) -> bool:
@@ -135,20 +135,20 @@ class HttpConnection(H11Protocol):
         pace = self._door.limits.receive_bytes_per_s_min
         return self.phase is Phase.BODY and self._heard_bytes * 1000 >= took_ms * pace
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Somebody else needs the place. Nothing was asked, so nothing is owed."""
         self._is_refused = True
-        self._door.asks(self)
+        self._door.mark_busy(self)
         self.transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
         self._begun, self._early = bytearray(), b""
-        self._door.left(self)
+        self._door.on_closed(self)
 
     def handle_websocket_upgrade(self, event: h11.Request) -> None:
         """From here on the connection is an `EventSocket`, and this one hears no more of it: not even its end."""
-        self._door.asks(self)
+        self._door.mark_busy(self)
         super().handle_websocket_upgrade(event)
 
     # ------------------------------------------------------------ the usual request
@@ -184,7 +184,7 @@ class HttpConnection(H11Protocol):
 
     def _asked(self) -> None:
         self._heard_bytes = 0
-        self._door.asks(self)
+        self._door.mark_busy(self)
 
     def _answered(self) -> None:
         self.on_response_complete()
@@ -232,7 +232,7 @@ class HttpConnection(H11Protocol):
 
     def sweep(self, now_ms: int) -> None:
         """End the connection when its phase has lasted too long, or its peer takes no answers."""
-        if self._stuck.is_over(self.transport, self._door.limits, now_ms):
+        if self._stuck.has_timed_out(self.transport, self._door.limits, now_ms):
             self.transport.abort()
             return
         mark = (self.phase, self.cycle)
@@ -279,10 +279,10 @@ class HttpConnection(H11Protocol):
         else:
             self.transport.abort()
 
-    def _say(self, error: TqError | HttpFault) -> None:
+    def _say(self, error: TqError | HttpError) -> None:
         """Our last words, after which nothing is read. The peer hangs up, or is cut by the sweep."""
         self._is_refused = True
-        self._door.asks(self)
+        self._door.mark_busy(self)
         if self.transport.is_closing():
             # A sweep may get to somebody who hung up since it began, and writing to a closed transport raises.
             return
@@ -311,7 +311,7 @@ class _Conversation(h11.Connection):
         if type(event) is h11.Data:
             self._pieces += 1
             self._piece_bytes += len(event.data)
-            if self._pieces > PIECES_MAX and self._piece_bytes < self._pieces * PIECE_BYTES_MIN:
+            if self._pieces > CHUNKS_MAX and self._piece_bytes < self._pieces * CHUNK_BYTES_MIN:
                 self.fault = (
                     f"its body comes in chunks of {self._piece_bytes // self._pieces} bytes; send larger ones"
                 )
@@ -321,14 +321,14 @@ class _Conversation(h11.Connection):
         return event
 
 
-class Stuck:
+class SlowReaderDetector:
     """Whether a peer takes what it is sent: looked at from sweep to sweep."""
 
     def __init__(self) -> None:
         self._since_ms = -1
         self._left_bytes = 0
 
-    def is_over(self, transport: asyncio.Transport, limits: Limits, now_ms: int) -> bool:
+    def has_timed_out(self, transport: asyncio.Transport, limits: Limits, now_ms: int) -> bool:
         """True when the peer has had bytes waiting for it for `unread_ms` and took hardly any."""
         waiting = transport.get_write_buffer_size()
         if not waiting:

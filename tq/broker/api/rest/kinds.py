@@ -149,7 +149,7 @@ OR_NULL = _OrNull()
 Name: TypeAlias = Annotated[
     str, StringConstraints(min_length=1, max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)
 ]
-NameOrNone: TypeAlias = Annotated[str, StringConstraints(max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)]
+NameOrEmpty: TypeAlias = Annotated[str, StringConstraints(max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)]
 UniqueKey: TypeAlias = Annotated[str, StringConstraints(max_length=UNIQUE_KEY_CHARS_MAX, pattern=_PRINTABLE)]
 Note: TypeAlias = Annotated[str, StringConstraints(max_length=1_000, pattern=_PRINTABLE)]
 NewId: TypeAlias = Annotated[
@@ -191,7 +191,7 @@ PriorityNumber: TypeAlias = Annotated[
         }
     ),
 ]
-Moment: TypeAlias = Annotated[
+Timestamp: TypeAlias = Annotated[
     int,
     PlainValidator(_moment),
     WithJsonSchema(
@@ -204,7 +204,7 @@ Moment: TypeAlias = Annotated[
     ),
 ]
 Delay: TypeAlias = Annotated[int, _milliseconds(0, DELAY_MS_MAX), _seconds_schema(0, DELAY_MS_MAX)]
-TimeLimit: TypeAlias = Annotated[int, _milliseconds(1, TIMEOUT_MS_MAX), _seconds_schema(1, TIMEOUT_MS_MAX)]
+Timeout: TypeAlias = Annotated[int, _milliseconds(1, TIMEOUT_MS_MAX), _seconds_schema(1, TIMEOUT_MS_MAX)]
 Factor: TypeAlias = Annotated[
     int, _permille(1_000, 1_000_000), WithJsonSchema({"type": "number", "minimum": 1, "maximum": 1_000})
 ]
@@ -212,7 +212,7 @@ Jitter: TypeAlias = Annotated[
     int, _permille(0, 1_000), WithJsonSchema({"type": "number", "minimum": 0, "maximum": 1})
 ]
 Retries: TypeAlias = Annotated[int, Field(ge=0, le=RETRIES_MAX), BeforeValidator(_whole)]
-ManyLimit: TypeAlias = Annotated[int, Field(ge=1, le=CHANGE_TASKS_MAX), BeforeValidator(_whole)]
+BulkLimit: TypeAlias = Annotated[int, Field(ge=1, le=CHANGE_TASKS_MAX), BeforeValidator(_whole)]
 Fingerprint: TypeAlias = Annotated[
     str, StringConstraints(max_length=FINGERPRINT_CHARS_MAX, pattern=r"^[0-9a-f]*$")
 ]

@@ -10,10 +10,10 @@ from starlette.responses import Response
 
 from tq import documents
 from tq.broker.api.rest.answers import ChangedTasks
-from tq.broker.api.rest.bodies import Bodies
+from tq.broker.api.rest.bodies import BodyReader
 from tq.broker.api.rest.errors import json_response
-from tq.broker.api.rest.gate import Gate
-from tq.broker.api.rest.openapi import described
+from tq.broker.api.rest.gate import RestDispatcher
+from tq.broker.api.rest.openapi import route_spec
 from tq.broker.api.rest.parameters import NoQuery
 from tq.broker.api.rest.schemas import CancelManyBody, DeleteManyBody, ManyBody, RetryManyBody
 from tq.errors import BadRequest
@@ -21,7 +21,7 @@ from tq.task import STATE_OF_STATUS
 from tq.verbs import CancelMany, Changed, ForgetMany, RetryMany
 
 
-def add_many(router: APIRouter, gate: Gate, bodies: Bodies) -> None:
+def add_bulk_routes(router: APIRouter, gate: RestDispatcher, bodies: BodyReader) -> None:
 
     @router.post("/tasks/bulk/cancel", **_step(CancelMany, CancelManyBody))
     async def cancel(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
@@ -30,7 +30,7 @@ def add_many(router: APIRouter, gate: Gate, bodies: Bodies) -> None:
         if _fingerprint(body):
             raise BadRequest("filter.fingerprint: is of dead letters, which have ended; retry or delete them")
         verb = CancelMany(**_chosen(body), force=body.force)
-        return json_response(documents.of_changed(await gate.ask(request, verb, Changed)))
+        return json_response(documents.of_changed(await gate.call(request, verb, Changed)))
 
     @router.post("/tasks/bulk/retry", **_step(RetryMany, RetryManyBody))
     async def retry(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
@@ -38,14 +38,14 @@ def add_many(router: APIRouter, gate: Gate, bodies: Bodies) -> None:
         body = await bodies.model(request, RetryManyBody)
         max_retries = -1 if body.max_retries is None else body.max_retries
         verb = RetryMany(**_chosen(body), fingerprint=_fingerprint(body), max_retries=max_retries)
-        return json_response(documents.of_changed(await gate.ask(request, verb, Changed)))
+        return json_response(documents.of_changed(await gate.call(request, verb, Changed)))
 
     @router.post("/tasks/bulk/delete", **_step(ForgetMany, DeleteManyBody))
     async def delete(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
         """Forget ended tasks for good. Without a status: all that have ended."""
         body = await bodies.model(request, DeleteManyBody)
         verb = ForgetMany(**_chosen(body), fingerprint=_fingerprint(body))
-        return json_response(documents.of_changed(await gate.ask(request, verb, Changed)))
+        return json_response(documents.of_changed(await gate.call(request, verb, Changed)))
 
 
 class _Chosen(TypedDict):
@@ -79,4 +79,4 @@ def _fingerprint(body: ManyBody) -> str:
 def _step(
     verb: type[CancelMany] | type[RetryMany] | type[ForgetMany], body: type[ManyBody]
 ) -> dict[str, Any]:
-    return described(verb, answer=ChangedTasks, text="A step; go on at next_cursor", body=body)
+    return route_spec(verb, answer=ChangedTasks, text="A step; go on at next_cursor", body=body)

@@ -15,8 +15,8 @@ from tq.broker.access import PERMISSION_OF
 from tq.broker.api.rest import answers, schemas
 from tq.broker.api.rest.answers import ErrorBody
 from tq.broker.api.rest.errors import (
-    HttpFault,
-    failed,
+    HttpError,
+    internal_error,
     no_such_method,
     request_timeout,
     status_and_document,
@@ -54,7 +54,7 @@ EXAMPLE_MS = 1_893_456_000_000
 VERB, PERMISSION, NO_PERMISSION, ANY_KEY = "x-tq-verb", "x-tq-permission", "none", "any"
 """Which verb a call becomes, and what a key needs for it: for readers, and for the test that none slips by."""
 
-NO_IDS = (no_such_method("GET", "POST"),)
+RESERVED_PATH_ERRORS = (no_such_method("GET", "POST"),)
 """`batch` and `purge` stand where an id would, and take nothing but POST."""
 
 DESCRIPTION = """\
@@ -63,7 +63,7 @@ request again. Keys, when they are on, come as `Authorization: Bearer KEY`.
 """
 
 
-def described(
+def route_spec(
     verb: type[Request],
     *errors: type[TqError],
     answer: type[BaseModel] | None = None,
@@ -71,7 +71,7 @@ def described(
     text: str = "Done",
     body: type[BaseModel] | None = None,
     body_required: bool = True,
-    also: Sequence[HttpFault] = (),
+    also: Sequence[HttpError] = (),
 ) -> dict[str, Any]:
     """Keyword arguments of a route's decorator. errors, also: those that only this call can have."""
     common: tuple[type[TqError], ...] = (BadRequest, BrokerUnavailable, OutcomeUnknown)
@@ -81,7 +81,7 @@ def described(
         common += (AuthenticationFailed, PermissionDenied, RateLimited)
     if verb is Submit:
         common += (QueueFull,)
-    faults: list[TqError | HttpFault] = [*(kind() for kind in (*common, *errors)), failed(), *also]
+    faults: list[TqError | HttpError] = [*(kind() for kind in (*common, *errors)), internal_error(), *also]
     if body is not None:
         faults += [PayloadTooLarge(), unsupported_media("the body must be application/json")]
         faults.append(request_timeout("the request did not arrive in time"))
@@ -94,20 +94,20 @@ def described(
             "content": {"application/json": {"schema": _reference(body)}},
         }
     responses: dict[int | str, dict[str, Any]] = error_responses(faults)
-    responses[status] = shown(text, answer)
+    responses[status] = response_spec(text, answer)
     return {"status_code": status, "responses": responses, "openapi_extra": extra}
 
 
-def for_any_key(*, answer: type[BaseModel], text: str) -> dict[str, Any]:
+def any_key_route_spec(*, answer: type[BaseModel], text: str) -> dict[str, Any]:
     """As `described`, for a call that takes a known key but no permission: it is answered without a verb."""
-    faults = [*(kind() for kind in (BadRequest, BrokerUnavailable, AuthenticationFailed)), failed()]
+    faults = [*(kind() for kind in (BadRequest, BrokerUnavailable, AuthenticationFailed)), internal_error()]
     responses: dict[int | str, dict[str, Any]] = error_responses(faults)
-    responses[200] = shown(text, answer)
+    responses[200] = response_spec(text, answer)
     extra = {PERMISSION: ANY_KEY, "security": [{"key": []}, {}]}
     return {"status_code": 200, "responses": responses, "openapi_extra": extra}
 
 
-def shown(text: str, model: type[BaseModel] | None) -> dict[str, Any]:
+def response_spec(text: str, model: type[BaseModel] | None) -> dict[str, Any]:
     """A response. A reference, not FastAPI's `model`: that builds a validator for each, which nothing would use."""
     if model is None:
         return {"description": text}
@@ -118,7 +118,7 @@ def _reference(model: type[BaseModel]) -> dict[str, str]:
     return {"$ref": REF.format(model=model.__name__)}
 
 
-def error_responses(faults: Sequence[TqError | HttpFault]) -> dict[int | str, dict[str, Any]]:
+def error_responses(faults: Sequence[TqError | HttpError]) -> dict[int | str, dict[str, Any]]:
     """One entry a status, an example for each error that has it."""
     found: dict[int | str, dict[str, Any]] = {}
     for fault in faults:
@@ -147,7 +147,7 @@ def error_responses(faults: Sequence[TqError | HttpFault]) -> dict[int | str, di
     return found
 
 
-def describe(app: FastAPI) -> dict[str, Any]:
+def build_openapi(app: FastAPI) -> dict[str, Any]:
     """The whole document, made once."""
     document = get_openapi(
         title="tq", version=VERSION, description=DESCRIPTION, routes=app.routes, openapi_version="3.1.0"

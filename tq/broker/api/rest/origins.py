@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 from starlette.datastructures import Headers
 from starlette.types import Scope
 
-from tq.broker.api.rest.errors import foreign_origin, named_origin
+from tq.broker.api.rest.errors import foreign_origin, rebindable_origin
 
 
-def refuse_foreign_origin(scope: Scope, *, asks_for_keys: bool) -> None:
+def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
     """Only pages of the address that was called pass; without keys, on this machine's own address, not by any name.
 
     Raises PermissionDenied.
@@ -34,7 +34,7 @@ def refuse_foreign_origin(scope: Scope, *, asks_for_keys: bool) -> None:
     if page.netloc != headers.get("host", "").lower():
         raise foreign_origin(origin)
     if not asks_for_keys and _is_loopback(scope["server"]) and not _is_fixed(page.hostname or ""):
-        raise named_origin(origin)
+        raise rebindable_origin(origin)
 
 
 def _is_loopback(server: tuple[str, int | None] | None) -> bool:

@@ -12,9 +12,9 @@ from tq import documents
 from tq.broker.access import Permission
 from tq.broker.api.rest.answers import DeadLetterGroups, FailureList, Me, QueueList, SeriesShown
 from tq.broker.api.rest.errors import json_response
-from tq.broker.api.rest.gate import Gate
-from tq.broker.api.rest.openapi import described, for_any_key
-from tq.broker.api.rest.parameters import NewestFailures, NoQuery, OfKind
+from tq.broker.api.rest.gate import RestDispatcher
+from tq.broker.api.rest.openapi import any_key_route_spec, route_spec
+from tq.broker.api.rest.parameters import DeadLettersQuery, FailuresQuery, NoQuery
 from tq.verbs import (
     DeadLetters,
     Failures,
@@ -28,9 +28,9 @@ from tq.verbs import (
 from tq.version import VERSION
 
 
-def add_overview(router: APIRouter, gate: Gate, node_id: str) -> None:
+def add_overview_routes(router: APIRouter, gate: RestDispatcher, node_id: str) -> None:
 
-    @router.get("/me", **for_any_key(answer=Me, text="The caller"))
+    @router.get("/me", **any_key_route_spec(answer=Me, text="The caller"))
     async def me(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
         """Who the key belongs to and what it permits; everything, while keys are off."""
         who = (await gate.caller(request)).principal
@@ -46,26 +46,27 @@ def add_overview(router: APIRouter, gate: Gate, node_id: str) -> None:
             }
         )
 
-    @router.get("/series", **described(GetSeries, answer=SeriesShown, text="The last hour"))
+    @router.get("/series", **route_spec(GetSeries, answer=SeriesShown, text="The last hour"))
     async def series(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
         """The last hour minute by minute, and how long tasks wait and run. The last number is of the minute that runs."""
-        return json_response(documents.of_series(await gate.ask(request, GetSeries(), Series)))
+        return json_response(documents.of_series(await gate.call(request, GetSeries(), Series)))
 
-    @router.get("/failures", **described(ListFailures, answer=FailureList, text="The newest failures"))
-    async def failures(request: Request, query: Annotated[NewestFailures, Query()]) -> Response:
+    @router.get("/failures", **route_spec(ListFailures, answer=FailureList, text="The newest failures"))
+    async def failures(request: Request, query: Annotated[FailuresQuery, Query()]) -> Response:
         """The attempts that failed last, whatever became of their tasks, newest first."""
-        found = await gate.ask(request, ListFailures(query.limit), Failures)
+        found = await gate.call(request, ListFailures(query.limit), Failures)
         return json_response(documents.of_failures(found))
 
     @router.get(
-        "/dead-letters", **described(GroupDeadLetters, answer=DeadLetterGroups, text="Groups of dead letters")
+        "/dead-letters",
+        **route_spec(GroupDeadLetters, answer=DeadLetterGroups, text="Groups of dead letters"),
     )
-    async def dead_letters(request: Request, query: Annotated[OfKind, Query()]) -> Response:
+    async def dead_letters(request: Request, query: Annotated[DeadLettersQuery, Query()]) -> Response:
         """Dead letters by type, queue and what went wrong, largest group first. Of very many the newest first, all after a while."""
         verb = GroupDeadLetters(query.task_type, query.queue)
-        return json_response(documents.of_dead_letters(await gate.ask(request, verb, DeadLetters)))
+        return json_response(documents.of_dead_letters(await gate.call(request, verb, DeadLetters)))
 
-    @router.get("/queues", **described(ListQueues, answer=QueueList, text="The queues"))
+    @router.get("/queues", **route_spec(ListQueues, answer=QueueList, text="The queues"))
     async def queues(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
         """The queues, each with its counts, its rates, its task types, and whether it is paused."""
-        return json_response(documents.of_queues(await gate.ask(request, ListQueues(), Queues)))
+        return json_response(documents.of_queues(await gate.call(request, ListQueues(), Queues)))

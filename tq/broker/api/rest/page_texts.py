@@ -51,7 +51,7 @@ def task_text(task: TaskView) -> str:
 
 
 def _moment(ms: int) -> str:
-    text = documents.moment(ms) if ms else None
+    text = documents.iso_timestamp(ms) if ms else None
     return "null" if text is None else f'"{text}"'
 
 

@@ -12,7 +12,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from starlette.requests import HTTPConnection
 
 from tq import ids
-from tq.broker.api.rest.kinds import Fingerprint, Name, NameOrNone
+from tq.broker.api.rest.kinds import Fingerprint, Name, NameOrEmpty
 from tq.broker.api.rest.schemas import Status
 from tq.errors import BadRequest
 from tq.protocol.limits import FAILURES_MAX, PAGE_OFFSET_MAX, PAGE_TASKS_MAX
@@ -67,14 +67,14 @@ class NoQuery(BaseModel):
 Q = TypeVar("Q", bound=NoQuery)
 
 
-class ForceFlag(NoQuery):
+class CancelQuery(NoQuery):
     force: Annotated[Flag, Field(description="Cancel it even while it runs.")] = False
 
 
 CONSISTENCIES = {"local": LOCAL, "leader": LEADER, "linearizable": LINEARIZABLE}
 
 
-class Reading(NoQuery):
+class ReadQuery(NoQuery):
     consistency: Annotated[
         Literal["local", "leader", "linearizable"],
         Field(
@@ -88,7 +88,7 @@ class Reading(NoQuery):
         return CONSISTENCIES[self.consistency]
 
 
-class OneTask(Reading):
+class TaskQuery(ReadQuery):
     wait: Annotated[
         float,
         Field(ge=0, le=WAIT_S_MAX, description="Seconds to wait for the task to end."),
@@ -98,10 +98,10 @@ class OneTask(Reading):
     with_result: Annotated[Flag, Field(description="Show the result; result_bytes is shown anyway.")] = True
 
 
-class Page(Reading):
+class TaskListQuery(ReadQuery):
     status: Annotated[Status | None, Field(description="Only tasks of this status.")] = None
-    task_type: Annotated[NameOrNone, Field(description="Only of this type.")] = ""
-    queue: Annotated[NameOrNone, Field(description="Only of this queue.")] = ""
+    task_type: Annotated[NameOrEmpty, Field(description="Only of this type.")] = ""
+    queue: Annotated[NameOrEmpty, Field(description="Only of this queue.")] = ""
     limit: Annotated[int, Field(ge=1, le=PAGE_TASKS_MAX), DIGITS] = 100
     offset: Annotated[
         int,
@@ -116,7 +116,7 @@ class Page(Reading):
         ),
     ] = None
 
-    worker_id: Annotated[NameOrNone, Field(description="Only what this worker runs.")] = ""
+    worker_id: Annotated[NameOrEmpty, Field(description="Only what this worker runs.")] = ""
     fingerprint: Annotated[
         Fingerprint,
         Field(
@@ -129,16 +129,16 @@ class Page(Reading):
     with_result: Annotated[Flag, Field(description="Show results.")] = True
 
 
-class NewestFailures(NoQuery):
+class FailuresQuery(NoQuery):
     limit: Annotated[int, Field(ge=1, le=FAILURES_MAX), DIGITS] = 50
 
 
-class OfKind(NoQuery):
-    task_type: Annotated[NameOrNone, Field(description="Only of this type.")] = ""
-    queue: Annotated[NameOrNone, Field(description="Only of this queue.")] = ""
+class DeadLettersQuery(NoQuery):
+    task_type: Annotated[NameOrEmpty, Field(description="Only of this type.")] = ""
+    queue: Annotated[NameOrEmpty, Field(description="Only of this queue.")] = ""
 
 
-def parameters_of(request: HTTPConnection, kind: type[Q]) -> Q | None:
+def parse_query(request: HTTPConnection, kind: type[Q]) -> Q | None:
     """The parameters of a query, as FastAPI takes them; None for those that it refuses, or that stand twice."""
     found = parse_qsl(request.scope["query_string"].decode("latin-1"), keep_blank_values=True)
     named = dict(found)
@@ -150,7 +150,7 @@ def parameters_of(request: HTTPConnection, kind: type[Q]) -> Q | None:
         return None
 
 
-def refuse_repetition(query: bytes) -> None:
+def reject_repeated_parameters(query: bytes) -> None:
     """Raises BadRequest that names each parameter that stands more than once: which of the two was meant?"""
     if b"&" not in query:
         return
@@ -160,7 +160,7 @@ def refuse_repetition(query: bytes) -> None:
         raise BadRequest("; ".join(twice))
 
 
-def task_id_of(text: str) -> bytes:
+def parse_task_id(text: str) -> bytes:
     """A task id in a path. Raises BadRequest."""
     if len(text) > UUID_CHARS_MAX:
         raise BadRequest("task_id: is longer than a UUID")

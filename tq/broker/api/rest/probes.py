@@ -14,8 +14,8 @@ from tq import documents
 from tq.broker.access import prober
 from tq.broker.api.rest.answers import Alive, HealthShown
 from tq.broker.api.rest.errors import json_response
-from tq.broker.api.rest.gate import SILENT, Gate
-from tq.broker.api.rest.openapi import described, shown
+from tq.broker.api.rest.gate import NULL_PEER, RestDispatcher
+from tq.broker.api.rest.openapi import response_spec, route_spec
 from tq.broker.api.rest.parameters import NoQuery
 from tq.broker.service import Caller
 from tq.verbs import GetHealth, GetStats, Health, Ping
@@ -25,9 +25,11 @@ RenderMetrics: TypeAlias = Callable[[str], tuple[str, bytes]]
 HEALTHY = "healthy"
 
 
-def add_probes(router: APIRouter, gate: Gate, stopping: asyncio.Event, render: RenderMetrics | None) -> None:
+def add_health_routes(
+    router: APIRouter, gate: RestDispatcher, stopping: asyncio.Event, render: RenderMetrics | None
+) -> None:
     """render: None = metrics are not served here."""
-    nobody = Caller(SILENT, prober())
+    nobody = Caller(NULL_PEER, prober())
 
     async def health(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
         """Is the broker well. 503 when it is degraded, and `problems` says why."""
@@ -36,18 +38,18 @@ def add_probes(router: APIRouter, gate: Gate, stopping: asyncio.Event, render: R
             found = found._replace(status="degraded", problems=(*found.problems, "the broker is stopping"))
         return json_response(documents.of_health(found), 200 if found.status == HEALTHY else 503)
 
-    told = described(GetHealth, answer=HealthShown, text="Well")
-    told["responses"][503] = shown("Degraded", HealthShown)
+    told = route_spec(GetHealth, answer=HealthShown, text="Well")
+    told["responses"][503] = response_spec("Degraded", HealthShown)
     router.get("/health", **told)(health)
     router.get("/api/v1/health", **told)(health)
 
-    @router.get("/livez", **described(Ping, answer=Alive, text="Alive"))
+    @router.get("/livez", **route_spec(Ping, answer=Alive, text="Alive"))
     async def livez(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
         """The process turns. A failure means: restart it."""
         return json_response({"status": "alive"})
 
-    ready = described(GetHealth, answer=Alive, text="Ready")
-    ready["responses"][503] = shown("Not ready", Alive)
+    ready = route_spec(GetHealth, answer=Alive, text="Ready")
+    ready["responses"][503] = response_spec("Not ready", Alive)
 
     @router.get("/readyz", **ready)
     async def readyz(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
@@ -60,8 +62,8 @@ def add_probes(router: APIRouter, gate: Gate, stopping: asyncio.Event, render: R
         _add_metrics(router, gate, render)
 
 
-def _add_metrics(router: APIRouter, gate: Gate, render: RenderMetrics) -> None:
-    told = described(GetStats)
+def _add_metrics(router: APIRouter, gate: RestDispatcher, render: RenderMetrics) -> None:
+    told = route_spec(GetStats)
     told["responses"][200] = {
         "description": "Prometheus' text format",
         "content": {"text/plain": {"schema": {"type": "string"}}},

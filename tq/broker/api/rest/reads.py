@@ -14,24 +14,29 @@ from starlette.responses import Response
 from tq import documents
 from tq.broker.api.rest.answers import TaskList, TaskShown
 from tq.broker.api.rest.errors import json_response, text_response
-from tq.broker.api.rest.gate import Gate
-from tq.broker.api.rest.openapi import NO_IDS, described
+from tq.broker.api.rest.gate import RestDispatcher
+from tq.broker.api.rest.openapi import RESERVED_PATH_ERRORS, route_spec
 from tq.broker.api.rest.page_texts import page_text
-from tq.broker.api.rest.parameters import OneTask, Page, TaskIdPath, parameters_of, task_id_of
+from tq.broker.api.rest.parameters import TaskIdPath, TaskListQuery, TaskQuery, parse_query, parse_task_id
 from tq.errors import BrokerUnavailable, TaskNotFound, TqError
 from tq.task import STATE_OF_STATUS, TaskView
 from tq.verbs import LOCAL, GetTask, ListTasks, Push, TaskEnded, TaskPage, Watch, Watching
 
 
-def add_reads(router: APIRouter, gate: Gate, pages: Pages, stopping: asyncio.Event) -> None:
+def add_read_routes(
+    router: APIRouter, gate: RestDispatcher, pages: TaskListHandler, stopping: asyncio.Event
+) -> None:
     """stopping: once it is set nobody is kept waiting any longer."""
 
     @router.get(
-        "/tasks/{task_id}", **described(GetTask, TaskNotFound, answer=TaskShown, text="The task", also=NO_IDS)
+        "/tasks/{task_id}",
+        **route_spec(GetTask, TaskNotFound, answer=TaskShown, text="The task", also=RESERVED_PATH_ERRORS),
     )
-    async def get_task(request: Request, task_id: TaskIdPath, query: Annotated[OneTask, Query()]) -> Response:
+    async def get_task(
+        request: Request, task_id: TaskIdPath, query: Annotated[TaskQuery, Query()]
+    ) -> Response:
         """One task, as it is or, with `wait`, as soon as it has ended or the time is up."""
-        found = task_id_of(task_id)
+        found = parse_task_id(task_id)
         if query.wait:
             await _ended(gate, request, found, query, stopping)
         verb = GetTask(
@@ -40,24 +45,24 @@ def add_reads(router: APIRouter, gate: Gate, pages: Pages, stopping: asyncio.Eve
             consistency=query.level,
             with_result=query.with_result,
         )
-        view = await gate.ask(request, verb, TaskView)
+        view = await gate.call(request, verb, TaskView)
         return json_response(documents.of_task(view))
 
-    router.get("/tasks", **described(ListTasks, answer=TaskList, text="A page"))(pages.list_tasks)
+    router.get("/tasks", **route_spec(ListTasks, answer=TaskList, text="A page"))(pages.list_tasks)
 
 
-class Pages:
+class TaskListHandler:
     """The list of tasks: what dashboards and scripts ask again and again."""
 
-    def __init__(self, gate: Gate) -> None:
+    def __init__(self, gate: RestDispatcher) -> None:
         self._gate = gate
 
     def shortcut(self, request: Request) -> Awaitable[Response] | None:
         """The call without FastAPI; None when its parameters are not right, and FastAPI is to say so."""
-        query = parameters_of(request, Page)
+        query = parse_query(request, TaskListQuery)
         return None if query is None else self.list_tasks(request, query)
 
-    async def list_tasks(self, request: Request, query: Annotated[Page, Query()]) -> Response:
+    async def list_tasks(self, request: Request, query: Annotated[TaskListQuery, Query()]) -> Response:
         """A page of tasks, newest first. A cursor's pages show every task that was there once, while tasks move."""
         verb = ListTasks(
             STATE_OF_STATUS[query.status] if query.status else 0,
@@ -72,7 +77,7 @@ class Pages:
             oldest_first=query.order == "oldest",
             with_result=query.with_result,
         )
-        return text_response(page_text(await self._gate.ask(request, verb, TaskPage)))
+        return text_response(page_text(await self._gate.call(request, verb, TaskPage)))
 
 
 class _Waiter:
@@ -90,7 +95,7 @@ class _Waiter:
 
 
 async def _ended(
-    gate: Gate, request: Request, task_id: bytes, query: OneTask, stopping: asyncio.Event
+    gate: RestDispatcher, request: Request, task_id: bytes, query: TaskQuery, stopping: asyncio.Event
 ) -> None:
     """Return when the task has ended or the time is up.
 
@@ -102,13 +107,13 @@ async def _ended(
             # A Watch is the leader's, and only needed for a task that may still be on its way here.
             verb = GetTask(task_id, round(query.wait * 1000), consistency=LOCAL, with_result=False)
             with suppress(TaskNotFound):
-                await _wait(gate.ask(request, verb, TaskView, peer=waiter), request, stopping, seconds=None)
+                await _wait(gate.call(request, verb, TaskView, peer=waiter), request, stopping, seconds=None)
                 return
-        watching = await gate.ask(request, Watch((task_id,)), Watching, peer=waiter)
+        watching = await gate.call(request, Watch((task_id,)), Watching, peer=waiter)
         if not watching.unknown and not watching.ended:
             await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
     finally:
-        gate.forget(waiter)
+        gate.disconnect(waiter)
 
 
 async def _wait(

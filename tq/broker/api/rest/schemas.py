@@ -15,22 +15,22 @@ from tq.broker.api.rest.kinds import (
     OR_NULL,
     AnyJson,
     Base64,
+    BulkLimit,
     Cursor,
     Delay,
     Factor,
     Fingerprint,
     Jitter,
-    ManyLimit,
-    Moment,
     Name,
-    NameOrNone,
+    NameOrEmpty,
     NewId,
     Note,
     PriorityNumber,
     PurgeLimit,
     Retries,
     TaskId,
-    TimeLimit,
+    Timeout,
+    Timestamp,
     UniqueKey,
 )
 from tq.protocol.limits import CHANGE_TASKS_MAX
@@ -148,11 +148,11 @@ class NewTask(_Body):
     priority: Annotated[PriorityNumber, OR_NULL, Field(description="0-255; higher runs first.")] = (
         DEFAULT_PRIORITY
     )
-    schedule_at: Annotated[Moment, Field(description="Not handed out before. Without an offset: UTC.")] = 0
+    schedule_at: Annotated[Timestamp, Field(description="Not handed out before. Without an offset: UTC.")] = 0
     delay_seconds: Annotated[
         Delay, OR_NULL, Field(description="The same, counted from the broker's clock.")
     ] = 0
-    timeout_seconds: Annotated[TimeLimit, OR_NULL, Field(description="The longest one attempt may run.")] = (
+    timeout_seconds: Annotated[Timeout, OR_NULL, Field(description="The longest one attempt may run.")] = (
         DEFAULT_TIMEOUT_MS
     )
     max_retries: Annotated[Retries, OR_NULL] = DEFAULT_MAX_RETRIES
@@ -168,7 +168,7 @@ class NewTask(_Body):
         FailFast(),
         OR_NULL,
     ]
-    expires_at: Annotated[Moment, Field(description="Not started by then, it ends as expired.")] = 0
+    expires_at: Annotated[Timestamp, Field(description="Not started by then, it ends as expired.")] = 0
     unique_key: Annotated[
         UniqueKey,
         OR_NULL,
@@ -215,7 +215,7 @@ class NewNode(_Body):
 
 class TransferBody(_Body):
     node_id: Annotated[
-        NameOrNone, Field(description="Who is to lead; empty: the voter that is furthest on.")
+        NameOrEmpty, Field(description="Who is to lead; empty: the voter that is furthest on.")
     ] = ""
 
 
@@ -228,8 +228,8 @@ class PurgeBody(_Body):
     older_than_seconds: Annotated[
         Delay, Field(description="Only those that nothing has happened to for so long.")
     ] = 0
-    queue: NameOrNone = ""
-    task_type: NameOrNone = ""
+    queue: NameOrEmpty = ""
+    task_type: NameOrEmpty = ""
     limit: Annotated[PurgeLimit, Field(description="At most so many in one call.")] = 1_000
 
 
@@ -237,8 +237,8 @@ class TaskFilter(_Body):
     """Which tasks; what is left out does not matter. fingerprint: of a group of dead letters."""
 
     status: Status | None = None
-    task_type: NameOrNone = ""
-    queue: NameOrNone = ""
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
     fingerprint: Fingerprint = ""
 
 
@@ -258,7 +258,7 @@ class ManyBody(_Body):
 
     task_ids: Annotated[list[TaskId], Field(default_factory=list, max_length=CHANGE_TASKS_MAX)]
     filter: TaskFilter | None = None
-    limit: Annotated[ManyLimit, Field(description="At most so many in this step.")] = 500
+    limit: Annotated[BulkLimit, Field(description="At most so many in this step.")] = 500
     cursor: Annotated[Cursor | None, Field(description="The next_cursor of the step before.")] = None
 
 

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
-from tq.broker.api.rest.site_modules import modules_of
+from tq.broker.api.rest.site_modules import transitive_imports
 
 ASSETS = "/assets/"
 PAGES = {
@@ -65,33 +65,33 @@ HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
 }
-ASKED_AFTER = {"Cache-Control": "no-cache"}
+REVALIDATE = {"Cache-Control": "no-cache"}
 """Kept, and asked after each time."""
-KEPT = {"Cache-Control": "public, max-age=31536000, immutable"}
+IMMUTABLE = {"Cache-Control": "public, max-age=31536000, immutable"}
 _HASHED = re.compile(r"[0-9a-f]{16}/")
 DEPTH_MAX = 4
 """Directories within each other."""
 
 
-class File(NamedTuple):
+class StaticFile(NamedTuple):
     body: bytes
     media_type: str
     etag: str
 
 
-class Site:
-    def __init__(self, found: Mapping[str, File]) -> None:
+class DashboardFiles:
+    def __init__(self, found: Mapping[str, StaticFile]) -> None:
         """found: path below the directory -> file; one of them is `index.html`."""
         hashes = "".join(f"{name} {file.etag}\n" for name, file in sorted(found.items()))
         self._hashed = blake2b(hashes.encode(), digest_size=8).hexdigest() + "/"
         self._assets = {name: file for name, file in found.items() if name != "index.html"}
         self._shells = {page: self._shell(found, page) for page in (*PAGES.values(), TASK_PAGE, MISSING_PAGE)}
 
-    def answer(self, path: str, headers: Headers) -> Response | None:
+    def respond(self, path: str, headers: Headers) -> Response | None:
         """The file at a path, 304 when the browser has it; None when the path is not the dashboard's."""
-        file, keeping = self._asset(path), ASKED_AFTER
+        file, keeping = self._asset(path), REVALIDATE
         if file is not None and path.startswith(self._hashed, len(ASSETS)):
-            keeping = KEPT
+            keeping = IMMUTABLE
         if file is None and self._is_page(path, headers):
             file = self._shells[_page_at(path)]
         if file is None:
@@ -101,16 +101,18 @@ class Site:
             return Response(status_code=304, headers=told)
         return Response(file.body, headers=told, media_type=file.media_type)
 
-    def _asset(self, path: str) -> File | None:
+    def _asset(self, path: str) -> StaticFile | None:
         """With the hash in front, without it, or with that of another node's files, which is no address to keep it at."""
         if not path.startswith(ASSETS):
             return None
         name = path.removeprefix(ASSETS)
         return self._assets.get(_HASHED.sub("", name, count=1) if _HASHED.match(name) else name)
 
-    def _shell(self, found: Mapping[str, File], page: str) -> File:
+    def _shell(self, found: Mapping[str, StaticFile], page: str) -> StaticFile:
         """The document of one page: it names the modules of that page, and everything where it may be kept."""
-        modules = modules_of({name: file.body for name, file in found.items()}, MAIN, f"pages/{page}.js")
+        modules = transitive_imports(
+            {name: file.body for name, file in found.items()}, MAIN, f"pages/{page}.js"
+        )
         links = "\n    ".join(
             f'<link rel="modulepreload" href="{ASSETS}{name}" />' for name in modules if name != MAIN
         )
@@ -129,13 +131,13 @@ class Site:
         return "." not in path and "text/html" in headers.get("accept", "")
 
 
-def read_site() -> Site:
+def load_dashboard() -> DashboardFiles:
     """The files as they were installed. Raises OSError for an installation without them."""
     root = files("tq.broker.api").joinpath("dashboard")
-    return Site(dict(_walk(root, "", DEPTH_MAX)))
+    return DashboardFiles(dict(_walk(root, "", DEPTH_MAX)))
 
 
-def _walk(directory: Traversable, prefix: str, depth: int) -> Iterator[tuple[str, File]]:
+def _walk(directory: Traversable, prefix: str, depth: int) -> Iterator[tuple[str, StaticFile]]:
     for entry in directory.iterdir():
         if entry.is_dir() and depth:
             yield from _walk(entry, f"{prefix}{entry.name}/", depth - 1)
@@ -145,8 +147,8 @@ def _walk(directory: Traversable, prefix: str, depth: int) -> Iterator[tuple[str
             yield prefix + entry.name, _file(entry.read_bytes(), media_type)
 
 
-def _file(body: bytes, media_type: str) -> File:
-    return File(body, media_type, f'"{blake2b(body, digest_size=12).hexdigest()}"')
+def _file(body: bytes, media_type: str) -> StaticFile:
+    return StaticFile(body, media_type, f'"{blake2b(body, digest_size=12).hexdigest()}"')
 
 
 def _page_at(path: str) -> str:

@@ -12,7 +12,7 @@ _IMPORT = re.compile(rb"^(?:import|export)\b[^'\";]*'(\.{1,2}/[^'\"]+)'", re.MUL
 """As Prettier lays them out. What is imported later, by a call, is not needed for the page to be shown."""
 
 
-def modules_of(files: Mapping[str, bytes], *entries: str) -> list[str]:
+def transitive_imports(files: Mapping[str, bytes], *entries: str) -> list[str]:
     """The entries that are there, and all they import, each after who asked for it first.
 
     files: path -> content; what an import names and is not there is left out: the browser will say so.

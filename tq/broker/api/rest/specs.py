@@ -8,11 +8,11 @@ from typing import Any
 
 from pydantic_core import from_json
 
-from tq.broker.api.rest.bodies import M, parsed
+from tq.broker.api.rest.bodies import M, parse_body
 from tq.broker.api.rest.schemas import BATCH_TASKS_MAX, NewTask, NewTasks, RetryPolicyBody
-from tq.broker.api.rest.surplus import refuse_surplus
+from tq.broker.api.rest.surplus import precheck_body
 from tq.errors import BadRequest
-from tq.protocol.validate import FAULTS_SHOWN_MAX, check_tasks
+from tq.protocol.validate import ERRORS_SHOWN_MAX, check_tasks
 from tq.retry import CUSTOM, STRATEGIES, RetryPolicy
 from tq.task import TaskSpec
 
@@ -20,16 +20,16 @@ from tq.task import TaskSpec
 def read_task(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[TaskSpec, ...]:
     """The one task of a body. is_long: see `offload.takes_long`. Raises BadRequest naming every wrong field, PayloadTooLarge."""
     if is_long:
-        refuse_surplus(NewTask, body)
-    task = parsed(NewTask, body, further=lambda: _broken_rules(from_json(body)))
+        precheck_body(NewTask, body)
+    task = parse_body(NewTask, body, further=lambda: _broken_rules(from_json(body)))
     return task_specs([task], new_id, place="")
 
 
 def read_tasks(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[TaskSpec, ...]:
     """The same for a body that holds a batch."""
     if is_long:
-        refuse_surplus(NewTasks, body)
-    batch = parsed(NewTasks, body, further=lambda: _broken_rules_of_batch(from_json(body).get("tasks")))
+        precheck_body(NewTasks, body)
+    batch = parse_body(NewTasks, body, further=lambda: _broken_rules_of_batch(from_json(body).get("tasks")))
     return task_specs(batch.tasks, new_id)
 
 
@@ -50,7 +50,7 @@ def task_specs(
         else:
             specs.append(_spec(task, payload or b"", new_id))
     if problems:
-        raise BadRequest("; ".join(problems[:FAULTS_SHOWN_MAX]))
+        raise BadRequest("; ".join(problems[:ERRORS_SHOWN_MAX]))
     return check_tasks(specs)
 
 

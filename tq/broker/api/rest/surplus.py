@@ -14,7 +14,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import from_json
 
-from tq.broker.api.rest.errors import FAULTS_SHOWN_MAX, invalid
+from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, validation_error
 from tq.broker.api.rest.schemas import BATCH_TASKS_MAX, METADATA_MAX, NewTask, NewTasks, RetryPolicyBody
 from tq.errors import BadRequest
 from tq.retry import CUSTOM_DELAYS_MAX
@@ -29,7 +29,7 @@ _LONGEST = {
 """Lists and objects by the name of their field. Pydantic looks at every item of one that is too long."""
 
 
-def refuse_surplus(model: type[BaseModel], body: bytes) -> None:
+def precheck_body(model: type[BaseModel], body: bytes) -> None:
     """Raises BadRequest with the first faults when there are more of these than are shown, or with what is too long.
 
     Fewer are left to pydantic, which finds the others, too. For what takes long: it is parsed once more for this, and few parts
@@ -39,9 +39,9 @@ def refuse_surplus(model: type[BaseModel], body: bytes) -> None:
         found = from_json(body, cache_strings=False)
     except ValueError:
         return  # pydantic comes no further either, and says where
-    faults = list(islice(_faults(model, found, ()), FAULTS_SHOWN_MAX + 1))
-    if len(faults) > FAULTS_SHOWN_MAX:
-        raise BadRequest(f"{invalid(faults[:FAULTS_SHOWN_MAX]).text}; and more")
+    faults = list(islice(_faults(model, found, ()), FIELD_ERRORS_MAX + 1))
+    if len(faults) > FIELD_ERRORS_MAX:
+        raise BadRequest(f"{validation_error(faults[:FIELD_ERRORS_MAX]).text}; and more")
 
 
 def _faults(model: type[BaseModel], found: Any, place: tuple[str | int, ...]) -> Iterator[dict[str, Any]]:
@@ -56,7 +56,7 @@ def _faults(model: type[BaseModel], found: Any, place: tuple[str | int, ...]) ->
             yield {"type": "extra_forbidden", "loc": (*place, name), "msg": ""}
         elif name in _LONGEST and isinstance(value, list | dict) and len(value) > _LONGEST[name]:
             text = f"should hold at most {_LONGEST[name]}, not {len(value)}"
-            raise invalid([{"type": "too_long", "loc": (*place, name), "msg": text}])
+            raise validation_error([{"type": "too_long", "loc": (*place, name), "msg": text}])
     if model is NewTasks and isinstance(tasks := found.get("tasks"), list):
         for number, task in enumerate(tasks):
             yield from _faults(NewTask, task, (*place, "tasks", number))
