@@ -12,7 +12,7 @@ from benchmarks.harness import Row, Target, percentile
 from lab.gates import ProxyNetwork
 from tq import AsyncClient
 from tq.errors import TaskNotFound
-from tq.verbs import Cluster, GetCluster, TransferLeadership
+from tq.messages import Cluster, GetCluster, TransferLeadership
 
 KILL_P50 = Target(
     "cluster: leader killed, next acknowledged submit, p50", "s", 1.5, 1.5, more_is_better=False

@@ -22,7 +22,7 @@ from redis.asyncio import Redis
 
 from benchmarks.harness import ROOT, Row, Target, median
 from lab.servers import RabbitServer, RedisServer
-from tq.client.rustq import AsyncQueue, WorkerOptions
+from tq.integrations.rustq import AsyncQueue, WorkerOptions
 
 CONCURRENCY = 250
 IN_FLIGHT = 250

@@ -19,7 +19,7 @@ import uvloop
 from rich.console import Console
 from rich.table import Table as Sheet
 
-from tq.broker.replication.journal import Journal
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.keys import index_key, seq_key

@@ -12,9 +12,9 @@ import hashlib
 from pathlib import Path
 
 from tq import App
-from tq.worker.context import current
-from tq.worker.control import Fatal
-from tq.worker.options import Retry
+from tq.app.context import current
+from tq.app.control import Fatal
+from tq.app.options import Retry
 
 app = App()
 

@@ -18,7 +18,7 @@ from typing import TypeAlias, TypeVar
 import uvloop
 
 from lab.network import CLIENTS, Direction, NodeAddress
-from tq.broker.replication.handshake import HELLO_BYTES_MAX, unpack_hello
+from tq.broker.replication.transport.handshake import HELLO_BYTES_MAX, unpack_hello
 from tq.errors import ProtocolError
 
 CHUNK_BYTES = 64 * 1024

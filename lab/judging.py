@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TypeAlias
 
 from tq.errors import TaskNotFound
+from tq.messages import GetStats, GetTask, Reply, Request, Stats
 from tq.task import TaskView
-from tq.verbs import GetStats, GetTask, Reply, Request, Stats
 
 IN_FLIGHT = 500
 POLL_SECONDS = 0.05

@@ -21,8 +21,8 @@ ROOT = Path(__file__).resolve().parent.parent
 
 MADE_FROM = {
     "tq/client/sync.py": "tq/client/aio.py",
-    "tq/client/sync_channel.py": "tq/client/aio_channel.py",
-    "tq/client/rustq/sync.py": "tq/client/rustq/aio.py",
+    "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
+    "tq/integrations/rustq/sync.py": "tq/integrations/rustq/aio.py",
 }
 """made file -> its source."""
 
@@ -37,7 +37,7 @@ RULES = [
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
     (r"\brustq\.aio_home\b", "rustq.sync_home"),
-    (r"\btq\.client\.link\b", "tq.client.sync_link"),
+    (r"\btq\.client\.link\b", "tq.client.transport.sync_connection"),
     (r"\baio_channel\b", "sync_channel"),
     (r"\baio_waits\b", "sync_waits"),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
@@ -49,8 +49,8 @@ HEADER = '''"""The blocking {what}. Made from `{source}` by `scripts/unasync.py`
 '''
 WHAT = {
     "tq/client/sync.py": "client",
-    "tq/client/sync_channel.py": "channel",
-    "tq/client/rustq/sync.py": "Queue and Worker of rustq",
+    "tq/client/transport/sync_pool.py": "channel",
+    "tq/integrations/rustq/sync.py": "Queue and Worker of rustq",
 }
 
 

@@ -6,6 +6,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from tq.app.app import App
+    from tq.app.context import current
+    from tq.app.control import Fatal, RetryLater, Snooze
+    from tq.app.handle import Handle
+    from tq.app.options import Retry
     from tq.client.aio import AsyncClient
     from tq.client.aio import AsyncClient as TaskQueueAsyncClient
     from tq.client.info import TaskInfo
@@ -34,22 +39,17 @@ if TYPE_CHECKING:
     )
     from tq.retry import RetryPolicy
     from tq.task import Cause, Priority, State
-    from tq.worker.app import App
-    from tq.worker.context import current
-    from tq.worker.control import Fatal, RetryLater, Snooze
-    from tq.worker.handle import Handle
-    from tq.worker.options import Retry
 
     __version__: str
 
 _HOME = {
-    "App": "tq.worker.app:App",
-    "Retry": "tq.worker.options:Retry",
-    "Snooze": "tq.worker.control:Snooze",
-    "RetryLater": "tq.worker.control:RetryLater",
-    "Fatal": "tq.worker.control:Fatal",
-    "current": "tq.worker.context:current",
-    "Handle": "tq.worker.handle:Handle",
+    "App": "tq.app.app:App",
+    "Retry": "tq.app.options:Retry",
+    "Snooze": "tq.app.control:Snooze",
+    "RetryLater": "tq.app.control:RetryLater",
+    "Fatal": "tq.app.control:Fatal",
+    "current": "tq.app.context:current",
+    "Handle": "tq.app.handle:Handle",
     "AsyncClient": "tq.client.aio:AsyncClient",
     "Client": "tq.client.sync:Client",
     "TaskQueueAsyncClient": "tq.client.aio:AsyncClient",

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from examples.demo.tasks import Digest
 from tq import Cause, TaskInfo
-from tq.worker.handle import Handle
+from tq.app.handle import Handle
 
 FAILING_RUNS = 3
 """`read_missing_file` may be retried twice."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypedDict
 
 from tq import App
-from tq.worker.options import Retry
+from tq.app.options import Retry
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
 PASSED_OVER = frozenset({"__pycache__", "site-packages", "dist-packages"})

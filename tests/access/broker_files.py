@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lab.processes import Process, broker_address, start_broker, wait_until
 from tests.access.keyring import hash_of
-from tq.broker.tls import TlsFiles
+from tq.broker.auth.tls import TlsFiles
 
 RELOAD_SECONDS_MAX = 60.0
 

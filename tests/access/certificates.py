@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import trustme
 
-from tq.broker.tls import TlsFiles
+from tq.broker.auth.tls import TlsFiles
 
 
 class Pair(NamedTuple):

@@ -18,24 +18,21 @@ import websockets
 from tests.access.samples import SAMPLES, TASK_ID
 from tests.doors.serving import Dialler
 from tq import ids
-from tq.broker.access import Access
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.grpc.door import GrpcDoor
+from tq.broker.api.grpc.server import GrpcDoor
 from tq.broker.api.rest.app import RestContext
-from tq.broker.api.rest.door import RestServer
-from tq.broker.api.tcp import TcpServer
+from tq.broker.api.rest.server import RestServer
+from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.permissions import Access
+from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.feed import Feed
-from tq.broker.observe import Observer
-from tq.broker.rates import Rates
+from tq.broker.events import Feed
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Service
-from tq.broker.tls import TlsContext
 from tq.clock import SystemClock
 from tq.errors import Unsupported
-from tq.proto import taskqueue_pb2 as pb
-from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
-from tq.protocol.events import CloseReceived, Welcomed
-from tq.verbs import (
+from tq.messages import (
     AddNode,
     Backup,
     Cancel,
@@ -72,6 +69,9 @@ from tq.verbs import (
     TransferLeadership,
     Watch,
 )
+from tq.proto import taskqueue_pb2 as pb
+from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
+from tq.protocol.events import CloseReceived, Welcomed
 
 Verb = type[Request]
 TASK = ids.to_text(TASK_ID)

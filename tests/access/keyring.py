@@ -7,9 +7,8 @@ from collections.abc import Iterable
 
 import bcrypt
 
-from tq.broker.access import Permission, Principal, principal
-from tq.broker.checks import Checks
-from tq.broker.keys import Key, KeyAccess
+from tq.broker.auth.api_keys import Checks, Key, KeyAccess
+from tq.broker.auth.permissions import Permission, Principal, principal
 from tq.clock import Clock, ManualClock
 from tq.errors import TqError
 

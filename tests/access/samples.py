@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from tq.ids import new_id
-from tq.task import EndedTask, TaskSpec
-from tq.verbs import (
+from tq.messages import (
     AddNode,
     Backup,
     Cancel,
@@ -42,6 +41,7 @@ from tq.verbs import (
     TransferLeadership,
     Watch,
 )
+from tq.task import EndedTask, TaskSpec
 
 TASK_ID = new_id()
 

@@ -7,18 +7,18 @@ import asyncio
 from tests.access.keyring import key, keyring, verdict_of
 from tests.doors.double import MemoryBackend
 from tests.doors.serving import run, serving
-from tq.broker.access import Access, OpenAccess, Permission, Principal, Verdict, principal, prober
 from tq.broker.admission import Admission, Limits
-from tq.broker.observe import Observer
-from tq.broker.rates import Quota, Rates
+from tq.broker.auth.permissions import Access, OpenAccess, Permission, Principal, Verdict, principal, prober
+from tq.broker.auth.rate_limit import Quota, Rates
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Caller, Service, Silent
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable, PermissionDenied, RateLimited, TqError
 from tq.ids import new_id
+from tq.messages import Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
 from tq.task import TaskSpec
-from tq.verbs import Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
 
 
 def make(

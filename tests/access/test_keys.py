@@ -12,15 +12,19 @@ import pytest
 
 from tests.access.keyring import SECRET, Verdicts, hash_of, key, keyring, verdict_of
 from tests.doors.serving import run
-from tq.broker.access import Permission, Principal
-from tq.broker.checks import THREADS, WAITING_MAX, WAITING_PER_HOST_MAX, Check, Checks
-from tq.broker.keys import (
+from tq.broker.auth.api_keys import (
     REFUSED_MAX,
     REFUSED_MS,
+    THREADS,
+    WAITING_MAX,
+    WAITING_PER_HOST_MAX,
+    Check,
+    Checks,
     Key,
     KeyAccess,
     Later,
 )
+from tq.broker.auth.permissions import Permission, Principal
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable
 
@@ -343,7 +347,7 @@ def test_a_hash_that_bcrypt_cannot_use_fits_nothing_and_harms_nobody_else() -> N
 
 def test_the_hash_that_tq_admin_prints_is_one_the_broker_knows(tmp_path: Path) -> None:
     from tests.admin.running import Admin
-    from tq.broker.access import principal
+    from tq.broker.auth.permissions import principal
 
     done = Admin().run("hash-key", "--cost", "4", stdin=b"a-key\n")
     assert done.exit_code == 0, done.errors

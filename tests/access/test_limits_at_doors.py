@@ -7,10 +7,10 @@ import pytest
 from tests.access.doors import DOORS, Recorder, behind
 from tests.access.keyring import key, keyring
 from tests.doors.serving import run
-from tq.broker.access import OpenAccess, Permission
-from tq.broker.rates import Rates
+from tq.broker.auth.permissions import OpenAccess, Permission
+from tq.broker.auth.rate_limit import Rates
 from tq.clock import ManualClock
-from tq.verbs import GetStats
+from tq.messages import GetStats
 
 
 @pytest.mark.parametrize("name", DOORS)

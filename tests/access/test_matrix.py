@@ -10,8 +10,8 @@ from tests.access.doors import CALLS, DOORS, UNARY, WORK_PARTS, Recorder, Verb, 
 from tests.access.keyring import key, keyring
 from tests.access.samples import SAMPLES
 from tests.doors.serving import run
-from tq.broker.access import PERMISSION_OF, Permission
-from tq.verbs import (
+from tq.broker.auth.permissions import PERMISSION_OF, Permission
+from tq.messages import (
     AddNode,
     Backup,
     Cancel,

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.broker.access import PERMISSION_OF, Permission
-from tq.broker.rates import BUCKETS_MAX, UNMETERED, Bucket, Quota, Rates
+from tq.broker.auth.permissions import PERMISSION_OF, Permission
+from tq.broker.auth.rate_limit import BUCKETS_MAX, UNMETERED, Bucket, Quota, Rates
 from tq.clock import ManualClock
 from tq.errors import RateLimited
 from tq.ids import new_id
+from tq.messages import GetStats, GetTask, Heartbeat, ListTasks, Request, Settle, Submit
 from tq.task import TaskSpec
-from tq.verbs import GetStats, GetTask, Heartbeat, ListTasks, Request, Settle, Submit
 
 
 def submit(count: int) -> Submit:

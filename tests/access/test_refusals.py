@@ -8,7 +8,7 @@ import pytest
 
 from tests.access.keyring import Verdicts, key
 from tests.access.test_keys import deciding
-from tq.broker.keys import DELAYED_MAX, REFUSAL_DELAY_MS, REFUSALS_AT_ONCE
+from tq.broker.auth.api_keys import DELAYED_MAX, REFUSAL_DELAY_MS, REFUSALS_AT_ONCE
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed
 

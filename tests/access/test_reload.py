@@ -11,10 +11,10 @@ from lab.processes import wait_until
 from tests.access.broker_files import RELOAD_SECONDS_MAX, TOKENS, reload, running, write_config
 from tests.access.certificates import Authority
 from tq import Client
-from tq.client.sync_link import ClientConnection
 from tq.client.tls import client_context
+from tq.client.transport.sync_connection import ClientConnection
 from tq.errors import AuthenticationFailed, PermissionDenied, TqError
-from tq.verbs import GetStats
+from tq.messages import GetStats
 
 
 @pytest.fixture(scope="module")

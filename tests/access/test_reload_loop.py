@@ -12,9 +12,9 @@ from io import StringIO
 import pytest
 
 from tests.doors.serving import WAIT_S, run
-from tq import logs
 from tq.broker.reload import reload_when_asked
 from tq.config import BrokerConfig, ConfigProblems, Problem
+from tq.telemetry import logs
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ from tests.access.keyring import key, keyring
 from tests.access.samples import TASK_ID
 from tests.doors.serving import run
 from tq import ids
-from tq.broker.access import Permission
-from tq.broker.api.grpc.door import GrpcDoor
-from tq.broker.api.stackduck.servicer import StackDuck
+from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.auth.permissions import Permission
+from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.proto import stackduck_pb2 as pb
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
 

@@ -14,12 +14,12 @@ import pytest
 
 from tests.access.certificates import Authority
 from tests.doors.serving import Serving, run, serving
-from tq import logs
-from tq.broker.tls import COMPLAINTS_MAX, COMPLAINTS_MS, TlsContext, TlsFiles, TlsUnusable
+from tq.broker.auth.tls import COMPLAINTS_MAX, COMPLAINTS_MS, TlsContext, TlsFiles, TlsUnusable
 from tq.clock import ManualClock
+from tq.messages import Done, Ping
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import Failed
-from tq.verbs import Done, Ping
+from tq.telemetry import logs
 
 
 @pytest.fixture(scope="module")

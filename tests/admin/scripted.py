@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from tq.errors import TqError
+from tq.messages import Done, Ping, Reply, Request
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import HelloReceived, RequestReceived
-from tq.verbs import Done, Ping, Reply, Request
 
 Answer = Callable[[Request], Reply | TqError | None]
 """None: the request is never answered."""

@@ -12,10 +12,10 @@ import pytest
 
 from tests.admin.running import COMMAND_SECONDS_MAX, UNREACHABLE_ADDRESS, Admin
 from tests.admin.scripted import scripted_broker
-from tq import verbs
+from tq import messages
 from tq.admin import session
 from tq.admin.main import COMMANDS, main
-from tq.admin.screen import FORMATS
+from tq.admin.output.printer import FORMATS
 from tq.errors import (
     AuthenticationFailed,
     BrokerUnavailable,
@@ -61,7 +61,7 @@ def test_brokers_that_are_silent_are_passed_over() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as frozen,
         socket.create_server(("127.0.0.1", 0)) as cut_off,
-        scripted_broker(lambda request: verbs.Workers(())) as address,
+        scripted_broker(lambda request: messages.Workers(())) as address,
     ):
         silent = [f"127.0.0.1:{each.getsockname()[1]}" for each in (frozen, cut_off)]
         done = Admin(",".join([*silent, address])).run("workers")
@@ -79,7 +79,7 @@ def test_a_submit_without_an_answer_ends_with_four_and_says_how_to_ask_again() -
 def test_ctrl_c_in_the_middle_of_a_change_ends_with_four() -> None:
     asked = threading.Event()
 
-    def never(request: verbs.Request) -> None:
+    def never(request: messages.Request) -> None:
         asked.set()
 
     with (
@@ -96,7 +96,7 @@ def test_ctrl_c_in_the_middle_of_a_change_ends_with_four() -> None:
 def test_ctrl_c_in_the_middle_of_a_look_ends_with_130() -> None:
     asked = threading.Event()
 
-    def never(request: verbs.Request) -> None:
+    def never(request: messages.Request) -> None:
         asked.set()
 
     with (
@@ -135,8 +135,8 @@ def test_a_key_the_broker_does_not_know_ends_with_one() -> None:
 
 @pytest.mark.parametrize("format", FORMATS)
 def test_an_answer_that_finds_no_room_ends_with_four_and_says_that_the_command_was_done(format: str) -> None:
-    def accept(request: verbs.Request) -> verbs.Reply:
-        return verbs.Submitted(1, bytes([PENDING]))
+    def accept(request: messages.Request) -> messages.Reply:
+        return messages.Submitted(1, bytes([PENDING]))
 
     task_id = to_text(new_id())
     command = ("submit", "--type", "t", "--task-id", task_id, "--format", format)
@@ -154,29 +154,33 @@ def test_an_answer_that_finds_no_room_ends_with_four_and_says_that_the_command_w
 
 
 def test_a_purge_goes_on_while_there_is_more_and_says_what_went_before_a_failure() -> None:
-    steps: list[verbs.Reply | TqError] = [verbs.Purged(1000, True), verbs.Purged(7, False)]
+    steps: list[messages.Reply | TqError] = [messages.Purged(1000, True), messages.Purged(7, False)]
 
-    def answer(request: verbs.Request) -> verbs.Reply | TqError:
-        return verbs.TaskPage((), 1007, 1, 0, 0) if isinstance(request, verbs.ListTasks) else steps.pop(0)
+    def answer(request: messages.Request) -> messages.Reply | TqError:
+        return (
+            messages.TaskPage((), 1007, 1, 0, 0) if isinstance(request, messages.ListTasks) else steps.pop(0)
+        )
 
     command = ("purge", "--status", "completed", "--older-than", "7d", "--yes")
     with scripted_broker(answer) as address:
         assert Admin(address).document(*command)["purged"] == 1007
-        steps[:] = [verbs.Purged(1000, True), PermissionDenied("no more")]
+        steps[:] = [messages.Purged(1000, True), PermissionDenied("no more")]
         failed = Admin(address).run(*command)
     assert failed.exit_code == 1
     assert "1,000 tasks were purged before this" in failed.errors
 
 
 def test_an_unwell_broker_makes_health_end_with_one() -> None:
-    health = verbs.Health("degraded", True, "n", 0, 0, "strict", ("the disk is slow",))
+    health = messages.Health("degraded", True, "n", 0, 0, "strict", ("the disk is slow",))
     with scripted_broker(lambda request: health) as address:
         done = Admin(address).run("health")
     assert done.exit_code == 1
     assert "the disk is slow" in done.out
 
 
-LEADERLESS = verbs.Health("degraded", False, "", 0, 0, "strict", ("no node is known to lead", "n2 is gone"))
+LEADERLESS = messages.Health(
+    "degraded", False, "", 0, 0, "strict", ("no node is known to lead", "n2 is gone")
+)
 
 
 def test_who_waits_for_a_leader_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,8 +195,8 @@ def test_who_waits_for_a_leader_is_told_so(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr("tq.admin.session.NO_LEADER_HINT_SECONDS", 0.0)
     monkeypatch.setattr("tq.admin.session.print_message", told)
 
-    def answer(request: verbs.Request) -> verbs.Reply | TqError:
-        if isinstance(request, verbs.GetHealth):
+    def answer(request: messages.Request) -> messages.Reply | TqError:
+        if isinstance(request, messages.GetHealth):
             return LEADERLESS
         return NotLeader("no leader", retry_after_ms=10 if not is_told.is_set() else TOO_LATE_MS)
 
@@ -203,20 +207,20 @@ def test_who_waits_for_a_leader_is_told_so(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_status_of_a_cluster_without_a_leader_says_why() -> None:
-    cluster = verbs.Cluster((verbs.Member("n1", "h:1", "follower", 1, 1, 1, is_self=True),), "")
+    cluster = messages.Cluster((messages.Member("n1", "h:1", "follower", 1, 1, 1, is_self=True),), "")
     with scripted_broker(
-        lambda request: LEADERLESS if isinstance(request, verbs.GetHealth) else cluster
+        lambda request: LEADERLESS if isinstance(request, messages.GetHealth) else cluster
     ) as at:
         assert "n2 is gone" in Admin(at).run("cluster-status").out
         assert Admin(at).document("cluster-status")["problems"] == list(LEADERLESS.problems)
 
 
 def test_changes_of_a_cluster_are_asked_for_as_they_were_typed_and_show_what_came_of_them() -> None:
-    asked: list[verbs.Request] = []
-    joining = verbs.Member("n2", "h:2", "observer", 1, 1, 1, is_joining=True)
-    cluster = verbs.Cluster((verbs.Member("n1", "h:1", "leader", 1, 1, 1, is_self=True), joining), "n1")
+    asked: list[messages.Request] = []
+    joining = messages.Member("n2", "h:2", "observer", 1, 1, 1, is_joining=True)
+    cluster = messages.Cluster((messages.Member("n1", "h:1", "leader", 1, 1, 1, is_self=True), joining), "n1")
 
-    def answer(request: verbs.Request) -> verbs.Reply:
+    def answer(request: messages.Request) -> messages.Reply:
         asked.append(request)
         return cluster
 
@@ -231,11 +235,11 @@ def test_changes_of_a_cluster_are_asked_for_as_they_were_typed_and_show_what_cam
             assert Admin(address).run(*command).exit_code == 0
     assert "observer, joining" in done.out
     assert asked == [
-        verbs.AddNode("n2", "h:2"),
-        verbs.AddNode("n3", "h:3", votes=False),
-        verbs.RemoveNode("n2"),
-        verbs.TransferLeadership(),
-        verbs.TransferLeadership("n2"),
+        messages.AddNode("n2", "h:2"),
+        messages.AddNode("n3", "h:3", votes=False),
+        messages.RemoveNode("n2"),
+        messages.TransferLeadership(),
+        messages.TransferLeadership("n2"),
     ]
 
 

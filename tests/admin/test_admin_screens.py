@@ -16,7 +16,7 @@ import pytest
 from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.admin.running import COMMAND_SECONDS_MAX, Admin
-from tq.admin.progress import progress
+from tq.admin.output.progress import progress
 
 
 @pytest.fixture(scope="module")

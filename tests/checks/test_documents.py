@@ -7,10 +7,9 @@ from pathlib import Path
 from typing import get_args
 
 from tests.checks.sources import ROOT, name_of, sources, text_of
-from tq import errors, task, verbs
-from tq.broker.api.rest.schemas import BATCH_TASKS_MAX
+from tq import errors, limits, messages, task
+from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
 from tq.config.models import BrokerSection, PersistenceSection
-from tq.protocol import limits
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z]+):.*## ", re.MULTILINE)
@@ -45,7 +44,11 @@ def test_every_page_of_the_documentation_is_in_its_index() -> None:
 
 def test_every_verb_has_its_place_on_the_protocol_page() -> None:
     page = text_of(ROOT / "docs" / "protocol.md")
-    names = [kind.__name__ for union in (verbs.Request, verbs.Reply, verbs.Push) for kind in get_args(union)]
+    names = [
+        kind.__name__
+        for union in (messages.Request, messages.Reply, messages.Push)
+        for kind in get_args(union)
+    ]
 
     assert [name for name in names if not re.search(rf"\b{name}\b", page)] == []
 

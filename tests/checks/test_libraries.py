@@ -9,50 +9,50 @@ import tomllib
 from tests.checks.sources import ROOT, imports_of, name_of, sources
 
 IMPORTERS: dict[str, tuple[str, ...]] = {
-    "aio_pika": ("tq/client/rustq/amqp.py",),
-    "aiormq": ("tq/client/rustq/",),
-    "asyncpg": ("tq/broker/adapters/stackduck/",),
-    "bcrypt": ("tq/admin/commands/keys.py", "tq/broker/checks.py"),
+    "aio_pika": ("tq/integrations/rustq/rabbitmq/connection.py",),
+    "aiormq": ("tq/integrations/rustq/",),
+    "asyncpg": ("tq/broker/stackduck/backend/",),
+    "bcrypt": ("tq/admin/commands/keys.py", "tq/broker/auth/api_keys.py"),
     "fastapi": ("tq/broker/api/rest/",),
     "google": ("tq/proto/", "tq/broker/api/grpc/"),
     "grpc": ("tq/proto/", "tq/broker/api/grpc/"),
-    "grpc_health": ("tq/broker/api/grpc/door.py", "tq/broker/api/grpc/health.py"),
+    "grpc_health": ("tq/broker/api/grpc/server.py", "tq/broker/api/grpc/health.py"),
     "grpc_reflection": ("tq/broker/api/grpc/reflection.py",),
-    "cronsim": ("tq/worker/cron.py",),
-    "hiredis": ("tq/broker/adapters/stackduck/wire.py", "tq/client/rustq/redis_storage.py"),
-    "h11": ("tq/broker/api/rest/http_connection.py",),
+    "cronsim": ("tq/app/cron.py",),
+    "hiredis": ("tq/broker/stackduck/stores/redis_connection.py", "tq/integrations/rustq/redis_storage.py"),
+    "h11": ("tq/broker/api/rest/connection.py",),
     "msgpack": (
         "tq/protocol/",
-        "tq/broker/engine/entries.py",
-        "tq/broker/replication/handshake.py",
-        "tq/broker/replication/membership.py",
-        "tq/broker/replication/messages.py",
-        "tq/broker/replication/snapshot.py",
-        "tq/worker/arguments.py",
-        "tq/worker/lanes/pipe.py",
+        "tq/broker/engine/codec.py",
+        "tq/broker/replication/transport/handshake.py",
+        "tq/broker/replication/raft/membership.py",
+        "tq/broker/replication/raft/messages.py",
+        "tq/broker/replication/cluster/snapshots.py",
+        "tq/app/serialization.py",
+        "tq/worker/executors/pipe.py",
     ),
-    "opentelemetry": ("tq/spans.py",),
-    "pamqp": ("tq/client/rustq/",),
+    "opentelemetry": ("tq/telemetry/tracing.py",),
+    "pamqp": ("tq/integrations/rustq/",),
     "pydantic": ("tq/broker/api/rest/",),
     "pydantic_core": ("tq/broker/api/rest/",),
     "pytest": ("tq/testing/__init__.py",),
-    "prometheus_client": ("tq/exposition.py", "tq/broker/metrics/", "tq/worker/metrics.py"),
-    "psutil": ("tq/worker/upkeep.py",),
-    "redis": ("tq/client/rustq/redis_storage.py", "tq/broker/adapters/stackduck/"),
+    "prometheus_client": ("tq/telemetry/metrics_server.py", "tq/broker/metrics/", "tq/worker/metrics.py"),
+    "psutil": ("tq/worker/heartbeat.py",),
+    "redis": ("tq/integrations/rustq/redis_storage.py", "tq/broker/stackduck/backend/"),
     "rich": ("tq/admin/",),
     "rocksdict": (
         "tq/broker/rocksdb/",
-        "tq/broker/replication/journal.py",
-        "tq/broker/verify.py",
-        "tq/broker/digests.py",
+        "tq/broker/replication/journal/rocks.py",
+        "tq/broker/offline/verify.py",
+        "tq/broker/offline/digests.py",
     ),
     "starlette": ("tq/broker/api/rest/",),
-    "structlog": ("tq/logs.py",),
+    "structlog": ("tq/telemetry/logs.py",),
     "typer": ("tq/admin/",),
     "uvicorn": ("tq/broker/api/rest/",),
-    "uvloop": ("tq/broker/main.py", "tq/worker/main.py", "tq/worker/lanes/loops.py"),
-    "websockets": ("tq/broker/api/rest/event_socket.py",),
-    "yaml": ("tq/config/", "tq/admin/screen.py"),
+    "uvloop": ("tq/broker/main.py", "tq/worker/main.py", "tq/worker/executors/event_loop.py"),
+    "websockets": ("tq/broker/api/rest/websocket.py",),
+    "yaml": ("tq/config/", "tq/admin/output/printer.py"),
 }
 """library -> files, or directories, that may import it"""
 DISTRIBUTIONS = {
@@ -73,7 +73,7 @@ DISTRIBUTIONS = {
     "yaml": "pyyaml",
 }
 """library -> the distribution it comes in, where the two differ"""
-LOADED = {"pysyncobj": "tq/broker/replication/library.py"}
+LOADED = {"pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py"}
 """library -> where its audited source is loaded from, without an import statement"""
 EXTRAS = ("otel", "rustq", "stackduck", "testing")
 """Optional dependencies that tq itself imports, when they are there."""

@@ -22,7 +22,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "lab/processes.py",
             "tests/worker/victim.py",
             "tq/broker/engine/applier.py",
-            "tq/worker/lanes/interrupt.py",
+            "tq/worker/executors/interrupt.py",
         ),
         "wait for a signal or a condition with a deadline",
     ),
@@ -33,7 +33,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
     r"\b(import pickle|pickle\.loads?)\b": (
         (
             "tests/",
-            "tq/broker/offload.py",
+            "tq/broker/parser_process.py",
         ),  # the latter talks with a process of its own over a socket without a name
         "nothing from a wire or a disk is unpickled",
     ),

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Self
 
 from lab.ports import ReservedPort
-from tq import verbs
+from tq import messages
 from tq.errors import InvalidStatus, TaskNotFound, TqError, Unsupported, WorkerNotFound
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
@@ -44,7 +44,7 @@ class FakeBroker:
         self._tls = tls
         self.tasks: dict[bytes, TaskView] = {}
         self.order: list[bytes] = []
-        self.requests: list[verbs.Request] = []
+        self.requests: list[messages.Request] = []
         self.chunks: list[int] = []
         """How many requests each read brought: what the client wrote at once."""
         self.hellos: list[HelloReceived] = []
@@ -52,9 +52,9 @@ class FakeBroker:
         self.silent_after: int | None = None
         """After so many hellos none is answered."""
         self.peers: set[_Peer] = set()
-        self.held: list[tuple[_Peer, int, verbs.Request]] = []
+        self.held: list[tuple[_Peer, int, messages.Request]] = []
         self.paused: dict[str, str] = {}
-        self._plans: dict[type[verbs.Request], deque[Plan | None]] = defaultdict(deque)
+        self._plans: dict[type[messages.Request], deque[Plan | None]] = defaultdict(deque)
         self._changed = threading.Condition()
         self._port = ReservedPort()
         self._loop = asyncio.new_event_loop()
@@ -112,7 +112,7 @@ class FakeBroker:
         self._do(end)
         self.wait_until(lambda: not self.peers)
 
-    def plan(self, kind: type[verbs.Request], *faults: Plan | None) -> None:
+    def plan(self, kind: type[messages.Request], *faults: Plan | None) -> None:
         """What happens to the next requests of this kind, one each; None = it is done and answered."""
         self._plans[kind].extend(faults)
 
@@ -134,7 +134,7 @@ class FakeBroker:
 
         self._do(act)
 
-    def push(self, push: verbs.Push) -> None:
+    def push(self, push: messages.Push) -> None:
         """Push to everybody connected."""
 
         def act() -> None:
@@ -153,7 +153,7 @@ class FakeBroker:
             self.tasks[task_id] = view
             for peer in self.peers:
                 if task_id in peer.watched:
-                    peer.push(verbs.TaskEnded((view,)))
+                    peer.push(messages.TaskEnded((view,)))
 
         self._do(end)
 
@@ -162,14 +162,14 @@ class FakeBroker:
         with self._changed:
             assert self._changed.wait_for(condition, WAIT_SECONDS), "the condition did not come about in time"
 
-    def count(self, kind: type[verbs.Request]) -> int:
+    def count(self, kind: type[messages.Request]) -> int:
         return sum(isinstance(request, kind) for request in self.requests)
 
     def changed(self) -> None:
         with self._changed:
             self._changed.notify_all()
 
-    def planned(self, request: verbs.Request) -> Plan | None:
+    def planned(self, request: messages.Request) -> Plan | None:
         plans = self._plans[type(request)]
         return plans.popleft() if plans else None
 
@@ -181,83 +181,83 @@ class FakeBroker:
 
     # ------------------------------------------------------------ the verbs
 
-    def answer(self, request: verbs.Request, watched: set[bytes]) -> verbs.Reply | TqError:
+    def answer(self, request: messages.Request, watched: set[bytes]) -> messages.Reply | TqError:
         match request:
-            case verbs.Submit(tasks):
+            case messages.Submit(tasks):
                 return self._submit(tasks)
-            case verbs.GetTask(task_id):
+            case messages.GetTask(task_id):
                 return self.tasks.get(task_id) or TaskNotFound()
-            case verbs.Watch(task_ids):
+            case messages.Watch(task_ids):
                 watched.update(task_ids)
                 known = [self.tasks[task_id] for task_id in task_ids if task_id in self.tasks]
                 ended = tuple(view for view in known if view.has_ended)
-                return verbs.Watching(ended, tuple(each for each in task_ids if each not in self.tasks))
-            case verbs.Cancel(task_id):
+                return messages.Watching(ended, tuple(each for each in task_ids if each not in self.tasks))
+            case messages.Cancel(task_id):
                 return self._move(task_id, PENDING, CANCELLED)
-            case verbs.Retry(task_id):
+            case messages.Retry(task_id):
                 return self._move(task_id, CANCELLED, PENDING)
-            case verbs.ListTasks(limit=limit):
+            case messages.ListTasks(limit=limit):
                 views = tuple(self.tasks[task_id] for task_id in reversed(self.order))
-                return verbs.TaskPage(views[:limit], len(views), limit, 0, 0)
-            case verbs.Purge(limit=limit):
+                return messages.TaskPage(views[:limit], len(views), limit, 0, 0)
+            case messages.Purge(limit=limit):
                 return self._purge(limit)
-            case verbs.PauseQueue(queue, reason):
+            case messages.PauseQueue(queue, reason):
                 self.paused[queue] = reason
-                return verbs.Done()
-            case verbs.ResumeQueue(queue):
+                return messages.Done()
+            case messages.ResumeQueue(queue):
                 self.paused.pop(queue, None)
-                return verbs.Done()
-            case verbs.DrainWorker(worker):
-                return verbs.Drained((b"s" * 16,)) if worker == "w1" else WorkerNotFound()
-            case verbs.GetHealth():
-                return verbs.Health("healthy", True, self.address, 0, len(self.tasks), "strict")
-            case verbs.GetStats():
-                return verbs.Stats(len(self.tasks), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, ())
-            case verbs.ListWorkers():
-                return verbs.Workers(())
-            case verbs.GetCluster():
-                return verbs.Cluster((), self.address)
-            case verbs.Backup(directory):
-                return verbs.BackedUp(directory, 1, 2, 3)
-            case verbs.Ping():
-                return verbs.Done()
+                return messages.Done()
+            case messages.DrainWorker(worker):
+                return messages.Drained((b"s" * 16,)) if worker == "w1" else WorkerNotFound()
+            case messages.GetHealth():
+                return messages.Health("healthy", True, self.address, 0, len(self.tasks), "strict")
+            case messages.GetStats():
+                return messages.Stats(len(self.tasks), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, ())
+            case messages.ListWorkers():
+                return messages.Workers(())
+            case messages.GetCluster():
+                return messages.Cluster((), self.address)
+            case messages.Backup(directory):
+                return messages.BackedUp(directory, 1, 2, 3)
+            case messages.Ping():
+                return messages.Done()
         return Unsupported()
 
-    def _submit(self, tasks: tuple[TaskSpec, ...]) -> verbs.Submitted:
+    def _submit(self, tasks: tuple[TaskSpec, ...]) -> messages.Submitted:
         existing = []
         for position, spec in enumerate(tasks):
             if spec.task_id in self.tasks:
-                existing.append(verbs.Existing(position, spec.task_id, 1))
+                existing.append(messages.Existing(position, spec.task_id, 1))
                 continue
             holder = next(
                 (i for i, v in self.tasks.items() if spec.unique_key and v.unique_key == spec.unique_key),
                 None,
             )
             if holder is not None:
-                existing.append(verbs.Existing(position, holder, 1))
+                existing.append(messages.Existing(position, holder, 1))
                 continue
             self.order.append(spec.task_id)
             self.tasks[spec.task_id] = TaskView(
                 spec.task_id, spec.task_type, spec.queue, PENDING, "", spec.priority, 1, 1, spec.schedule_at_ms,
                 spec.timeout_ms, spec.max_retries, 0, "", unique_key=spec.unique_key,
             )  # fmt: skip
-        return verbs.Submitted(1, bytes([PENDING]) * len(tasks), tuple(existing))
+        return messages.Submitted(1, bytes([PENDING]) * len(tasks), tuple(existing))
 
-    def _move(self, task_id: bytes, before: int, after: int) -> verbs.TaskRef | TqError:
+    def _move(self, task_id: bytes, before: int, after: int) -> messages.TaskRef | TqError:
         view = self.tasks.get(task_id)
         if view is None:
             return TaskNotFound()
         if view.state != before:
             return InvalidStatus(f"it is {view.status}")
         self.tasks[task_id] = view._replace(state=after)
-        return verbs.TaskRef(task_id, after)
+        return messages.TaskRef(task_id, after)
 
-    def _purge(self, limit: int) -> verbs.Purged:
+    def _purge(self, limit: int) -> messages.Purged:
         gone = self.order[:limit]
         self.order = self.order[limit:]
         for task_id in gone:
             del self.tasks[task_id]
-        return verbs.Purged(len(gone), bool(self.order))
+        return messages.Purged(len(gone), bool(self.order))
 
 
 class _Peer(asyncio.Protocol):
@@ -293,11 +293,11 @@ class _Peer(asyncio.Protocol):
         self._flush()
         self._broker.changed()
 
-    def push(self, push: verbs.Push) -> None:
+    def push(self, push: messages.Push) -> None:
         self._connection.send_push(push)
         self._flush()
 
-    def answer(self, request_id: int, request: verbs.Request) -> None:
+    def answer(self, request_id: int, request: messages.Request) -> None:
         self._connection.send_reply(request_id, self._broker.answer(request, self.watched))
         self._flush()
 
@@ -314,7 +314,7 @@ class _Peer(asyncio.Protocol):
         else:
             self._connection.refuse_hello(self._broker.refuse_hello)
 
-    def _handle(self, request_id: int, request: verbs.Request) -> bool:
+    def _handle(self, request_id: int, request: messages.Request) -> bool:
         broker = self._broker
         broker.requests.append(request)
         plan = broker.planned(request)

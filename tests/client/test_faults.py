@@ -11,7 +11,7 @@ import pytest
 
 from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import FakeBroker, Fault
-from tq import ids, verbs
+from tq import ids, messages
 from tq.client.task import Task
 from tq.errors import (
     AuthenticationFailed,
@@ -42,16 +42,16 @@ def nobody() -> Iterator[str]:
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
 def test_submit_whose_answer_is_lost_is_sent_again_and_makes_one_task(flavour: str, fault: Fault) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
-        broker.plan(verbs.Submit, fault, fault)
+        broker.plan(messages.Submit, fault, fault)
         task_id = client.submit_task("mail")
         assert [ids.to_text(each) for each in broker.order] == [task_id]
-    assert broker.count(verbs.Submit) == 3
+    assert broker.count(messages.Submit) == 3
 
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
 def test_batch_whose_answer_is_lost_is_sent_again_with_the_same_ids(flavour: str, fault: Fault) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
-        broker.plan(verbs.Submit, fault)
+        broker.plan(messages.Submit, fault)
         task_ids = client.submit_tasks([Task("mail")] * 50)
         assert [ids.to_text(each) for each in broker.order] == task_ids
 
@@ -60,26 +60,26 @@ def test_retry_whose_answer_is_lost_is_unknown_and_not_sent_again(flavour: str) 
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         client.cancel_task(task_id)
-        broker.plan(verbs.Retry, Fault.CUT_AFTER)
+        broker.plan(messages.Retry, Fault.CUT_AFTER)
         with pytest.raises(OutcomeUnknown):
             client.retry_task(task_id)
         assert client.get_task(task_id).status == "pending"
-    assert broker.count(verbs.Retry) == 1
+    assert broker.count(messages.Retry) == 1
 
 
 def test_cancel_that_worked_though_its_answer_was_lost_is_reported_as_done(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
-        broker.plan(verbs.Cancel, Fault.CUT_AFTER)
+        broker.plan(messages.Cancel, Fault.CUT_AFTER)
         assert client.cancel_task(task_id) == "cancelled"
-    assert broker.count(verbs.Cancel) == 2
+    assert broker.count(messages.Cancel) == 2
 
 
 def test_cancel_that_may_have_come_too_late_stays_unknown(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.finish(ids.from_text(task_id))
-        broker.plan(verbs.Cancel, Fault.CUT_AFTER)
+        broker.plan(messages.Cancel, Fault.CUT_AFTER)
         with pytest.raises(OutcomeUnknown, match="INVALID_STATUS"):
             client.cancel_task(task_id)
 
@@ -87,17 +87,17 @@ def test_cancel_that_may_have_come_too_late_stays_unknown(flavour: str) -> None:
 def test_unanswered_cancel_is_unknown_when_its_time_is_up_and_nothing_more_is_asked(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
-        broker.plan(verbs.Cancel, Fault.HOLD)
+        broker.plan(messages.Cancel, Fault.HOLD)
         with pytest.raises(OutcomeUnknown, match="did not answer in time"):
             client.cancel_task(task_id, call_timeout=0.3)
-        assert not broker.count(verbs.GetTask)
+        assert not broker.count(messages.GetTask)
 
 
 def test_cancel_whose_task_cannot_be_looked_at_stays_unknown(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
-        broker.plan(verbs.Cancel, Fault.CUT_AFTER)
-        broker.plan(verbs.GetTask, PermissionDenied("you may not read"))
+        broker.plan(messages.Cancel, Fault.CUT_AFTER)
+        broker.plan(messages.GetTask, PermissionDenied("you may not read"))
         with pytest.raises(OutcomeUnknown, match="INVALID_STATUS"):
             client.cancel_task(task_id)
 
@@ -107,8 +107,8 @@ def test_unanswered_submit_is_unknown_naming_its_id_and_an_unanswered_read_is_un
 ) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, timeout=0.5) as client:
         client.health(call_timeout=20)  # connected: what is short is the wait for the answer
-        broker.plan(verbs.Submit, Fault.HOLD)
-        broker.plan(verbs.GetStats, Fault.HOLD)
+        broker.plan(messages.Submit, Fault.HOLD)
+        broker.plan(messages.GetStats, Fault.HOLD)
         task_id = ids.to_text(ids.new_id())
         with pytest.raises(OutcomeUnknown, match=f"task {task_id} may have been accepted"):
             client.submit_task("mail", task_id=task_id)
@@ -120,7 +120,7 @@ def test_unanswered_submit_is_unknown_naming_its_id_and_an_unanswered_read_is_un
 def test_answer_that_comes_after_its_call_gave_up_disturbs_nobody(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.health()
-        broker.plan(verbs.GetHealth, Fault.HOLD)
+        broker.plan(messages.GetHealth, Fault.HOLD)
         with pytest.raises(BrokerUnavailable):
             client.health(call_timeout=0.3)
         broker.wait_until(lambda: broker.held)
@@ -133,7 +133,7 @@ def test_submit_whose_key_is_refused_after_a_lost_answer_may_have_been_accepted(
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.ping()
         broker.refuse_hello = AuthenticationFailed("the key is not known any more")
-        broker.plan(verbs.Submit, Fault.CUT_AFTER)
+        broker.plan(messages.Submit, Fault.CUT_AFTER)
         with pytest.raises(OutcomeUnknown, match="may have been accepted.*not known any more"):
             client.submit_task("mail")
         assert len(broker.order) == 1
@@ -144,31 +144,33 @@ def test_submit_whose_key_is_refused_after_a_lost_answer_may_have_been_accepted(
 
 def test_full_queue_is_tried_again_after_the_time_the_broker_said(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
-        broker.plan(verbs.Submit, QueueFull("full", retry_after_ms=20), QueueFull("full", retry_after_ms=20))
+        broker.plan(
+            messages.Submit, QueueFull("full", retry_after_ms=20), QueueFull("full", retry_after_ms=20)
+        )
         client.submit_task("mail")
-    assert broker.count(verbs.Submit) == 3 and len(broker.hellos) == 1
+    assert broker.count(messages.Submit) == 3 and len(broker.hellos) == 1
 
 
 def test_full_queue_is_reported_at_once_when_its_retry_after_is_past_the_deadline(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, timeout=5) as client:
-        broker.plan(verbs.Submit, QueueFull("full", retry_after_ms=60_000))
+        broker.plan(messages.Submit, QueueFull("full", retry_after_ms=60_000))
         with pytest.raises(QueueFull, match="was not accepted: full") as caught:
             client.submit_task("mail")
-    assert caught.value.retry_after_ms == 60_000 and broker.count(verbs.Submit) == 1
+    assert caught.value.retry_after_ms == 60_000 and broker.count(messages.Submit) == 1
 
 
 def test_rejected_request_is_not_sent_again(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
-        broker.plan(verbs.Submit, BadRequest("no such thing"))
+        broker.plan(messages.Submit, BadRequest("no such thing"))
         with pytest.raises(BadRequest, match="no such thing"):
             client.submit_task("mail")
-    assert broker.count(verbs.Submit) == 1
+    assert broker.count(messages.Submit) == 1
 
 
 def test_first_part_of_a_long_list_that_fails_ends_it_and_says_where(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         half = bytes(5 * 1024 * 1024)
-        broker.plan(verbs.Submit, QueueFull("full", retry_after_ms=60_000))
+        broker.plan(messages.Submit, QueueFull("full", retry_after_ms=60_000))
         with pytest.raises(
             QueueFull, match=r"tasks \[0\] to \[0\] were not accepted; the 2 after them were not sent"
         ):
@@ -232,12 +234,12 @@ def test_dead_first_address_is_passed_over(flavour: str) -> None:
         ClientDriver(flavour, f"{dead},{broker.address}") as client,
     ):
         client.ping()
-        assert broker.count(verbs.Ping) == 1
+        assert broker.count(messages.Ping) == 1
 
 
 def test_request_goes_to_the_leader_a_follower_names_and_stays_there(flavour: str) -> None:
     with FakeBroker() as follower, FakeBroker() as leader, ClientDriver(flavour, follower.address) as client:
-        follower.plan(verbs.Submit, NotLeader(leader=leader.address))
+        follower.plan(messages.Submit, NotLeader(leader=leader.address))
         client.submit_task("mail")
         client.submit_task("mail")
         assert len(leader.order) == 2 and not follower.order
@@ -248,19 +250,19 @@ def test_wait_follows_the_leader_a_node_names(flavour: str) -> None:
     with FakeBroker() as follower, FakeBroker() as leader, ClientDriver(flavour, follower.address) as client:
         task_id = client.submit_task("mail")
         leader.tasks.update(follower.tasks)
-        follower.plan(verbs.Watch, *[NotLeader(leader=leader.address)] * 100)
+        follower.plan(messages.Watch, *[NotLeader(leader=leader.address)] * 100)
         leader.finish(ids.from_text(task_id), result=b"done")
         assert client.wait_for_result(task_id, timeout=20) == b"done"
-        assert follower.count(verbs.Watch) == 1
+        assert follower.count(messages.Watch) == 1
 
 
 def test_nodes_that_point_at_each_other_do_not_make_the_client_spin(flavour: str) -> None:
     with FakeBroker() as one, FakeBroker() as two, ClientDriver(flavour, one.address, timeout=0.4) as client:
         for here, there in ((one, two), (two, one)):
-            here.plan(verbs.GetStats, *[NotLeader(leader=there.address)] * 100)
+            here.plan(messages.GetStats, *[NotLeader(leader=there.address)] * 100)
         with pytest.raises(BrokerUnavailable):
             client.stats()  # a submit that the deadline finds under way would be unknown
-        assert one.count(verbs.GetStats) + two.count(verbs.GetStats) < 10
+        assert one.count(messages.GetStats) + two.count(messages.GetStats) < 10
 
 
 def test_node_that_cannot_serve_is_left_for_the_next(flavour: str) -> None:
@@ -269,7 +271,7 @@ def test_node_that_cannot_serve_is_left_for_the_next(flavour: str) -> None:
         FakeBroker() as two,
         ClientDriver(flavour, f"{one.address},{two.address}") as client,
     ):
-        one.plan(verbs.Submit, BrokerUnavailable("no majority"))
+        one.plan(messages.Submit, BrokerUnavailable("no majority"))
         client.submit_task("mail")
         assert len(two.order) == 1
 
@@ -282,7 +284,7 @@ def test_node_without_room_for_connections_is_left_for_the_next(flavour: str) ->
     ):
         one.refuse_hello = TooManyConnections("full house")
         client.ping()
-        assert two.count(verbs.Ping) == 1
+        assert two.count(messages.Ping) == 1
 
 
 def test_brokers_without_room_are_named_so_when_the_time_is_up(flavour: str) -> None:
@@ -308,7 +310,7 @@ def test_node_that_is_stopping_gets_no_new_requests(flavour: str) -> None:
         ClientDriver(flavour, f"{one.address},{two.address}") as client,
     ):
         client.ping()
-        one.push(verbs.Draining(1000, "upgrade"))
+        one.push(messages.Draining(1000, "upgrade"))
         client.ping()  # the async flavours read the push in this turn of their loop, or before it
         client.submit_task("mail")
         assert len(two.order) == 1
@@ -333,10 +335,10 @@ def test_wait_goes_on_after_the_connection_was_lost(flavour: str) -> None:
         first, second = client.submit_tasks([Task("mail")] * 2)
 
         def meddle() -> None:
-            broker.wait_until(lambda: broker.count(verbs.Watch) == 1)
+            broker.wait_until(lambda: broker.count(messages.Watch) == 1)
             broker.finish(ids.from_text(first), result=b"one")
             broker.cut()
-            broker.wait_until(lambda: broker.count(verbs.Watch) >= 2)
+            broker.wait_until(lambda: broker.count(messages.Watch) >= 2)
             broker.finish(ids.from_text(second), result=b"two")
 
         meddler = threading.Thread(target=meddle)
@@ -350,7 +352,7 @@ def test_task_that_ended_while_the_connection_was_down_is_not_missed(flavour: st
         task_id = client.submit_task("mail")
 
         def meddle() -> None:
-            broker.wait_until(lambda: broker.count(verbs.Watch) == 1)
+            broker.wait_until(lambda: broker.count(messages.Watch) == 1)
             broker.stop()
             broker.finish(ids.from_text(task_id), result=b"meanwhile")
             broker.listen()

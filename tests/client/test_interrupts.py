@@ -11,7 +11,7 @@ import pytest
 
 from tests.client.fake_broker import FakeBroker
 from tests.client.interrupts import ends_in_time, is_interrupted
-from tq import ids, verbs
+from tq import ids, messages
 from tq.client.sync import Client
 
 # A socket that nobody has yet, or that somebody seems to be at still, is closed by the collector, which says so.
@@ -66,7 +66,7 @@ def test_wait_of_another_thread_outlives_interrupts_anywhere() -> None:
         client = Client(broker.address)
         task_id = client.submit_task("mail")
         waits = [pool.submit(client.wait_for_result, task_id) for _ in range(2)]
-        broker.wait_until(lambda: broker.count(verbs.Watch))
+        broker.wait_until(lambda: broker.count(messages.Watch))
         for place in count():
             if not is_interrupted(client.ping, place):
                 break

@@ -13,9 +13,9 @@ import pytest
 from lab.processes import wait_until
 from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import WAIT_SECONDS, FakeBroker, Fault
-from tq import ids, verbs
-from tq.client.backlog import SendBufferProbe
-from tq.client.link import ClientConnection
+from tq import ids, messages
+from tq.client.transport.aio_connection import ClientConnection
+from tq.client.transport.send_buffer import SendBufferProbe
 from tq.errors import BrokerUnavailable
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import HelloReceived, RequestReceived
@@ -36,8 +36,8 @@ def test_silent_broker_is_taken_for_dead_and_the_call_goes_to_another(flavour: s
         ClientDriver(flavour, f"{mute.address},{other.address}", keepalive=0.2) as client,
     ):
         client.ping()
-        mute.plan(verbs.Submit, *[Fault.HOLD] * 10)
-        mute.plan(verbs.Ping, *[Fault.HOLD] * 10)
+        mute.plan(messages.Submit, *[Fault.HOLD] * 10)
+        mute.plan(messages.Ping, *[Fault.HOLD] * 10)
         client.submit_task("mail", call_timeout=20)
         assert len(other.order) == 1 and not mute.order
 
@@ -50,8 +50,8 @@ def test_leader_that_freezes_is_left_about_as_soon_as_there_is_another(flavour: 
         ClientDriver(flavour, f"{frozen.address},{other.address}") as client,
     ):
         client.ping()
-        frozen.plan(verbs.Submit, Fault.HOLD)
-        frozen.plan(verbs.Ping, *[Fault.HOLD] * 10)
+        frozen.plan(messages.Submit, Fault.HOLD)
+        frozen.plan(messages.Ping, *[Fault.HOLD] * 10)
         client.submit_task("mail", call_timeout=8)
         assert len(other.order) == 1
 
@@ -66,22 +66,22 @@ def test_wait_at_a_broker_that_freezes_goes_on_at_another(flavour: str) -> None:
         task_id = client.submit_task("mail")
         other.tasks.update(frozen.tasks)
         other.finish(ids.from_text(task_id), result=b"done")
-        frozen.plan(verbs.Ping, *[Fault.HOLD] * 10)
+        frozen.plan(messages.Ping, *[Fault.HOLD] * 10)
         assert client.wait_for_result(task_id, timeout=20) == b"done"
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_slow_answer_of_a_broker_that_lives_is_waited_for(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, keepalive=0.1) as client:
-        broker.plan(verbs.Backup, Fault.HOLD)
+        broker.plan(messages.Backup, Fault.HOLD)
 
         def answer_late() -> None:
-            broker.wait_until(lambda: broker.count(verbs.Ping) >= 4)
+            broker.wait_until(lambda: broker.count(messages.Ping) >= 4)
             broker.answer_held()
 
         answering = threading.Thread(target=answer_late)
         answering.start()
-        assert client.backup("copy") == verbs.BackedUp("copy", 1, 2, 3)
+        assert client.backup("copy") == messages.BackedUp("copy", 1, 2, 3)
         answering.join()
     assert len(broker.hellos) == 1
 
@@ -101,12 +101,12 @@ def test_broker_of_whom_nobody_wants_anything_is_asked_whether_it_lives(
 ) -> None:
     async def scenario(broker: FakeBroker) -> None:
         link = await ClientConnection.open(broker.address, keepalive_s=0.1)
-        await asyncio.to_thread(broker.wait_until, lambda: broker.count(verbs.Ping) == 2)
-        broker.plan(verbs.Ping, *[Fault.HOLD] * 10)
+        await asyncio.to_thread(broker.wait_until, lambda: broker.count(messages.Ping) == 2)
+        broker.plan(messages.Ping, *[Fault.HOLD] * 10)
         await asyncio.to_thread(broker.wait_until, lambda: not broker.peers)
         assert not link.is_open
 
-    monkeypatch.setattr("tq.client.link.IDLE_SECONDS", 0.1)
+    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 0.1)
     with FakeBroker() as broker:
         asyncio.run(scenario(broker))
 
@@ -134,8 +134,8 @@ def _serve(listener: socket.socket) -> None:
                 if isinstance(event, HelloReceived):
                     connection.accept_hello("far")
                 elif isinstance(event, RequestReceived):
-                    is_submit = isinstance(event.request, verbs.Submit)
-                    reply = verbs.Submitted(1, bytes([PENDING]), ()) if is_submit else verbs.Done()
+                    is_submit = isinstance(event.request, messages.Submit)
+                    reply = messages.Submitted(1, bytes([PENDING]), ()) if is_submit else messages.Done()
                     connection.send_reply(event.request_id, reply)
             peer.sendall(connection.data_to_send())
             line.wait(CHUNK_SECONDS)

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, TypeAlias
 import pytest
 
 from tests.client.fake_broker import FakeBroker, Fault
-from tq import ids, verbs
+from tq import ids, messages
 from tq.client.sync import Client
-from tq.client.sync_link import ClientConnection
 from tq.client.task import Task
+from tq.client.transport.sync_connection import ClientConnection
 from tq.errors import BrokerUnavailable, OutcomeUnknown
 
 THREADS = 16
@@ -34,7 +34,7 @@ def test_thread_that_waits_for_a_result_does_not_hold_up_the_others() -> None:
     with FakeBroker() as broker, Client(broker.address) as client, ThreadPoolExecutor(THREADS) as pool:
         task_ids = client.submit_tasks([Task("mail")] * 8)
         waits = [pool.submit(client.wait_for_result, task_id, 20) for task_id in task_ids]
-        broker.wait_until(lambda: broker.count(verbs.Watch) == 8)
+        broker.wait_until(lambda: broker.count(messages.Watch) == 8)
         assert client.stats().pending_count == 8
         for task_id in reversed(task_ids):
             broker.finish(ids.from_text(task_id), result=task_id.encode())
@@ -45,7 +45,7 @@ def test_leader_whose_time_is_up_hands_over_to_a_thread_that_still_waits() -> No
     with FakeBroker() as broker, Client(broker.address) as client, ThreadPoolExecutor(THREADS) as pool:
         task_id = client.submit_task("mail")
         short = pool.submit(client.wait_for_result, task_id, 0.2)
-        broker.wait_until(lambda: broker.count(verbs.Watch) == 1)
+        broker.wait_until(lambda: broker.count(messages.Watch) == 1)
         longer = [pool.submit(client.wait_for_result, task_id, 20) for _ in range(5)]
         with pytest.raises(TimeoutError):
             short.result(20)
@@ -56,13 +56,13 @@ def test_leader_whose_time_is_up_hands_over_to_a_thread_that_still_waits() -> No
 def test_lost_connection_wakes_every_thread_with_the_right_outcome() -> None:
     with FakeBroker() as broker, ThreadPoolExecutor(THREADS) as pool:
         link = ClientConnection.open(broker.address)
-        broker.plan(verbs.GetStats, *[Fault.HOLD] * 8)
-        calls = [pool.submit(link.call, verbs.GetStats()) for _ in range(8)]
-        broker.wait_until(lambda: broker.count(verbs.GetStats) == 8)
+        broker.plan(messages.GetStats, *[Fault.HOLD] * 8)
+        calls = [pool.submit(link.call, messages.GetStats()) for _ in range(8)]
+        broker.wait_until(lambda: broker.count(messages.GetStats) == 8)
         broker.cut()
         assert {type(call.exception(20)) for call in calls} == {OutcomeUnknown}
         with pytest.raises(BrokerUnavailable):
-            link.call(verbs.Ping())
+            link.call(messages.Ping())
         assert not link.is_usable
         link.close()
 
@@ -70,7 +70,7 @@ def test_lost_connection_wakes_every_thread_with_the_right_outcome() -> None:
 def test_client_closed_by_one_thread_ends_the_changes_of_others_with_an_unknown_outcome() -> None:
     with FakeBroker() as broker, ThreadPoolExecutor(THREADS) as pool:
         client = Client(broker.address)
-        for kind in (verbs.Submit, verbs.Cancel, verbs.Retry):
+        for kind in (messages.Submit, messages.Cancel, messages.Retry):
             broker.plan(kind, Fault.HOLD)
         task_id = ids.to_text(ids.new_id())
         calls = [
@@ -90,7 +90,7 @@ def test_threads_lose_no_answer_while_connections_are_cut() -> None:
         ThreadPoolExecutor(THREADS) as pool,
     ):
         broker.plan(
-            verbs.Submit, *[fault for _ in range(10) for fault in (Fault.CUT_AFTER, Fault.CUT_BEFORE)]
+            messages.Submit, *[fault for _ in range(10) for fault in (Fault.CUT_AFTER, Fault.CUT_BEFORE)]
         )
         task_ids = list(pool.map(lambda _: client.submit_task("mail"), range(200)))
         assert sorted(ids.from_text(each) for each in task_ids) == sorted(broker.order)

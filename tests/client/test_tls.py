@@ -10,7 +10,7 @@ import pytest
 
 from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import FakeBroker, Fault
-from tq import ids, verbs
+from tq import ids, messages
 from tq.client.task import Task
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 
@@ -48,7 +48,7 @@ def test_large_batches_and_results_pass_and_a_lost_connection_is_made_again(
         task_ids = client.submit_tasks([Task("mail", payload)] * 3)
         broker.finish(ids.from_text(task_ids[0]), result=payload)
         assert client.wait_for_result(task_ids[0], timeout=20) == payload
-        broker.plan(verbs.Submit, Fault.CUT_AFTER)
+        broker.plan(messages.Submit, Fault.CUT_AFTER)
         client.submit_task("mail")
         assert len(broker.order) == 4
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.client.driven import FLAVOURS, ClientDriver
 from tests.client.fake_broker import FakeBroker
-from tq import ids, verbs
+from tq import ids, messages
 from tq.client.task import Task
 from tq.errors import BadRequest, InvalidStatus, TaskFailed, TaskNotFound, WorkerNotFound
 from tq.task import CANCELLED, DEAD_LETTER
@@ -46,7 +46,7 @@ def test_same_task_object_repeated_makes_as_many_tasks_in_order(flavour: str) ->
         task_ids = client.submit_tasks([Task("mail", b"x")] * 1000)
 
         assert [ids.to_text(task_id) for task_id in broker.order] == task_ids
-    assert len(set(task_ids)) == 1000 and broker.count(verbs.Submit) == 1
+    assert len(set(task_ids)) == 1000 and broker.count(messages.Submit) == 1
 
 
 def test_submitting_an_empty_list_asks_nothing(flavour: str) -> None:
@@ -111,15 +111,15 @@ def test_cancel_and_retry_say_the_status_and_refuse_what_the_state_forbids(flavo
         assert client.retry_task(task_id, max_retries=9) == "pending"
         with pytest.raises(InvalidStatus):
             client.retry_task(task_id)
-        assert verbs.Retry(ids.from_text(task_id), 9) in broker.requests
+        assert messages.Retry(ids.from_text(task_id), 9) in broker.requests
 
 
 def test_purge_goes_on_until_nothing_is_left(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.submit_tasks([Task("mail")] * 2500)
         assert client.purge("pending", older_than="7d") == 2500
-    assert broker.count(verbs.Purge) == 3
-    assert next(r for r in broker.requests if isinstance(r, verbs.Purge)).older_than_ms == 7 * 86_400_000
+    assert broker.count(messages.Purge) == 3
+    assert next(r for r in broker.requests if isinstance(r, messages.Purge)).older_than_ms == 7 * 86_400_000
 
 
 def test_list_gives_tasks_newest_first_and_passes_the_filters(flavour: str) -> None:
@@ -129,7 +129,7 @@ def test_list_gives_tasks_newest_first_and_passes_the_filters(flavour: str) -> N
         assert [info.task_id for info in page.tasks] == task_ids[:0:-1] and page.total == 3
         with pytest.raises(BadRequest, match="dead_letter"):
             client.list_tasks(status="unwell")
-    assert broker.requests[-1] == verbs.ListTasks(5, "mail", "q", 2, 0, 9)
+    assert broker.requests[-1] == messages.ListTasks(5, "mail", "q", 2, 0, 9)
 
 
 def test_queue_is_paused_with_a_reason_and_resumed(flavour: str) -> None:
@@ -154,8 +154,8 @@ def test_questions_about_the_broker_are_answered(flavour: str) -> None:
         assert client.workers() == ()
         assert client.cluster().leader == broker.address
         assert client.health().status == "healthy"
-        assert client.backup("copy") == verbs.BackedUp("copy", 1, 2, 3)
-        assert client.call(verbs.Ping()) == verbs.Done()
+        assert client.backup("copy") == messages.BackedUp("copy", 1, 2, 3)
+        assert client.call(messages.Ping()) == messages.Done()
         assert client.get_task(ids.to_text(broker.order[0])).state == 3
 
 

@@ -16,7 +16,7 @@ from typing import TypeAlias
 from lab.network import CLIENTS, Direction
 from tests.cluster.partitions import SHAPES, Shape, leaves_majority
 from tests.cluster.scene import ClusterTestbed
-from tq.broker.foundation import PATIENCE_ELECTIONS
+from tq.broker.bootstrap import PATIENCE_ELECTIONS
 
 Fault: TypeAlias = Callable[[ClusterTestbed], AbstractAsyncContextManager[bool]]
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from tests.cluster.faults import Fault
 from tests.cluster.scene import ClusterTestbed
 from tq.errors import TqError
-from tq.verbs import AddNode, RemoveNode, TransferLeadership
+from tq.messages import AddNode, RemoveNode, TransferLeadership
 
 TRANSFERS = 3
 CHANGE_SECONDS_MAX = 30.0

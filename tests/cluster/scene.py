@@ -21,7 +21,7 @@ from tests.cluster.workloads import QUEUE
 from tq import AsyncClient
 from tq.broker.lifecycle import EXIT_DISK
 from tq.errors import TqError
-from tq.verbs import Member
+from tq.messages import Member
 
 ROOT = Path(__file__).parents[2]
 WORKER_CONCURRENCY = 16

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 
 from lab.cluster import Brokers
 from tests.cluster.history import History
-from tq.client.link import ClientConnection
+from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import TqError
-from tq.verbs import Cluster, GetCluster
+from tq.messages import Cluster, GetCluster
 
 STILL_SECONDS = 1.0
 """Nothing was applied anywhere for so long; what an entry wrote is in the store after 20 ms."""
@@ -36,8 +36,8 @@ async def check_equal(brokers: Brokers, history: History) -> None:
 
 
 def digest(brokers: Brokers, name: str) -> dict[str, object]:
-    """What `tq.broker.offline digest` says of a node that is not running."""
-    command = [sys.executable, "-m", "tq.broker.offline", "digest", str(brokers.data_dir(name))]
+    """What `tq.broker.offline.__main__ digest` says of a node that is not running."""
+    command = [sys.executable, "-m", "tq.broker.offline.__main__", "digest", str(brokers.data_dir(name))]
     done = subprocess.run(command, capture_output=True, timeout=DIGEST_SECONDS_MAX, check=False)
     lines = done.stdout.splitlines()
     found: dict[str, object] = json.loads(lines[-1]) if lines else {"text": done.stderr.decode()}

@@ -14,9 +14,9 @@ from typing import NamedTuple
 import msgpack
 
 from tests.cluster.syscalls import Call
-from tq.protocol.frame_types import FrameType
+from tq.limits import PEER_FRAME_BYTES_MAX
 from tq.protocol.frames import FrameReader
-from tq.protocol.limits import PEER_FRAME_BYTES_MAX
+from tq.protocol.operations import FrameType
 
 BLOCK_BYTES = 32 * 1024
 FRAGMENT = Struct("<IHB")

@@ -16,10 +16,10 @@ from lab.processes import program
 from tests.cluster.sync_order import Unproven, answered_at, synced_at, unproven
 from tests.cluster.syscalls import STRACE, Call, calls
 from tq import Client, ids
+from tq.messages import Ping, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import ReplyReceived
 from tq.task import TaskSpec
-from tq.verbs import Ping, Submit, Submitted
 
 NODES = ("n1", "n2", "n3")
 ACKNOWLEDGEMENTS = 2_000

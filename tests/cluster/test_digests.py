@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.stillness import differences
-from tq.broker import offline
-from tq.broker.digests import digest_directory
+from tq.broker.offline import __main__ as offline
+from tq.broker.offline.digests import digest_directory
 from tq.broker.storage.data_dir import DataDir
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.storage.store import Write

@@ -14,8 +14,8 @@ from tests.cluster.doors import DOORS
 from tests.cluster.history import History
 from tq import AsyncClient, ids
 from tq.errors import Outcome, TaskNotFound, TqError
+from tq.messages import GetTask
 from tq.task import TaskSpec, TaskView
-from tq.verbs import GetTask
 
 QUEUE, TASK_TYPE = "chaos", "fenced"
 BATCH_TASKS_MAX = 20

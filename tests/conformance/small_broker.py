@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
-from tq.broker.replication.journal import Journal
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.storage.data_dir import DataDir
 from tq.broker.storage.disk import DiskThread

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.replication.live import single_node_raft
-from tq.broker.replication.journal import Journal
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.storage.disk import DiskThread

@@ -9,9 +9,9 @@ import pytest
 
 from tests.conformance import small_broker
 from tests.conformance.test_damage import live
+from tq.broker.offline.verify import verify_directory
 from tq.broker.storage.data_dir import DataDir
 from tq.broker.storage.rocks import RocksStore
-from tq.broker.verify import verify_directory
 from tq.clock import ManualClock
 from tq.errors import BadRequest, BrokerUnavailable
 

@@ -12,10 +12,9 @@ import time
 from tests.crash.history import History
 from tests.crash.line import DIAL_SECONDS, REQUEST_SECONDS_MAX
 from tq import ids
-from tq.client.link import ClientConnection
+from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import TqError
-from tq.task import Cause
-from tq.verbs import (
+from tq.messages import (
     SETTLED_OK,
     Deliver,
     Delivery,
@@ -27,6 +26,7 @@ from tq.verbs import (
     Settled,
     SettleItem,
 )
+from tq.task import Cause
 
 FLAKY_FAILURES = 2
 FLAKY_DELAY_MS = 30

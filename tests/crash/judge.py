@@ -10,9 +10,9 @@ from tests.crash.exact_worker import ExactWorker
 from tests.crash.history import History
 from tests.crash.line import REQUEST_SECONDS_MAX
 from tests.crash.load import ORDERED, WORK
-from tq.client.link import ClientConnection
+from tq.client.transport.aio_connection import ClientConnection
+from tq.messages import Reply, Request
 from tq.task import Cause, State, TaskView
-from tq.verbs import Reply, Request
 
 DRAIN_SECONDS_MAX = 120.0
 EXPECTED = {

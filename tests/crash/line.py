@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from tests.crash.history import History
-from tq.client.link import ClientConnection
+from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import BrokerUnavailable, Outcome, TqError
-from tq.verbs import Reply, Request
+from tq.messages import Reply, Request
 
 DIAL_SECONDS = 0.02
 REQUEST_SECONDS_MAX = 20.0

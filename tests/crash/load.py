@@ -15,8 +15,8 @@ from tests.crash.history import History
 from tests.crash.line import RawConnection
 from tq import ids
 from tq.errors import OutcomeUnknown
+from tq.messages import Reply, Submit, Submitted
 from tq.task import PRIORITY_MAX, TaskSpec
-from tq.verbs import Reply, Submit, Submitted
 
 WORK, ORDERED, HELD = "work", "ordered", "held"
 BATCH_TASKS_MAX = 40

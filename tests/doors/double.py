@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Answer, Capabilities, Peer
 from tq.errors import TaskNotFound, Unsupported
-from tq.task import COMPLETED, IN_PROGRESS, PENDING, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     Deliver,
     Delivery,
     Done,
@@ -22,6 +21,7 @@ from tq.verbs import (
     Submit,
     Submitted,
 )
+from tq.task import COMPLETED, IN_PROGRESS, PENDING, TaskSpec, TaskView
 
 
 class MemoryBackend:

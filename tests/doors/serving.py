@@ -12,16 +12,16 @@ from typing import Any, TypeVar, cast
 import uvloop
 
 from tests.doors.double import MemoryBackend
-from tq.broker.access import Access, OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.tcp import TcpServer
-from tq.broker.observe import Observer
+from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.permissions import Access, OpenAccess
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.errors import TqError
+from tq.messages import Push, Reply, Request
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Event, PushReceived, ReplyReceived, Welcomed
-from tq.verbs import Push, Reply, Request
 
 WAIT_S = 40.0
 """Far longer than anything here takes, on any machine; a test that reaches it has failed."""

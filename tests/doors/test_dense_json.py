@@ -14,12 +14,12 @@ import pytest
 from tests.grpc import serving as grpc_serving
 from tests.grpc.stackduck_calls import dequeue, enqueue
 from tests.rest.serving import JSON, TASKS, run, scripted
-from tq.broker.api.grpc import door
-from tq.broker.offload import PARTS_MAX, Offload
-from tq.broker.rates import Rates
+from tq.broker.api.grpc import server
+from tq.broker.auth.rate_limit import Rates
+from tq.broker.parser_process import PARTS_MAX, Offload
 from tq.errors import BrokerUnavailable
+from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck
-from tq.verbs import Submit
 
 DENSE = [{"b": 1, "a": 2}] * PARTS_MAX
 
@@ -134,7 +134,7 @@ def test_stackduck_refuses_what_is_no_json() -> None:
 
 def test_refusals_of_it_keep_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each would count as a stream of its connection until it is collected, and hold what it was about."""
-    monkeypatch.setattr(door, "STREAMS_PER_CONNECTION_MAX", 4)
+    monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
 
     async def scenario() -> None:
         async with grpc_serving.serving() as here:

@@ -7,16 +7,16 @@ import asyncio
 import pytest
 
 from tests.engine.harness import Engine, FakePeer, with_engine
-from tq.broker.access import OpenAccess, Principal
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.stackduck.endings import Endings
-from tq.broker.api.stackduck.holdings import Holdings
-from tq.broker.observe import Observer
+from tq.broker.auth.permissions import OpenAccess, Principal
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Caller, Service
+from tq.broker.stackduck.grpc.completion import Endings
+from tq.broker.stackduck.grpc.leases import Holdings
 from tq.errors import OutcomeUnknown, TqError
 from tq.ids import new_id
+from tq.messages import Claim, GetTask, Register, Reply, Request, Settle
 from tq.task import Cause, TaskSpec, TaskView
-from tq.verbs import Claim, GetTask, Register, Reply, Request, Settle
 
 
 @pytest.mark.parametrize(("runs_anew", "status"), [(False, "failed"), (True, "in_progress")])

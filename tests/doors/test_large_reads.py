@@ -6,14 +6,14 @@ import asyncio
 
 from tests.doors.serving import Dialler
 from tests.engine.harness import Engine, spec, with_engine
-from tq.broker.access import OpenAccess
 from tq.broker.admission import MIB, Admission, Limits
-from tq.broker.api.tcp import TcpServer
-from tq.broker.observe import Observer
+from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.permissions import OpenAccess
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Service
+from tq.messages import GetTask, Submit, Submitted
 from tq.protocol.events import Welcomed
 from tq.task import TaskView
-from tq.verbs import GetTask, Submit, Submitted
 
 READS = 20
 

@@ -18,9 +18,9 @@ from tq.clock import SystemClock
 from tq.config import BrokerConfig, load_broker
 from tq.errors import BrokerUnavailable
 from tq.ids import new_id
+from tq.messages import Deliver, Draining, GetTask, Register, Registered, Submit, Submitted
 from tq.protocol.events import Welcomed
 from tq.task import PENDING, TaskSpec, TaskView
-from tq.verbs import Deliver, Draining, GetTask, Register, Registered, Submit, Submitted
 
 MADE = 500_000
 WALKED_MAX = 250_000

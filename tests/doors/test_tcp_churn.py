@@ -11,8 +11,8 @@ from tests.doors.serving import Dialler, Serving, run, serving
 from tq.broker.admission import Limits
 from tq.errors import TqError
 from tq.ids import new_id
+from tq.messages import Done, GetTask, Ping, Register, Submit
 from tq.task import TaskSpec
-from tq.verbs import Done, GetTask, Ping, Register, Submit
 
 PEERS = 60
 LIMITS = Limits(

@@ -11,17 +11,17 @@ from io import StringIO
 import pytest
 
 from tests.doors.serving import run, serving
-from tq import logs
 from tq.broker.admission import Limits
-from tq.broker.api.tcp import PEER_WARNINGS_MAX
+from tq.broker.api.tcp.server import PEER_WARNINGS_MAX
 from tq.errors import BrokerUnavailable, ProtocolError
 from tq.ids import new_id
+from tq.messages import Done, Ping, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
-from tq.protocol.frame_types import FrameType
 from tq.protocol.frames import frame
+from tq.protocol.operations import FrameType
 from tq.task import TaskSpec
-from tq.verbs import Done, Ping, Submit, Submitted
+from tq.telemetry import logs
 
 QUICK = Limits(handshake_ms=60, idle_ms=60, unread_ms=60, linger_ms=60)
 """Times short enough to be waited for; what a test waits for is still an event, never a time."""

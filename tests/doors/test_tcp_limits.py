@@ -9,13 +9,13 @@ import pytest
 
 from tests.doors.serving import WAIT_S, Dialler, Serving, run, serving
 from tq.broker.admission import Limits
-from tq.broker.api import tcp
+from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
 from tq.ids import new_id
+from tq.messages import Done, Draining, GetTask, Ping, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
 from tq.task import TaskSpec, TaskView
-from tq.verbs import Done, Draining, GetTask, Ping, Submit, Submitted
 
 
 def test_one_connection_too_many_is_told_the_limit_and_the_others_stay() -> None:
@@ -43,7 +43,7 @@ def test_one_connection_too_many_is_told_the_limit_and_the_others_stay() -> None
 def test_who_has_not_said_hello_gives_way_to_who_comes_and_a_peer_never_does(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tcp, "EVICTABLE_MS", 0)
+    monkeypatch.setattr(server, "EVICTABLE_MS", 0)
 
     async def scenario() -> None:
         async with serving(Limits(connections_max=3)) as here:

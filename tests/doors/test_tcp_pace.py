@@ -6,8 +6,8 @@ from tests.doors.serving import run, serving
 from tq.broker.admission import Limits
 from tq.broker.backend import PacedPeer
 from tq.ids import new_id
+from tq.messages import Deliver, Register, Submit
 from tq.task import TaskSpec
-from tq.verbs import Deliver, Register, Submit
 
 
 def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.doors.serving import run, serving
-from tq.broker.access import Access, Permission, Principal, Verdict, principal
 from tq.broker.admission import Limits
+from tq.broker.auth.permissions import Access, Permission, Principal, Verdict, principal
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -20,10 +20,7 @@ from tq.errors import (
     TaskNotFound,
 )
 from tq.ids import new_id
-from tq.protocol.connection import Connection, Role
-from tq.protocol.events import CloseReceived, ReplyReceived, Welcomed
-from tq.task import COMPLETED, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     Cancel,
     Deliver,
     Done,
@@ -37,6 +34,9 @@ from tq.verbs import (
     Submit,
     Submitted,
 )
+from tq.protocol.connection import Connection, Role
+from tq.protocol.events import CloseReceived, ReplyReceived, Welcomed
+from tq.task import COMPLETED, TaskSpec, TaskView
 
 DRAINING = Draining(1_000, "stopping")
 

@@ -13,8 +13,8 @@ from tests.doors.serving import run, serving
 from tq.broker.admission import Limits
 from tq.errors import BrokerUnavailable
 from tq.ids import new_id
+from tq.messages import Done, GetTask, Ping, Submit
 from tq.task import TaskSpec, TaskView
-from tq.verbs import Done, GetTask, Ping, Submit
 
 
 @pytest.fixture(scope="module")

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from lab.processes import TCP_ONLY, Process, ProcessFailed, broker_address, program, start_broker, wait_until
+from tq.messages import Draining, GetTask, Reply, Request, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import PushReceived, ReplyReceived
 from tq.task import PENDING, TaskSpec, TaskView
-from tq.verbs import Draining, GetTask, Reply, Request, Submit, Submitted
 from tq.version import VERSION
 
 COMMAND_SECONDS_MAX = 90

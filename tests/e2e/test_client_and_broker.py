@@ -11,9 +11,9 @@ import pytest
 from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.client.driven import FLAVOURS, ClientDriver
-from tq import ids, verbs
-from tq.client.link import ClientConnection
+from tq import ids, messages
 from tq.client.task import Task
+from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import InvalidStatus, TaskFailed, TaskNotFound
 from tq.task import Cause
 
@@ -28,23 +28,23 @@ def serve(address: str, task_type: str, count: int) -> None:
     """A worker: takes `count` tasks of this type, answers the payload reversed, or fails for `fail`."""
 
     async def work() -> None:
-        deliveries: asyncio.Queue[verbs.Delivery] = asyncio.Queue()
+        deliveries: asyncio.Queue[messages.Delivery] = asyncio.Queue()
 
-        def take(push: verbs.Push) -> None:
-            if isinstance(push, verbs.Deliver):
+        def take(push: messages.Push) -> None:
+            if isinstance(push, messages.Deliver):
                 for task in push.tasks:
                     deliveries.put_nowait(task)
 
         link = await ClientConnection.open(address, role="worker", on_push=take)
-        await link.request(verbs.Register(ids.new_id(), "w1", ("default",), (task_type,), 10))
+        await link.request(messages.Register(ids.new_id(), "w1", ("default",), (task_type,), 10))
         for _ in range(count):
             task = await deliveries.get()
             if task.payload == b"fail":
-                item = verbs.SettleItem(task.task_id, task.token, Cause.FATAL, error="it broke")
+                item = messages.SettleItem(task.task_id, task.token, Cause.FATAL, error="it broke")
             else:
-                item = verbs.SettleItem(task.task_id, task.token, result=task.payload[::-1])
-            await link.request(verbs.Settle((item,)))
-        await link.request(verbs.Deregister())
+                item = messages.SettleItem(task.task_id, task.token, result=task.payload[::-1])
+            await link.request(messages.Settle((item,)))
+        await link.request(messages.Deregister())
         link.close()
         await link.wait_closed()
 

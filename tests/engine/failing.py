@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.engine.harness import Engine
+from tq.messages import Settle, SettleItem
 from tq.task import Cause, TaskSpec
-from tq.verbs import Settle, SettleItem
 
 
 async def fail(engine: Engine, *specs: TaskSpec, error: str = "it broke") -> list[bytes]:

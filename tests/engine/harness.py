@@ -8,15 +8,15 @@ from typing import TypeVar
 
 from tq.broker.backend import Backend, Peer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
-from tq.broker.feed import Feed
+from tq.broker.events import Feed
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import TqError
 from tq.ids import new_id
+from tq.messages import Deliver, Delivery, Push, Register, Reply, Request, Submit
 from tq.task import TaskSpec
-from tq.verbs import Deliver, Delivery, Push, Register, Reply, Request, Submit
 
 Result = TypeVar("Result")
 WAIT_SECONDS = 60.0

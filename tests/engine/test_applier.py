@@ -10,8 +10,8 @@ from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engi
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
+from tq.messages import Existing, Settle, SettleItem, Submit, Submitted
 from tq.task import Cause
-from tq.verbs import Existing, Settle, SettleItem, Submit, Submitted
 
 
 class CountingStore(MemoryStore):

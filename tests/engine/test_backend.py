@@ -12,8 +12,7 @@ from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import OutcomeUnknown, TaskNotFound
 from tq.ids import new_id
-from tq.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, TaskView
-from tq.verbs import (
+from tq.messages import (
     Claim,
     Claimed,
     GetTask,
@@ -26,6 +25,7 @@ from tq.verbs import (
     Watch,
     Watching,
 )
+from tq.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, TaskView
 
 
 def test_a_submitted_task_is_delivered_settled_and_told_to_who_watches() -> None:

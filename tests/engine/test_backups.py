@@ -11,7 +11,7 @@ import pytest
 from tests.engine.harness import Engine, spec, with_engine
 from tq.broker.storage.memory import MemoryStore
 from tq.errors import BadRequest, BrokerUnavailable
-from tq.verbs import BackedUp, Backup, GetTask, ListTasks
+from tq.messages import BackedUp, Backup, GetTask, ListTasks
 
 ENDLESS_BYTES = 16 * 1024**3
 """Of a file that is one hole: no disk is needed for it, and hashing it takes far longer than any test."""

@@ -10,8 +10,8 @@ from tests.engine.harness import Engine, FakePeer, spec, with_engine
 from tq.broker.replication.memory import MemoryLog
 from tq.errors import OutcomeUnknown
 from tq.ids import new_id
+from tq.messages import GetTask, ListWorkers, Register, ResumeQueue
 from tq.task import PENDING
-from tq.verbs import GetTask, ListWorkers, Register, ResumeQueue
 
 
 class BelatedLog(MemoryLog):

@@ -7,12 +7,11 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from tests.engine.harness import FakePeer
-from tq.broker.engine import dead_groups
-from tq.broker.engine.dead_groups import DeadLetterGrouper
-from tq.broker.engine.dead_rows import DeadLetterRow
-from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.engine.queries import dead_letters
+from tq.broker.engine.queries.dead_letters import DeadLetterGrouper, DeadLetterRow
+from tq.broker.machine.ready_queue import ReadyQueue
 from tq.errors import TqError
-from tq.verbs import DeadLetters, GroupDeadLetters, Reply
+from tq.messages import DeadLetters, GroupDeadLetters, Reply
 
 ROWS = [DeadLetterRow(seq, bytes(16), 1, 1_000, "fatal: x", "fatal: x") for seq in (2, 1)]
 
@@ -53,8 +52,8 @@ class Rows:
 @pytest.fixture(autouse=True)
 def _few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two are a step, and as many as are looked at before the first answer."""
-    monkeypatch.setattr(dead_groups, "STEP_ROWS", 2)
-    monkeypatch.setattr(dead_groups, "QUICK_ROWS", 2)
+    monkeypatch.setattr(dead_letters, "STEP_ROWS", 2)
+    monkeypatch.setattr(dead_letters, "QUICK_ROWS", 2)
 
 
 def asked(groups: DeadLetterGrouper) -> DeadLetters:

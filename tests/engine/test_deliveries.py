@@ -7,10 +7,9 @@ import asyncio
 import pytest
 
 from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
-from tq.broker.engine.deliveries import CHUNK_BYTES, RENEW_MS
+from tq.broker.engine.dispatcher import CHUNK_BYTES, RENEW_MS
 from tq.ids import new_id
-from tq.task import lease_ms
-from tq.verbs import (
+from tq.messages import (
     Abort,
     Cancel,
     Claim,
@@ -22,6 +21,7 @@ from tq.verbs import (
     Settle,
     SettleItem,
 )
+from tq.task import lease_ms
 
 LONG = b"p" * CHUNK_BYTES
 """One fills a portion."""

@@ -8,10 +8,10 @@ from threading import Event
 import pytest
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine.endings import CHUNK_BYTES, CHUNK_TASKS
+from tq.broker.engine.queries.watches import CHUNK_BYTES, CHUNK_TASKS
 from tq.ids import new_id
+from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskEnded, Watch, Watching
 from tq.task import Cause
-from tq.verbs import GetTask, ListTasks, Settle, SettleItem, TaskEnded, Watch, Watching
 
 LONG = b"r" * (CHUNK_BYTES // 2)
 

@@ -6,8 +6,7 @@ import pytest
 
 from tests.engine.harness import Engine, FakePeer, with_engine
 from tq.ids import new_id
-from tq.task import TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     SETTLED_LEASE_LOST,
     SETTLED_OK,
     Abort,
@@ -18,6 +17,7 @@ from tq.verbs import (
     Settled,
     SettleItem,
 )
+from tq.task import TaskSpec, TaskView
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import random
 import pytest
 
 from tests.engine.harness import FEED_EVENTS, Engine, FakePeer, spec, with_engine
-from tq.broker.feed import LINGER_MS, Feed, FeedEvent, Subscription
+from tq.broker.events import LINGER_MS, Feed, FeedEvent, Subscription
 from tq.ids import to_text
+from tq.messages import Cancel, Deregister, Extend, SetCapacity, Settle, SettleItem, Submit
 from tq.task import Cause
-from tq.verbs import Cancel, Deregister, Extend, SetCapacity, Settle, SettleItem, Submit
 
 
 def publish(feed: Feed, *numbers: int) -> None:

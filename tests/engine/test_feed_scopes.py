@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.engine.test_feed import Bell, name
-from tq.broker.feed import Feed
+from tq.broker.events import Feed
 
 
 def say(feed: Feed, kind: str, **fields: object) -> None:

@@ -6,7 +6,7 @@ import gc
 import weakref
 
 from tests.engine.test_feed import Bell, name
-from tq.broker.feed import Feed
+from tq.broker.events import Feed
 
 
 class Document(dict[str, object]):

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from tests.engine.harness import Engine, spec, with_engine
-from tq.broker.engine import lists
+from tq.broker.engine.queries import pagination
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
+from tq.messages import GroupDeadLetters, ListTasks, Settle, SettleItem
 from tq.task import COMPLETED, PENDING, Cause
-from tq.verbs import GroupDeadLetters, ListTasks, Settle, SettleItem
 
 
 class OneWayStore(MemoryStore):
@@ -51,7 +51,7 @@ def test_a_page_that_shows_all_of_a_queue_does_not_walk_backwards_over_what_was_
 
 def test_a_page_of_waiting_tasks_does_not_read_all_that_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are filed together; with 40,000 of them a page held the disk thread for a quarter of a second."""
-    monkeypatch.setattr(lists, "REVERSED_ROWS_MAX", 10)
+    monkeypatch.setattr(pagination, "REVERSED_ROWS_MAX", 10)
     store = OneWayStore()
 
     async def run(engine: Engine) -> None:

@@ -8,12 +8,13 @@ import pytest
 
 from tests.engine.failing import fail
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine import dead_groups, dead_letters, dead_rows
-from tq.broker.engine.dead_rows import fingerprint_of
+from tq.broker.engine.queries import dead_letters
+from tq.broker.engine.queries import dead_letters as dead_groups
+from tq.broker.engine.queries import dead_letters as dead_rows
+from tq.broker.engine.queries.dead_letters import fingerprint_of
 from tq.errors import BadRequest
 from tq.ids import to_text
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED
-from tq.verbs import (
+from tq.messages import (
     CancelMany,
     Changed,
     DeadLetters,
@@ -23,6 +24,7 @@ from tq.verbs import (
     RetryMany,
     TaskPage,
 )
+from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED
 
 WAIT_S = 60.0
 WALK_STEPS_MAX = 10

@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from tests.engine.harness import Engine, spec, with_engine
-from tq.broker.engine import old_tasks
+from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.ids import new_id
+from tq.messages import Cancel, Import, ListTasks, Purge, Purged, Retry, TaskPage
 from tq.task import CANCELLED, COMPLETED, EndedTask
-from tq.verbs import Cancel, Import, ListTasks, Purge, Purged, Retry, TaskPage
 
 DAY_MS = 86_400_000
 WEEK = EngineSettings(retention_ms=7 * DAY_MS)
@@ -158,9 +158,9 @@ def test_imported_task_goes_in_time_after_a_restart_too() -> None:
 def test_every_look_finds_just_what_is_old_whatever_ends_and_comes_back_meanwhile(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(old_tasks, "STEP_ROWS", 3)
-    monkeypatch.setattr(old_tasks, "SPAN_MS", 2)
-    monkeypatch.setattr(old_tasks, "SEARCHED_ROWS_MAX", 10)
+    monkeypatch.setattr(retention, "STEP_ROWS", 3)
+    monkeypatch.setattr(retention, "SPAN_MS", 2)
+    monkeypatch.setattr(retention, "SEARCHED_ROWS_MAX", 10)
     print(f"seed {seed}")
     rng = Random(seed)  # noqa: S311
 

@@ -6,14 +6,13 @@ import pytest
 
 from tests.engine.failing import fail
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine.failures import summary_line
-from tq.broker.engine.trends import percentile
+from tq.broker.engine.reporting.failures import summary_line
+from tq.broker.engine.reporting.time_series import percentile
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import WorkerNotFound
-from tq.task import DEAD_LETTER, IN_PROGRESS, PENDING, Cause
-from tq.verbs import (
+from tq.messages import (
     Deliver,
     Drain,
     Drained,
@@ -37,6 +36,7 @@ from tq.verbs import (
     TaskPage,
     Workers,
 )
+from tq.task import DEAD_LETTER, IN_PROGRESS, PENDING, Cause
 
 MINUTE_MS = 60_000
 

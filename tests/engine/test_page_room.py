@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.engine.harness import Engine, spec, with_engine
-from tq.broker.engine.page_room import READ_BYTES_MAX, SHOWN_BYTES_MAX
+from tq.broker.engine.queries.pagination import READ_BYTES_MAX, SHOWN_BYTES_MAX
+from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskPage
 from tq.task import ERROR_CHARS_MAX, Cause, TaskView
-from tq.verbs import GetTask, ListTasks, Settle, SettleItem, TaskPage
 
 
 def test_a_page_leaves_out_results_that_have_no_room_and_tells_their_length() -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
 from tq.broker.engine import proposer
+from tq.messages import Delivery, GetTask, Settle, SettleItem, Submit, Watch
 from tq.task import COMPLETED, Cause
-from tq.verbs import Delivery, GetTask, Settle, SettleItem, Submit, Watch
 
 Test = Callable[[Engine], Awaitable[None]]
 

@@ -8,15 +8,15 @@ import msgpack
 import pytest
 
 from tests.engine.harness import Engine, spec, with_engine
-from tq.broker.engine.entries import pack_entry, unpack_entry
+from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.engine.proposer import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
 from tq.broker.machine.commands import COMMAND_CODES, DeleteTasks, SubmitTasks, Tick
-from tq.broker.replication import messages
 from tq.broker.replication.memory import MemoryLog
+from tq.broker.replication.raft import messages
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged
+from tq.messages import Settle, SettleItem, Submit, Submitted
 from tq.retry import CUSTOM, RetryPolicy
 from tq.task import METADATA_BYTES_MAX, TaskSpec
-from tq.verbs import Settle, SettleItem, Submit, Submitted
 
 
 def test_an_entry_gathers_no_more_tasks_than_its_bound() -> None:

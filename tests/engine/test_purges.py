@@ -7,12 +7,10 @@ import asyncio
 import pytest
 
 from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
-from tq.broker.engine.entries import unpack_entry
-from tq.broker.engine.old_tasks import STEP_ROWS
-from tq.broker.engine.purges import DELETE_CHUNK_TASKS
+from tq.broker.engine.admin.retention import DELETE_CHUNK_TASKS, STEP_ROWS
+from tq.broker.engine.codec import unpack_entry
 from tq.broker.machine.commands import DeleteTasks
-from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, TaskView
-from tq.verbs import (
+from tq.messages import (
     Cancel,
     ForgetMany,
     GetTask,
@@ -25,6 +23,7 @@ from tq.verbs import (
     Settle,
     SettleItem,
 )
+from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, TaskView
 
 
 async def completed_meanwhile(

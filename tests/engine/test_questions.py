@@ -7,8 +7,7 @@ import pytest
 from tests.engine.harness import Engine, spec, with_engine
 from tq.broker.engine.backend import EngineSettings
 from tq.errors import TaskNotFound
-from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, State, TaskView
-from tq.verbs import (
+from tq.messages import (
     Cancel,
     Deregister,
     GetStats,
@@ -23,6 +22,7 @@ from tq.verbs import (
     Stats,
     TaskPage,
 )
+from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, State, TaskView
 
 
 def test_lists_page_newest_first_and_stay_stable_while_tasks_move() -> None:

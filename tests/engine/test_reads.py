@@ -7,10 +7,10 @@ from collections.abc import Callable
 from threading import Event
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
-from tq.broker.engine.reads import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher
+from tq.broker.engine.queries.batcher import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
-from tq.verbs import ListTasks, TaskPage
+from tq.messages import ListTasks, TaskPage
 
 WAIT_SECONDS = 60.0
 

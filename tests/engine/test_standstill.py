@@ -10,9 +10,9 @@ import pytest
 from tests.engine.harness import Engine, spec, with_engine
 from tq.broker.engine.backend import SWEEP_SECONDS, EngineSettings
 from tq.ids import new_id
-from tq.protocol.limits import HEARTBEAT_MS_MAX
+from tq.limits import HEARTBEAT_MS_MAX
+from tq.messages import GetTask, Heartbeat, Settle, SettleItem
 from tq.task import DEAD_LETTER, IN_PROGRESS, PENDING, lease_ms
-from tq.verbs import GetTask, Heartbeat, Settle, SettleItem
 
 STOOD_S = 30
 

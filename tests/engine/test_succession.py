@@ -6,12 +6,12 @@ import pytest
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.engine.succession import LEASES_MAX
+from tq.broker.engine.leadership import LEASES_MAX
 from tq.clock import ManualClock
 from tq.errors import NotLeader
 from tq.ids import new_id
+from tq.messages import Claim, Deliver, GetTask, ResumeQueue, Settle, SettleItem, Watch
 from tq.task import CRASH_LIMIT, DEAD_LETTER, IN_PROGRESS, PENDING, TaskView
-from tq.verbs import Claim, Deliver, GetTask, ResumeQueue, Settle, SettleItem, Watch
 
 HOUR_MS = 3_600_000
 

@@ -9,8 +9,7 @@ import pytest
 
 from tests.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
 from tq.errors import BrokerUnavailable, TaskNotFound
-from tq.task import CANCELLED, COMPLETED, PENDING, Cause, TaskView
-from tq.verbs import (
+from tq.messages import (
     Cancel,
     ForgetMany,
     GetTask,
@@ -22,6 +21,7 @@ from tq.verbs import (
     TaskEnded,
     Watch,
 )
+from tq.task import CANCELLED, COMPLETED, PENDING, Cause, TaskView
 
 WAIT_MS = 300_000
 

@@ -12,8 +12,7 @@ from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import InvalidStatus, LeaseLost, NotLeader
 from tq.ids import new_id
-from tq.task import IN_PROGRESS, PENDING, Cause
-from tq.verbs import (
+from tq.messages import (
     Abort,
     Cancel,
     Claim,
@@ -32,6 +31,7 @@ from tq.verbs import (
     SettleItem,
     Workers,
 )
+from tq.task import IN_PROGRESS, PENDING, Cause
 
 
 def test_a_submit_that_meets_a_free_worker_costs_one_entry() -> None:

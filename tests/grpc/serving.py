@@ -17,23 +17,23 @@ from google.protobuf.message import Message
 
 from tests.engine.harness import Engine
 from tests.grpc.raw import RawClient
-from tq.broker.access import Access, OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.grpc.door import GrpcDoor
-from tq.broker.api.stackduck.servicer import StackDuck
+from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.auth.permissions import Access, OpenAccess
+from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.observe import Observer
-from tq.broker.rates import Rates
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
+from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.broker.storage.memory import MemoryStore
-from tq.broker.tls import TlsContext
 from tq.cancelling import cancel_all
 from tq.clock import ManualClock, SystemClock
+from tq.messages import PauseQueue
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import PauseQueue
 
 WAIT_S = 30.0
 """Far longer than anything here takes, on any machine; a test that reaches it has failed."""

@@ -9,12 +9,12 @@ import grpc
 import pytest
 
 from tests.grpc.serving import TASK_QUEUE, WAIT_S, refused, run, serving, trailing
-from tq.broker.access import OpenAccess, Verdict
-from tq.broker.api.grpc import door as grpc_door
-from tq.broker.api.grpc.server import ACCEPTING
+from tq.broker.api.grpc import server as grpc_door
+from tq.broker.api.grpc.acceptor import ACCEPTING
+from tq.broker.auth.permissions import OpenAccess, Verdict
 from tq.errors import AuthenticationFailed, RateLimited, Unsupported
+from tq.messages import Submit
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import Submit
 
 TASK = pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))
 

@@ -15,10 +15,10 @@ from grpc_reflection.v1alpha import reflection_pb2
 from tests.access.certificates import Authority
 from tests.grpc.serving import STACKDUCK, TASK_QUEUE, WAIT_S, Client, refused, run, serving
 from tq.broker.admission import Limits
-from tq.broker.tls import TlsContext, TlsFiles
+from tq.broker.auth.tls import TlsContext, TlsFiles
 from tq.clock import SystemClock
+from tq.messages import Submit
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import Submit
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 

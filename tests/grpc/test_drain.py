@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.grpc.serving import run, serving
+from tq.messages import Drained, DrainWorker
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import Drained, DrainWorker
 
 
 def test_a_drained_worker_is_told_and_brought_nothing_more() -> None:

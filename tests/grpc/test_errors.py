@@ -14,12 +14,12 @@ from tests.access.keyring import key, keyring
 from tests.doors.double import MemoryBackend
 from tests.grpc.serving import STACKDUCK, TASK_QUEUE, methods, refused, run, serving, trailing
 from tests.metrics.logged import logged
-from tq.broker.api.status_map import STATUS_OF
+from tq.broker.api.errors import STATUS_OF
 from tq.broker.backend import Answer, Peer
 from tq.errors import BY_CODE, OutcomeUnknown, TqError, from_code
 from tq.ids import to_text
+from tq.messages import GetStats, Request, Stats, Submit
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import GetStats, Request, Stats, Submit
 
 
 class Failing(MemoryBackend):

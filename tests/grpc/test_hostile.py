@@ -16,14 +16,14 @@ from tests.grpc.serving import STACKDUCK, TASK_QUEUE, WAIT_S, Client, refused, r
 from tests.grpc.test_calls import NoVerdict
 from tests.metrics.logged import logged
 from tq.broker.admission import Limits
-from tq.broker.api.grpc import door as grpc_door
-from tq.broker.api.grpc import events as grpc_events
-from tq.broker.api.grpc import large_answers
-from tq.broker.api.grpc import server as grpc_server
+from tq.broker.api.grpc import acceptor as grpc_server
+from tq.broker.api.grpc import server as grpc_door
+from tq.broker.api.grpc.runtime import completion_queue as grpc_events
+from tq.broker.api.grpc.runtime import response_limit
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited
+from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import Submit
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
@@ -350,6 +350,6 @@ def test_streams_that_ask_for_descriptions_are_few(monkeypatch: pytest.MonkeyPat
 
 
 def test_what_counts_as_large_keeps_a_connections_small_answers_within_bounds() -> None:
-    small_bytes = large_answers.LARGE_BYTES * grpc_door.STREAMS_PER_CONNECTION_MAX
+    small_bytes = response_limit.LARGE_BYTES * grpc_door.STREAMS_PER_CONNECTION_MAX
 
     assert small_bytes <= Limits().out_max_bytes

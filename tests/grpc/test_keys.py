@@ -10,16 +10,16 @@ import pytest
 
 from tests.access.keyring import key, keyring
 from tests.grpc.serving import STACKDUCK, TASK_QUEUE, WAIT_S, Client, methods, refused, run, serving, trailing
-from tq.broker.access import Permission
 from tq.broker.admission import Limits
-from tq.broker.rates import Rates
+from tq.broker.auth.permissions import Permission
+from tq.broker.auth.rate_limit import Rates
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed
 from tq.ids import new_id
+from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import TaskSpec
-from tq.verbs import Submit
 
 SUBMIT, READ, CANCEL, WORK = (
     Permission.SUBMIT_TASKS,

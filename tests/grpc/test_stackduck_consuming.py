@@ -11,14 +11,14 @@ import pytest
 
 from tests.grpc.serving import STACKDUCK, WAIT_S, refused, run, serving
 from tests.grpc.stackduck_calls import UNKNOWN, complete, dequeue, enqueue, fail, status_of
-from tq.broker.api.stackduck import servicer
+from tq.broker.stackduck.grpc import servicer
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.ids import from_text, to_text
+from tq.messages import Extend, PauseQueue, Register, Submit
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import TaskSpec
-from tq.verbs import Extend, PauseQueue, Register, Submit
 
 LARGE = 1_000_000
 

@@ -8,9 +8,9 @@ import pytest
 
 from tests.grpc.serving import WAIT_S, Serving, run, serving
 from tests.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
-from tq.broker.api.stackduck import dequeues
+from tq.broker.stackduck.grpc import dequeues
+from tq.messages import Claim, Register
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import Claim, Register
 
 
 async def workers(here: Serving) -> int:

@@ -9,14 +9,14 @@ import pytest
 from tests.access.keyring import key, keyring
 from tests.grpc.serving import Client, run, serving
 from tests.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
-from tq.broker.access import Permission
-from tq.broker.api.grpc import door
+from tq.broker.api.grpc import server
+from tq.broker.auth.permissions import Permission
 from tq.broker.backend import Answer
 from tq.broker.service import Caller, Service
 from tq.errors import BrokerUnavailable
+from tq.messages import Request, Settle
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
-from tq.verbs import Request, Settle
 
 
 def test_job_completed_while_another_node_becomes_leader_is_completed(
@@ -60,7 +60,7 @@ def test_worker_on_stackducks_jobs_ends_no_other_task() -> None:
 
 def test_call_that_was_answered_is_gone_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that waited for the garbage collector would count as a stream of its connection, of which there may be so many."""
-    monkeypatch.setattr(door, "STREAMS_PER_CONNECTION_MAX", 4)
+    monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
 
     async def scenario() -> None:
         async with serving() as here:

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.broker.compat.stackduck.enqueue import moment_ms, retry_delay_s, retry_policy, task_of
-from tq.broker.compat.stackduck.names import job_type_of, task_type_of, worker_name_of
-from tq.broker.compat.stackduck.payloads import InvalidJson, normalise, write_double
+from tq.broker.stackduck.model.enqueue import moment_ms, retry_delay_s, retry_policy, task_of
+from tq.broker.stackduck.model.names import job_type_of, task_type_of, worker_name_of
+from tq.broker.stackduck.model.payloads import InvalidJson, normalise, write_double
 from tq.errors import BadRequest
 from tq.retry import delay_ms
 

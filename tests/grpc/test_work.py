@@ -9,9 +9,9 @@ import pytest
 
 from tests.grpc.serving import GRACE_MS, TASK_QUEUE, refused, run, serving, trailing
 from tq.broker.admission import Limits
+from tq.messages import Draining
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import Cause, State
-from tq.verbs import Draining
 
 ID = "018f0000-0000-7000-8000-000000000001"
 

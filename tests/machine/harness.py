@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tq.broker.engine.entries import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row
+from tq.broker.engine.codec import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RowValue
-from tq.broker.machine.heads import EndedRecord, LiveTask
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys

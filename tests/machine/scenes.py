@@ -17,9 +17,9 @@ from tq.broker.machine.commands import (
     Tick,
 )
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
-from tq.broker.machine.heads import EndedRecord, LiveTask
+from tq.broker.machine.records import EndedRecord, LiveTask
+from tq.messages import Reply, Settled, SettleItem
 from tq.task import DEAD_LETTER, Cause, EndedTask, TaskSpec
-from tq.verbs import Reply, Settled, SettleItem
 
 
 def task_id(number: int) -> bytes:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.machine.scenes import Scene, leased, spec, task_id
-from tq.broker.machine.heads import EndedRecord
+from tq.broker.machine.records import EndedRecord
+from tq.messages import Submitted
 from tq.task import (
     BLOCKED,
     DEAD_LETTER,
@@ -14,7 +15,6 @@ from tq.task import (
     SCHEDULED,
     Cause,
 )
-from tq.verbs import Submitted
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 
 from tests.machine.harness import Node, describe_result
 from tests.machine.scenes import Scene, opening, past, spec, task_id
-from tq.broker.engine.entries import unpack_entry
+from tq.broker.engine.codec import unpack_entry
 from tq.broker.machine.commands import (
     COMMAND_CODES,
     CancelTask,
@@ -34,8 +34,8 @@ from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.machine.state import POLICIES_MAX, MachineState
 from tq.broker.tables import Table
+from tq.messages import SettleItem
 from tq.task import ENDED_STATES, Cause
-from tq.verbs import SettleItem
 
 
 def busy_day(seed: int, entries: int = 150) -> Scene:

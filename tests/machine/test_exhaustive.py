@@ -19,8 +19,8 @@ from tq.broker.machine.commands import (
     SubmitTasks,
     Tick,
 )
+from tq.messages import SettleItem
 from tq.task import Cause
-from tq.verbs import SettleItem
 
 LENGTH = 4
 LENGTH_IN_ONE = 3

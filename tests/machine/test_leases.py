@@ -20,6 +20,7 @@ from tq.broker.machine.machine import Machine
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.ids import to_text
+from tq.messages import SETTLED_LEASE_LOST, Done, Drained, Registered, Settled, SettleItem
 from tq.task import (
     CANCELLED,
     COMPLETED,
@@ -28,7 +29,6 @@ from tq.task import (
     Cause,
     Counters,
 )
-from tq.verbs import SETTLED_LEASE_LOST, Done, Drained, Registered, Settled, SettleItem
 
 
 @pytest.fixture

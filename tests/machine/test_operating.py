@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.machine.scenes import Scene, leased, past, spec, task_id
-from tq.broker.engine.entries import unpack_attempt, unpack_metadata
+from tq.broker.engine.codec import unpack_attempt, unpack_metadata
 from tq.broker.machine.commands import ChangeCapacity, DeleteTasks, SetPause
 from tq.broker.storage.keys import attempt_key, seq_key
 from tq.broker.tables import Table
 from tq.errors import BadRequest, InvalidStatus, TaskNotFound
+from tq.messages import Changed, Done, Purged, TaskRef
 from tq.retry import FIXED, RetryPolicy
 from tq.task import (
     BLOCKED,
@@ -21,7 +22,6 @@ from tq.task import (
     Cause,
     Counters,
 )
-from tq.verbs import Changed, Done, Purged, TaskRef
 
 
 @pytest.fixture
@@ -357,7 +357,7 @@ def test_forgotten_import_leaves_nothing_behind(scene: Scene) -> None:
 def test_import_that_would_make_too_many_kinds_is_refused_whole(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.broker.machine.submit.KINDS_MAX", 1)
+    monkeypatch.setattr("tq.broker.machine.handlers.submit.KINDS_MAX", 1)
 
     assert isinstance(scene.take_in(past(1), past(2, task_type="other")), BadRequest)
     assert scene.machine.state.totals[DEAD_LETTER] == 0

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.machine.scenes import Scene, leased, leased_to, opening, spec, task_id
-from tq.broker.machine import checkout, kinds, sessions, timers
+from tq.broker.machine import ready_queue, scheduler, sessions, timers
 from tq.broker.machine.commands import CancelTask, ClaimTasks, CloseSession, SubmitTasks
 from tq.task import EXPIRED, IN_PROGRESS, PENDING, Cause
 
@@ -142,7 +142,7 @@ def test_place_of_a_session_that_left_is_taken_by_the_next(scene: Scene) -> None
 
 
 def test_stale_entries_of_a_bucket_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kinds, "STALE_MIN", 50)
+    monkeypatch.setattr(ready_queue, "STALE_MIN", 50)
     big.submit(*[spec(number) for number in range(2_000)])
     big.open(capacity=100)
     big.close()
@@ -197,7 +197,7 @@ def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scene) -> None:
     big.submit(*[spec(number, queue=queue) for number, queue in enumerate(queues)])
     calls = 0
 
-    class Counting(kinds.ReadyQueue):
+    class Counting(ready_queue.ReadyQueue):
         __slots__ = ()
 
         def rank(self) -> int:
@@ -243,7 +243,7 @@ def test_ten_thousand_idle_sessions_are_not_looked_at(big: Scene) -> None:
 def test_entry_ends_only_so_many_expired_tasks_and_the_next_one_goes_on(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkout, "TICK_TASKS_MAX", 2)
+    monkeypatch.setattr(scheduler, "TICK_TASKS_MAX", 2)
     scene.submit(*[spec(number, expires_at_ms=scene.now_ms + 10) for number in range(5)], spec(5))
     scene.now_ms += 10
     assert leased(scene.open()) == []

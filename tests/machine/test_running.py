@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.machine.scenes import Scene, codes, leased, revoked, spec, task_id
-from tq.broker.engine.entries import unpack_attempt
+from tq.broker.engine.codec import unpack_attempt
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ExtendLeases,
@@ -13,6 +13,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import RevokeLease
 from tq.broker.tables import Table
+from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, SettleItem
 from tq.retry import CUSTOM, FIXED, LINEAR, RetryPolicy
 from tq.task import (
     ATTEMPTS_SHOWN_MAX,
@@ -29,7 +30,6 @@ from tq.task import (
     Cause,
     Counters,
 )
-from tq.verbs import SETTLED_LEASE_LOST, SETTLED_OK, SettleItem
 
 AT_ONCE = RetryPolicy(FIXED, 0)
 

@@ -33,9 +33,9 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import ApplyResult, DeliverTasks
 from tq.errors import InvalidStatus, LeaseLost, TaskNotFound, WorkerNotFound
 from tq.ids import to_text
+from tq.messages import Changed, Done, Drained, Purged, Registered, Settled, SettleItem, Submitted, TaskRef
 from tq.retry import CUSTOM, EXPONENTIAL, FIXED, LINEAR, RetryPolicy
 from tq.task import COMPLETED, ENDED_STATES, EXPIRED, PENDING, Cause, EndedTask, TaskSpec
-from tq.verbs import Changed, Done, Drained, Purged, Registered, Settled, SettleItem, Submitted, TaskRef
 
 IDS = [bytes([number]) * 16 for number in range(1, 17)]
 SESSIONS = [bytes([number]) * 16 for number in range(201, 205)]

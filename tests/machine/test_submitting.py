@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.machine.scenes import Scene, leased, spec, task_id
-from tq.broker.machine import submit
 from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask, SubmitTasks
+from tq.broker.machine.handlers import submit
 from tq.errors import BadRequest, InvalidStatus
 from tq.ids import to_text
+from tq.messages import Existing, Submitted
 from tq.task import (
     BLOCKED,
     CANCELLED,
@@ -20,7 +21,6 @@ from tq.task import (
     SCHEDULED,
     Cause,
 )
-from tq.verbs import Existing, Submitted
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.machine.scenes import Scene, leased, spec
-from tq.broker.machine import tick
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
-from tq.broker.machine.ending import MINUTE_MS
+from tq.broker.machine.finalize import MINUTE_MS
+from tq.broker.machine.handlers import tick
 from tq.broker.machine.state import METER_MINUTES
 from tq.broker.tables import Table
 from tq.task import COMPLETED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause

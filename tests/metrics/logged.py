@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tq import logs
+from tq.telemetry import logs
 
 Line = dict[str, Any]
 

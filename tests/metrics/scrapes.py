@@ -10,9 +10,9 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
 from tests.engine.harness import Engine
-from tq.broker.measures import DISK_BOUNDS_NS, Histogram, LogMeasures
 from tq.broker.metrics.exporter import Exporter
-from tq.broker.observe import Observer
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogMeasures
 
 WAIT_SECONDS = 60.0
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]

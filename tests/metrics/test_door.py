@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open_metrics
 
 from tests.metrics.scrapes import WAIT_SECONDS, http_request, read_response
-from tq import exposition
-from tq.exposition import (
+from tq.telemetry import metrics_server
+from tq.telemetry.metrics_server import (
     CONNECTIONS_MAX,
     CONTENT_TYPE,
     REQUEST_BYTES_MAX,
@@ -152,7 +152,7 @@ def test_a_request_without_an_end_is_cut_off() -> None:
 
 
 def test_a_request_that_is_never_finished_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exposition, "REQUEST_WAIT_S", 0.05)
+    monkeypatch.setattr(metrics_server, "REQUEST_WAIT_S", 0.05)
 
     async def scenario(port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -164,7 +164,7 @@ def test_a_request_that_is_never_finished_is_hung_up_on(monkeypatch: pytest.Monk
 
 
 def test_a_scraper_that_stays_silent_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exposition, "IDLE_WAIT_S", 0.05)
+    monkeypatch.setattr(metrics_server, "IDLE_WAIT_S", 0.05)
 
     async def scenario(port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -9,13 +9,13 @@ import pytest
 
 from tests.engine.harness import Engine, FakePeer, spec, with_engine
 from tests.metrics.scrapes import Values, exporter_of, families, value, values
-from tq.broker.measures import LABELS_MAX, TASK_BOUNDS_MS, Histogram
-from tq.broker.observe import Observer
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, Histogram
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.ids import new_id
+from tq.messages import Cancel, GetStats, GetTask, Purge, Register, Retry, Settle, SettleItem, Stats, Submit
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause
-from tq.verbs import Cancel, GetStats, GetTask, Purge, Register, Retry, Settle, SettleItem, Stats, Submit
 
 CONTRACT = {
     "tq_tasks": ("counter", {"status", "task_type"}),

@@ -11,14 +11,13 @@ from tests.engine.harness import Engine, FakePeer, spec, with_engine
 from tests.metrics.logged import Logged, logged
 from tests.worker.harness import run, running_worker
 from tq import Client, Task
+from tq.app.app import App
+from tq.app.serialization import pack_arguments
 from tq.errors import TqError
-from tq.floods import KINDS_MAX, LINES_MAX, WINDOW_MS, LogThrottle
 from tq.ids import to_text
-from tq.logs import get_logger
+from tq.messages import Deregister, SetCapacity, Settle, SettleItem, Submit
 from tq.task import Cause
-from tq.verbs import Deregister, SetCapacity, Settle, SettleItem, Submit
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
+from tq.telemetry.logs import KINDS_MAX, LINES_MAX, WINDOW_MS, LogThrottle, get_logger
 from tq.worker.runtime import WorkerOptions
 
 SECRET = "s3cret-payload"

@@ -18,13 +18,13 @@ from tests.engine.harness import Engine, with_engine
 from tests.metrics.scrapes import exporter_of
 from tests.metrics.test_exporter import run_some
 from tests.worker.harness import run, running_worker
-from tq import exposition
-from tq.broker.measures import DISK_BOUNDS_NS, Histogram, LogMeasures, StoreMeasures
+from tq.app.app import App
+from tq.app.serialization import pack_arguments
 from tq.broker.metrics.exporter import Exporter
-from tq.broker.observe import Observer
-from tq.verbs import GetTask
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogMeasures, StoreMeasures
+from tq.messages import GetTask
+from tq.telemetry import metrics_server
 from tq.worker.metrics import WorkerMetrics
 
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \| ([^|]*)\|", re.MULTILINE)
@@ -52,7 +52,7 @@ def described(registry: CollectorRegistry) -> dict[str, Described]:
         name = f"{family.name}_total" if family.type == "counter" else family.name
         return name, Described(family.type, frozenset(labels))
 
-    return dict(of(family) for family in parse(exposition.render(registry).decode()))
+    return dict(of(family) for family in parse(metrics_server.render(registry).decode()))
 
 
 def exported_by_the_broker() -> dict[str, Described]:

@@ -19,15 +19,15 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusC
 from lab.processes import broker_address, start_broker
 from tests.worker.harness import run, running_worker
 from tq import AsyncClient, current
+from tq.app.app import App
+from tq.app.serialization import pack_arguments
 from tq.client.routing import parse_addresses
 from tq.ids import new_id, to_text
-from tq.spans import is_tracing, run_span, submit_span
+from tq.messages import Delivery
 from tq.task import METADATA_BYTES_MAX, Cause, TaskSpec
-from tq.verbs import Delivery
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
+from tq.telemetry.tracing import is_tracing, run_span, submit_span
+from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
-from tq.worker.uplink import ConnectOptions
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TRACE_ID, SPAN_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736, 0x00F067AA0BA902B7
@@ -78,7 +78,7 @@ def test_a_provider_named_by_the_environment_records_from_the_first_submit_on() 
     """Nothing in the program sets it up: the library does when it is asked, so it has to be asked."""
     code = """
 import opentelemetry.trace as trace
-from tq.spans import submitting
+from tq.telemetry.tracing import submitting
 from tq.task import TaskSpec
 with submitting((TaskSpec(b"0" * 16, "t"),)) as [sent]:
     assert "traceparent" in sent.metadata
@@ -294,7 +294,7 @@ def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
 def test_a_program_that_does_not_use_it_does_not_load_it() -> None:
     code = """
 import sys
-from tq.spans import is_tracing, running, submitting
+from tq.telemetry.tracing import is_tracing, running, submitting
 from tq.task import TaskSpec
 task = TaskSpec(b"0" * 16, "t")
 with submitting((task,)) as sent, running(None) as ended:

@@ -8,10 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple, TypeAlias
 
 from tq.errors import NotLeader, TqError
-from tq.protocol.events import HelloReceived, Welcomed
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     REPLY_OF,
     Abort,
     AddNode,
@@ -87,6 +84,9 @@ from tq.verbs import (
     Workers,
     WorkerView,
 )
+from tq.protocol.events import HelloReceived, Welcomed
+from tq.retry import CUSTOM, RetryPolicy
+from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
 
 A, B = bytes(range(16)), bytes(range(16, 32))
 SESSION = b"s" * 16

@@ -6,9 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from tq.retry import DELAY_MS_MAX, RetryPolicy
-from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     Abort,
     AddNode,
     Backup,
@@ -61,6 +59,8 @@ from tq.verbs import (
     Watch,
     WorkerView,
 )
+from tq.retry import DELAY_MS_MAX, RetryPolicy
+from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
 
 ids = st.binary(min_size=16, max_size=16)
 numbers = st.integers(0, 2**63 - 1)
@@ -210,7 +210,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[str, ...]": listed(texts),
     "tuple[tuple[bytes, int], ...]": listed(st.tuples(ids, tokens)),
 }  # fmt: skip
-"""annotation in `tq.verbs` -> what to put there, for replies"""
+"""annotation in `tq.messages` -> what to put there, for replies"""
 
 
 def replies(kind: type[Reply]) -> st.SearchStrategy[Any]:

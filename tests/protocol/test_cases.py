@@ -9,6 +9,7 @@ import pytest
 from tests.protocol.cases import CASES, Case
 from tests.protocol.pairs import Pair, new_pair, open_pair
 from tq.errors import TqError
+from tq.messages import Push, Reply, Request
 from tq.protocol.connection import Connection
 from tq.protocol.events import (
     CloseReceived,
@@ -19,8 +20,7 @@ from tq.protocol.events import (
     RequestReceived,
     Welcomed,
 )
-from tq.protocol.frame_types import FrameType
-from tq.verbs import Push, Reply, Request
+from tq.protocol.operations import FrameType
 
 SHORTENED = ("NoneType", "TaskView-to-GetTask")
 """Cases whose body leaves fields out at the end, so that one more there would be one of those."""

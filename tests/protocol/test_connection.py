@@ -7,6 +7,7 @@ import pytest
 
 from tests.protocol.cases import FULL_TASK, SHORT_VIEW
 from tests.protocol.pairs import body, new_pair, open_pair
+from tq import limits
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -17,7 +18,7 @@ from tq.errors import (
     RateLimited,
     TqError,
 )
-from tq.protocol import limits
+from tq.messages import Claimed, Done, GetStats, GetTask, Ping, Settle, SettleItem, Submit
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
@@ -30,19 +31,9 @@ from tq.protocol.events import (
     RequestRefused,
     Welcomed,
 )
-from tq.protocol.frame_types import FrameType
 from tq.protocol.frames import frame
+from tq.protocol.operations import FrameType
 from tq.task import PAYLOAD_BYTES_MAX, TaskSpec
-from tq.verbs import (
-    Claimed,
-    Done,
-    GetStats,
-    GetTask,
-    Ping,
-    Settle,
-    SettleItem,
-    Submit,
-)
 
 PAYLOAD = bytes(PAYLOAD_BYTES_MAX)
 

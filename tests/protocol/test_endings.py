@@ -11,6 +11,7 @@ from tq.errors import (
     ProtocolError,
     TqError,
 )
+from tq.messages import Done, Draining, GetStats, Ping
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
@@ -20,12 +21,6 @@ from tq.protocol.events import (
     PushReceived,
 )
 from tq.task import PAYLOAD_BYTES_MAX
-from tq.verbs import (
-    Done,
-    Draining,
-    GetStats,
-    Ping,
-)
 
 PAYLOAD = bytes(PAYLOAD_BYTES_MAX)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from tq import verbs
-from tq.protocol.answers import PUSHES, REPLIES
-from tq.protocol.frame_types import PUSH_OF_TYPE, REQUEST_OF_TYPE, TYPE_OF, FrameType
-from tq.protocol.requests import REQUESTS
+from tq import messages
+from tq.protocol.operations import PUSH_OF_TYPE, REQUEST_OF_TYPE, TYPE_OF, FrameType
+from tq.protocol.request_schemas import REQUESTS
+from tq.protocol.schemas import PUSHES, REPLIES
 from tq.task import TaskSpec
 
 GOLDEN = {
@@ -68,19 +68,19 @@ def test_no_number_changes_its_meaning() -> None:
 
 
 def test_every_request_has_a_number_and_a_shape() -> None:
-    requests = set(get_args(verbs.Request))
+    requests = set(get_args(messages.Request))
 
     assert set(REQUESTS) == requests
     assert {record.kind for record in REQUEST_OF_TYPE.values()} == requests
-    assert set(verbs.REPLY_OF) == requests
+    assert set(messages.REPLY_OF) == requests
 
 
 def test_every_reply_has_a_shape() -> None:
-    assert set(REPLIES) == set(get_args(verbs.Reply))
+    assert set(REPLIES) == set(get_args(messages.Reply))
 
 
 def test_every_push_has_a_number_and_a_shape() -> None:
-    pushes = set(get_args(verbs.Push))
+    pushes = set(get_args(messages.Push))
 
     assert set(PUSHES) == pushes
     assert {record.kind for record in PUSH_OF_TYPE.values()} == pushes
@@ -97,7 +97,7 @@ def test_shapes_name_the_fields_of_their_classes_in_order() -> None:
 
 
 def test_submit_carries_tasks_as_they_stand_in_the_vocabulary() -> None:
-    submit = REQUESTS[verbs.Submit].read((((b"i" * 16, "echo"),),))
+    submit = REQUESTS[messages.Submit].read((((b"i" * 16, "echo"),),))
 
-    assert submit == verbs.Submit((TaskSpec(b"i" * 16, "echo"),))
+    assert submit == messages.Submit((TaskSpec(b"i" * 16, "echo"),))
     assert type(submit[0][0]) is TaskSpec

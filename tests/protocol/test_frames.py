@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.protocol import limits
+from tq import limits
 from tq.protocol.frames import FrameReader, frame
 
 

@@ -8,15 +8,15 @@ import msgpack
 import pytest
 
 from tests.protocol.pairs import Pair, body, new_pair, open_pair
+from tq import limits
 from tq.errors import BadRequest, ProtocolError, Unsupported
-from tq.protocol import limits
+from tq.messages import GetStats, Stats, Watch, Watching
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, ReplyReceived, RequestReceived, RequestRefused
-from tq.protocol.frame_types import FrameType
 from tq.protocol.frames import frame
-from tq.protocol.strangers import detect_client, detect_server
+from tq.protocol.operations import FrameType
+from tq.protocol.sniffing import detect_client, detect_server
 from tq.protocol.validate import ERRORS_SHOWN_MAX
-from tq.verbs import GetStats, Stats, Watch, Watching
 
 LATIN1_TASK = b"\x92\x01\x91\x93\xc4\x10" + b"i" * 16 + b"\xa4gr\xf6n\xc4\x00"
 

@@ -9,14 +9,7 @@ from tests.protocol.pairs import open_pair
 from tq.errors import (
     BadRequest,
 )
-from tq.protocol.encoder import Encoder
-from tq.protocol.events import (
-    Event,
-    PushReceived,
-    ReplyReceived,
-)
-from tq.task import PAYLOAD_BYTES_MAX, TaskView
-from tq.verbs import (
+from tq.messages import (
     Abort,
     Claim,
     Claimed,
@@ -31,6 +24,13 @@ from tq.verbs import (
     Watch,
     Watching,
 )
+from tq.protocol.encoder import Encoder
+from tq.protocol.events import (
+    Event,
+    PushReceived,
+    ReplyReceived,
+)
+from tq.task import PAYLOAD_BYTES_MAX, TaskView
 
 PAYLOAD = bytes(PAYLOAD_BYTES_MAX)
 

@@ -8,8 +8,8 @@ import pytest
 
 from tests.protocol.pairs import open_pair
 from tests.protocol.test_hostile import refusal_of
-from tq.protocol import limits
-from tq.protocol.frame_types import FrameType
+from tq import limits
+from tq.protocol.operations import FrameType
 
 
 @pytest.mark.parametrize("value", [b"\x80", b"\x01", b"\xa2ab"], ids=["maps", "numbers", "texts"])

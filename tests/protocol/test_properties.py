@@ -20,17 +20,14 @@ from tests.protocol.strategies import (
     rows,
     tasks,
 )
+from tq.messages import REPLY_OF, GetTask
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, PushReceived, ReplyReceived, RequestReceived
 from tq.protocol.fields import FieldError
-from tq.protocol.frame_types import FrameType
 from tq.protocol.frames import frame
-from tq.protocol.requests import TASK
+from tq.protocol.operations import FrameType
+from tq.protocol.request_schemas import TASK
 from tq.protocol.validate import check_request
-from tq.verbs import (
-    REPLY_OF,
-    GetTask,
-)
 
 thorough = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Enough to meet each kind of request twice; `tests/fuzz` looks for longer."""

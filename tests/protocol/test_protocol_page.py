@@ -11,25 +11,9 @@ import msgpack
 import pytest
 
 from tests.protocol.pairs import Pair, new_pair
+from tq import limits
 from tq.errors import BY_CODE
-from tq.protocol import limits
-from tq.protocol.answers import PUSHES, REPLIES
-from tq.protocol.connection import Connection
-from tq.protocol.events import (
-    CloseReceived,
-    Event,
-    HelloReceived,
-    PushReceived,
-    ReplyReceived,
-    RequestReceived,
-    RequestRefused,
-    Welcomed,
-)
-from tq.protocol.frame_types import TYPE_OF, FrameType
-from tq.protocol.requests import REQUESTS
-from tq.retry import RetryPolicy
-from tq.task import Attempt, Cause, Counters, EndedTask, State, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     REPLY_OF,
     DeadLetterGroup,
     Delivery,
@@ -45,6 +29,22 @@ from tq.verbs import (
     TypeStats,
     WorkerView,
 )
+from tq.protocol.connection import Connection
+from tq.protocol.events import (
+    CloseReceived,
+    Event,
+    HelloReceived,
+    PushReceived,
+    ReplyReceived,
+    RequestReceived,
+    RequestRefused,
+    Welcomed,
+)
+from tq.protocol.operations import TYPE_OF, FrameType
+from tq.protocol.request_schemas import REQUESTS
+from tq.protocol.schemas import PUSHES, REPLIES
+from tq.retry import RetryPolicy
+from tq.task import Attempt, Cause, Counters, EndedTask, State, TaskSpec, TaskView
 
 PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
 NESTED: tuple[Any, ...] = (

@@ -6,12 +6,9 @@ from typing import Any
 
 import pytest
 
+from tq import limits
 from tq.errors import BadRequest, PayloadTooLarge
-from tq.protocol import limits
-from tq.protocol.validate import check_request, check_tasks
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import DEPENDENCIES_MAX, ERROR_CHARS_MAX, PAYLOAD_BYTES_MAX, Cause, Priority, TaskSpec
-from tq.verbs import (
+from tq.messages import (
     Backup,
     Cancel,
     Claim,
@@ -29,6 +26,9 @@ from tq.verbs import (
     Submit,
     Watch,
 )
+from tq.protocol.validate import check_request, check_tasks
+from tq.retry import CUSTOM, RetryPolicy
+from tq.task import DEPENDENCIES_MAX, ERROR_CHARS_MAX, PAYLOAD_BYTES_MAX, Cause, Priority, TaskSpec
 
 A = b"a" * 16
 TASK = TaskSpec(A, "echo")

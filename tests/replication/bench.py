@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from random import Random
 
 from tests.replication.rig import TIMES
-from tq.broker.replication.core import RaftCore
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.messages import Append, Message, PreVote, PreVoteRequest, Vote
-from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import EntryId
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.raft.core import RaftCore
+from tq.broker.replication.raft.interfaces import SnapshotInfo
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import Append, Message, PreVote, PreVoteRequest, Vote
 
 THREE = Configuration.of({"a": "", "b": "", "c": ""}, {"watcher": ""})
 STEPS_MAX = 1_000

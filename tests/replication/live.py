@@ -11,15 +11,15 @@ from random import Random
 from time import monotonic
 
 from lab.ports import ReservedPort
-from tq.broker.replication.journal import Journal
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.messages import Message
-from tq.broker.replication.peer_book import PeerDisks
-from tq.broker.replication.peer_security import PeerSecurity
-from tq.broker.replication.ports import RaftTimeouts, SnapshotInfo
-from tq.broker.replication.raft import NodeIdentity, RaftLog
-from tq.broker.replication.records import EntryId
-from tq.broker.replication.transport import PeerTransport
+from tq.broker.replication.cluster.peer_disks import PeerDisks
+from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.raft.interfaces import RaftTimeouts, SnapshotInfo
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import Message
+from tq.broker.replication.transport.peers import PeerTransport
+from tq.broker.replication.transport.security import PeerSecurity
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
 

@@ -8,12 +8,12 @@ from collections import deque
 from collections.abc import Callable
 from random import Random
 
-from tq.broker.replication.core import RaftCore
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.messages import Message, pack_message, unpack_message
-from tq.broker.replication.ports import RaftTimeouts, SnapshotInfo
-from tq.broker.replication.records import EntryId
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.raft.core import RaftCore
+from tq.broker.replication.raft.interfaces import RaftTimeouts, SnapshotInfo
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import Message, pack_message, unpack_message
 from tq.errors import TqError
 
 TIMES = RaftTimeouts()

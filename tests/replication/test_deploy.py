@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tq.broker.replication.cluster import initial_configuration
+from tq.broker.replication.cluster.member import initial_configuration
 from tq.config import BrokerConfig, ConfigProblems, WorkerConfig, flags_of, load_broker
 
 ROOT = Path(__file__).parents[2]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from tq.broker.backend import Answer
-from tq.broker.clustering.desk import ClusterAdmin
+from tq.broker.routing.cluster_admin import ClusterAdmin
 from tq.errors import TqError
-from tq.verbs import Cluster, GetCluster, Member, Reply
+from tq.messages import Cluster, GetCluster, Member, Reply
 
 
 def member(node: str, role: str, *, last: int, is_self: bool = False, is_joining: bool = False) -> Member:

@@ -8,7 +8,7 @@ from tests.replication import rig
 from tests.replication.bench import SingleCore
 from tests.replication.rig import TIMES
 from tests.replication.test_guard import ONES
-from tq.broker.replication.messages import Message, PreVote, PreVoteRequest, Vote, VoteRequest
+from tq.broker.replication.raft.messages import Message, PreVote, PreVoteRequest, Vote, VoteRequest
 
 SLOW_SECONDS = 0.1
 SEEDS = 10

@@ -10,8 +10,8 @@ import pytest
 from tests.engine.harness import FakePeer, start_request
 from tests.replication.live import until
 from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.clustering.forwarding import ForwardingBackend
-from tq.broker.clustering.links import PeerClients
+from tq.broker.routing.forwarding import ForwardingBackend
+from tq.broker.routing.peer_client import PeerClients
 from tq.errors import (
     BrokerUnavailable,
     NotLeader,
@@ -21,10 +21,7 @@ from tq.errors import (
     TqError,
 )
 from tq.ids import new_id
-from tq.protocol.connection import Connection, Role
-from tq.protocol.events import HelloReceived, RequestReceived
-from tq.task import COMPLETED, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     Cancel,
     Cluster,
     Deliver,
@@ -45,6 +42,9 @@ from tq.verbs import (
     Watch,
     Watching,
 )
+from tq.protocol.connection import Connection, Role
+from tq.protocol.events import HelloReceived, RequestReceived
+from tq.task import COMPLETED, TaskSpec, TaskView
 
 PATIENCE_S = 2.0
 SUBMIT = Submit((TaskSpec(new_id(), "t"),))

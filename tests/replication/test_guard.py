@@ -6,9 +6,9 @@ import pytest
 
 from tests.replication.bench import THREE, SingleCore
 from tests.replication.rig import TIMES
-from tq.broker.replication.guard import BrokenCluster
-from tq.broker.replication.membership import Configuration, MemberSpec, pack_configuration
-from tq.broker.replication.messages import (
+from tq.broker.replication.raft.inbound import BrokenCluster
+from tq.broker.replication.raft.membership import Configuration, MemberSpec, pack_configuration
+from tq.broker.replication.raft.messages import (
     Ack,
     Append,
     LeaderHeartbeat,
@@ -20,7 +20,7 @@ from tq.broker.replication.messages import (
     VoteRequest,
     Voucher,
 )
-from tq.broker.replication.trust import PeerIdentity
+from tq.broker.replication.raft.voter_identity import PeerIdentity
 
 B_ANEW = Configuration.from_specs(
     THREE.specs() | {"b": MemberSpec("", votes=False, is_joining=True, disk="b's second/1")}

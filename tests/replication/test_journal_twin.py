@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from tq.broker.replication.journal import Journal
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.ports import RaftJournal
-from tq.broker.replication.records import CONTROL, LOG_START, EntryId
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.journal.records import CONTROL, LOG_START, EntryId
+from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.raft.interfaces import RaftJournal
 
 
 def seen(journal: RaftJournal) -> tuple[object, ...]:

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tq.broker.replication import library
-from tq.broker.replication.log_view import NO_OP, LogView
-from tq.broker.replication.memory_journal import MemoryJournal
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.raft import pysyncobj_adapter
+from tq.broker.replication.raft.pysyncobj_adapter import NO_OP, LogView
 from tq.errors import Unsupported
 
 
 def load(clock: float = 1.0) -> object:
-    return library.load_library(lambda: clock, lambda: 0.5, LogView(MemoryJournal()))
+    return pysyncobj_adapter.load_library(lambda: clock, lambda: 0.5, LogView(MemoryJournal()))
 
 
 def test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone() -> None:
@@ -26,11 +26,11 @@ def test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone()
 
 
 def test_changed_source_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    original = library._directory()
-    for name in library.SOURCES:
+    original = pysyncobj_adapter._directory()
+    for name in pysyncobj_adapter.SOURCES:
         (tmp_path / name).write_bytes((original / name).read_bytes())
     (tmp_path / "syncobj.py").write_bytes((original / "syncobj.py").read_bytes() + b"\n")
-    monkeypatch.setattr(library, "_directory", lambda: tmp_path)
+    monkeypatch.setattr(pysyncobj_adapter, "_directory", lambda: tmp_path)
     with pytest.raises(Unsupported, match=r"syncobj\.py is not that of pysyncobj 0\.3\.17"):
         load()
 

@@ -12,8 +12,8 @@ import pytest
 import uvloop
 
 from tests.replication.live import LiveCluster, single_node_raft, until
-from tq.broker.replication.journal import Journal
-from tq.broker.replication.membership import Configuration, MemberSpec
+from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.raft.membership import Configuration, MemberSpec
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 

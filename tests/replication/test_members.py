@@ -6,7 +6,7 @@ import pytest
 
 from tests.replication.rig import Node as RigNode
 from tests.replication.rig import VirtualCluster
-from tq.broker.replication.membership import Configuration, MemberSpec
+from tq.broker.replication.raft.membership import Configuration, MemberSpec
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 
 

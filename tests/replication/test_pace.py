@@ -7,8 +7,8 @@ import copy
 import pytest
 
 from tests.replication.rig import TIMES, Node, VirtualCluster
-from tq.broker.replication.messages import APPEND_ENTRIES_MAX, Ack, Append, LeaderHeartbeat, Message
-from tq.broker.replication.pace import PAUSE_SECONDS_MAX, THROTTLED_ENTRIES_MIN
+from tq.broker.replication.raft.messages import APPEND_ENTRIES_MAX, Ack, Append, LeaderHeartbeat, Message
+from tq.broker.replication.raft.replicator import PAUSE_SECONDS_MAX, THROTTLED_ENTRIES_MIN
 
 MISSED = 1_000
 LARGE = b"x" * 600_000

@@ -9,9 +9,9 @@ from tests.metrics.logged import Logged, logged
 from tests.replication.bench import SingleCore
 from tests.replication.live import until
 from tests.replication.wires import RecordingCallbacks, frame, run, transport
-from tq.broker.replication.handshake import NONCE_BYTES, PeerHello, pack_hello
-from tq.broker.replication.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
-from tq.broker.replication.peer_book import disk_mismatch_error
+from tq.broker.replication.cluster.peer_disks import disk_mismatch_error
+from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
+from tq.broker.replication.transport.handshake import NONCE_BYTES, PeerHello, pack_hello
 
 ONES = [(1, b"%d" % number) for number in range(1, 6)]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.replication.rig import Node, VirtualCluster
-from tq.broker.replication import transfers
-from tq.broker.replication.messages import SnapshotAck, SnapshotChunk
+from tq.broker.replication.raft import snapshot_transfer
+from tq.broker.replication.raft.messages import SnapshotAck, SnapshotChunk
 
 
 def leave_behind(rig: VirtualCluster, entries: int = 60) -> Node:
@@ -175,7 +175,7 @@ def test_log_is_trimmed_again_once_the_node_has_caught_up() -> None:
 
 
 def test_log_is_not_kept_for_ever_for_a_node_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfers, "KEPT_SECONDS", 5.0)
+    monkeypatch.setattr(snapshot_transfer, "KEPT_SECONDS", 5.0)
     rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()

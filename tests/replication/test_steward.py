@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.metrics.logged import Logged, logged
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.steward import Reconfigurator
+from tq.broker.replication.cluster.reconfiguration import Reconfigurator
+from tq.broker.replication.raft.membership import Configuration
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 
 
@@ -160,8 +160,8 @@ def test_node_is_not_sent_where_nobody_of_its_name_answers() -> None:
 
 def test_log_names_the_node_that_is_there_and_takes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """n2 lacks nothing, n4 is not connected, n5 gets on, and one is frozen."""
-    monkeypatch.setattr("tq.broker.replication.steward.POLL_SECONDS", 0.001)
-    monkeypatch.setattr("tq.broker.replication.steward.STALL_SECONDS", 0.5)
+    monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.POLL_SECONDS", 0.001)
+    monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.STALL_SECONDS", 0.5)
     rig = Log(of("n1 n2 n3 n4 n5 frozen"))
     match = {"n2": 2_000, "n3": 1_000, "n4": 1_000, "n5": 1, "frozen": 1_000}
     rig.status = SimpleNamespace(match=match, last_index=2_000)

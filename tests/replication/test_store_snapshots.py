@@ -11,9 +11,9 @@ import pytest
 
 from tests.metrics.logged import logged
 from tests.replication.live import until
-from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import EntryId
-from tq.broker.replication.snapshot import StoreSnapshots, finish_install, has_pending_install
+from tq.broker.replication.cluster.snapshots import StoreSnapshots, finish_install, has_pending_install
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.raft.interfaces import SnapshotInfo
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged

@@ -11,9 +11,8 @@ from tests.replication.brokers import Brokers
 from tests.replication.live import until
 from tests.replication.wires import RecordingCallbacks, run, transport
 from tq import Client
-from tq.broker.replication.cluster import initial_configuration
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.whereabouts import ConfiguredAddresses
+from tq.broker.replication.cluster.member import ConfiguredAddresses, initial_configuration
+from tq.broker.replication.raft.membership import Configuration
 from tq.config import Peer
 from tq.config.models import RaftSection
 

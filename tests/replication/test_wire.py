@@ -16,9 +16,11 @@ from hypothesis import strategies as st
 from tests.metrics.logged import Logged, logged
 from tests.replication.live import SECRET, until
 from tests.replication.wires import RecordingCallbacks, frame, run, transport
-from tq.broker.replication import messages as m
-from tq.broker.replication.cluster import configured_node_id, initial_configuration
-from tq.broker.replication.handshake import (
+from tq.broker.replication.cluster.member import configured_node_id, initial_configuration
+from tq.broker.replication.cluster.peer_disks import PeerDisks
+from tq.broker.replication.raft import messages as m
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.transport.handshake import (
     NONCE_BYTES,
     PeerHello,
     check_proof,
@@ -26,11 +28,14 @@ from tq.broker.replication.handshake import (
     prove,
     unpack_hello,
 )
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.peer_book import PeerDisks
-from tq.broker.replication.peer_news import LINES_MAX, TOPICS_MAX, WINDOW_SECONDS, PeerLogLimiter
-from tq.broker.replication.peer_security import PeerSecurity, load_peer_security
-from tq.broker.replication.transport import UNAUTHENTICATED_MAX
+from tq.broker.replication.transport.peers import (
+    LINES_MAX,
+    TOPICS_MAX,
+    UNAUTHENTICATED_MAX,
+    WINDOW_SECONDS,
+    PeerLogLimiter,
+)
+from tq.broker.replication.transport.security import PeerSecurity, load_peer_security
 from tq.config import Peer
 from tq.config.models import RaftSection
 from tq.errors import AuthenticationFailed, ProtocolError, StoreDamaged, Unsupported
@@ -280,7 +285,7 @@ def test_peers_find_each_other_whoever_crowds_their_ports() -> None:
 
 
 def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tq.broker.replication.transport.UNREACHABLE_SECONDS", 0.0)
+    monkeypatch.setattr("tq.broker.replication.transport.peers.UNREACHABLE_SECONDS", 0.0)
     ours, theirs = trustme.CA(), trustme.CA()
 
     async def test(log: Logged) -> None:

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Mapping
 import uvloop
 
 from tests.replication.live import SECRET
-from tq.broker.replication import messages as m
-from tq.broker.replication.peer_security import PeerSecurity
-from tq.broker.replication.transport import PeerTransport
+from tq.broker.replication.raft import messages as m
+from tq.broker.replication.transport.peers import PeerTransport
+from tq.broker.replication.transport.security import PeerSecurity
 
 
 class RecordingCallbacks:

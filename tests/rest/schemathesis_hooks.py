@@ -7,7 +7,7 @@ from uuid import UUID
 
 import schemathesis
 
-from tq.protocol.limits import FINGERPRINT_CHARS_MAX
+from tq.limits import FINGERPRINT_CHARS_MAX
 from tq.task import (
     CANCELLED,
     COMPLETED,

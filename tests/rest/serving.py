@@ -13,24 +13,23 @@ import httpx
 
 from tests.doors.serving import WAIT_S, Dialler
 from tests.doors.serving import run as run  # noqa: PLC0414  scenarios here run alike
-from tq.broker.access import Access, OpenAccess
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
-from tq.broker.api.rest.door import RestServer
+from tq.broker.api.rest.server import RestServer
+from tq.broker.auth.permissions import Access, OpenAccess
+from tq.broker.auth.rate_limit import Rates
 from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.feed import Feed
+from tq.broker.events import Feed
 from tq.broker.lifecycle import Fatal
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.node import Node
-from tq.broker.observe import Observer
-from tq.broker.rates import Rates
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.config import load_broker
 from tq.errors import TqError
 from tq.ids import new_id
-from tq.protocol.events import Welcomed
-from tq.verbs import (
+from tq.messages import (
     AddNode,
     Cancel,
     CancelMany,
@@ -82,6 +81,7 @@ from tq.verbs import (
     Watching,
     Workers,
 )
+from tq.protocol.events import Welcomed
 
 JSON = {"content-type": "application/json"}
 TASKS = "/api/v1/tasks"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from tq.broker.api.rest.event_texts import EventEncoder
-from tq.broker.feed import FeedEvent
+from tq.broker.api.rest.routes.events import EventEncoder
+from tq.broker.events import FeedEvent
 
 
 def event(seq: int, **fields: object) -> FeedEvent:

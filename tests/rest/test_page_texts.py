@@ -7,11 +7,11 @@ import json
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tq import documents
+from tq import json_views
 from tq.broker.api.rest.page_texts import page_text
+from tq.messages import TaskPage
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import STATUS_OF_STATE, Attempt, Cause, Counters, TaskView
-from tq.verbs import TaskPage
 
 COUNT = st.integers(0, 2**31)
 MOMENT = st.just(0) | st.integers(1, 2**44) | st.integers(0, 2**63)
@@ -83,5 +83,5 @@ PAGE = st.builds(
 @settings(max_examples=40)
 @given(PAGE)
 def test_a_page_is_written_as_its_documents_are_encoded(page: TaskPage) -> None:
-    encoded = json.dumps(documents.of_page(page), ensure_ascii=False, separators=(",", ":"))
+    encoded = json.dumps(json_views.of_page(page), ensure_ascii=False, separators=(",", ":"))
     assert page_text(page) == encoded

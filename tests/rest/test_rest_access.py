@@ -9,12 +9,12 @@ from starlette.routing import BaseRoute
 
 from tests.rest.serving import JSON, ScriptedServer, run, scripted
 from tests.rest.test_rest_reads import VIEW
-from tq.broker.access import PERMISSION_OF, Permission, Principal, Verdict, principal
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
-from tq.broker.rates import Rates
+from tq.broker.auth.permissions import PERMISSION_OF, Permission, Principal, Verdict, principal
+from tq.broker.auth.rate_limit import Rates
 from tq.errors import AuthenticationFailed, BadRequest
 from tq.ids import new_id, to_text
-from tq.verbs import GetTask, Submit, Watch, Watching
+from tq.messages import GetTask, Submit, Watch, Watching
 
 BODIES: dict[tuple[str, str], Any] = {
     ("post", "/api/v1/tasks"): {"task_type": "t"},

@@ -10,9 +10,9 @@ from websockets.asyncio.client import connect
 from tests.rest.serving import TASKS, ScriptedServer, read_response, read_to_end, request_bytes, run, scripted
 from tests.rest.test_rest_events import address, next_of, tell
 from tq.broker.admission import Limits
-from tq.broker.api.rest import door as rest_door
-from tq.broker.api.rest.http_connection import Phase
-from tq.verbs import GetStats
+from tq.broker.api.rest import server as rest_door
+from tq.broker.api.rest.connection import Phase
+from tq.messages import GetStats
 
 STATS = request_bytes("GET", "/api/v1/stats")
 Dialled = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -15,8 +15,8 @@ from tests.metrics.logged import logged
 from tests.rest.serving import TASKS, RawResponse, ScriptedServer, read_response, request_bytes, run, scripted
 from tests.rest.test_rest_access import Keys
 from tests.rest.test_rest_reads import VIEW
-from tq.broker.api.rest.http_connection import HEAD_BYTES_MAX
-from tq.verbs import GetTask
+from tq.broker.api.rest.connection import HEAD_BYTES_MAX
+from tq.messages import GetTask
 
 ONE = f"{TASKS}/018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10"
 EVENTS = "/api/v1/events"

@@ -9,11 +9,11 @@ import httpx
 import pytest
 
 from tests.rest.serving import JSON, TASKS, run, scripted
-from tq.broker.api.status_map import status_of
-from tq.broker.rates import Rates
+from tq.broker.api.errors import status_of
+from tq.broker.auth.rate_limit import Rates
 from tq.errors import BY_CODE, OutcomeUnknown, QueueFull, TqError
 from tq.ids import to_text
-from tq.verbs import Cancel, GetStats, Submit
+from tq.messages import Cancel, GetStats, Submit
 
 ONE = f"{TASKS}/018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10"
 SECRET = "c2VjcmV0LXBheWxvYWQ"

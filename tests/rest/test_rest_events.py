@@ -16,10 +16,10 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from tests.doors.serving import WAIT_S
 from tests.rest.serving import ScriptedServer, run, running, scripted
 from tests.rest.test_rest_access import Keys
-from tq.broker.access import Permission
 from tq.broker.admission import Limits
-from tq.broker.api.rest.events import BEARER, SUBPROTOCOL
-from tq.broker.feed import Feed
+from tq.broker.api.rest.routes.events import BEARER, SUBPROTOCOL
+from tq.broker.auth.permissions import Permission
+from tq.broker.events import Feed
 
 EVENTS = "/api/v1/events"
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.rest.serving import run, scripted
 from tests.rest.test_rest_access import Keys
-from tq.broker.access import Permission
+from tq.broker.auth.permissions import Permission
 
 PAUSE = "/api/v1/queues/q/pause"
 EVENTS = "/api/v1/events"

@@ -10,8 +10,8 @@ import pytest
 
 from tests.rest.serving import TASKS, RunningBroker, run, running
 from tq.ids import new_id, to_text
+from tq.messages import Deliver, Drain, Register, Registered, Settle, SettleItem
 from tq.task import Cause
-from tq.verbs import Deliver, Drain, Register, Registered, Settle, SettleItem
 
 
 async def failed(broker: RunningBroker, error: str, count: int = 1) -> list[str]:

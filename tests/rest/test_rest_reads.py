@@ -9,8 +9,8 @@ import pytest
 
 from tests.rest.serving import TASKS, request_bytes, run, running, scripted
 from tq.ids import new_id, to_text
+from tq.messages import GetHealth, GetTask, Health, TaskEnded, Watch, Watching
 from tq.task import PENDING, TaskView
-from tq.verbs import GetHealth, GetTask, Health, TaskEnded, Watch, Watching
 
 VIEW = TaskView(bytes(16), "t", "default", PENDING, "", 150, 1, 1, 0, 1_000, 3, 0, "")
 

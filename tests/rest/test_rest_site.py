@@ -11,8 +11,15 @@ from starlette.datastructures import Headers
 
 from tests.rest.serving import run, scripted
 from tests.rest.test_rest_access import Keys
-from tq.broker.api.rest.site import MEDIA_TYPES, PAGES, POLICY, DashboardFiles, StaticFile, load_dashboard
-from tq.broker.api.rest.site_modules import transitive_imports
+from tq.broker.api.rest.routes.dashboard import (
+    MEDIA_TYPES,
+    PAGES,
+    POLICY,
+    DashboardFiles,
+    StaticFile,
+    load_dashboard,
+    transitive_imports,
+)
 
 HTML = {"accept": "text/html,*/*"}
 API = ("/api/v1/stats", "/health", "/livez", "/readyz", "/docs", "/openapi.json")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from tq.broker.api.status_map import STATUS_OF, status_of
+from tq.broker.api.errors import STATUS_OF, status_of
 from tq.errors import BY_CODE, Outcome, TqError
 
 

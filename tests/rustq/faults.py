@@ -17,7 +17,8 @@ from typing import Any, Protocol
 
 from tests.rustq.places import Place, until
 from tq.client.aio import AsyncClient
-from tq.client.rustq import (
+from tq.errors import TqError
+from tq.integrations.rustq import (
     AsyncQueue,
     AsyncWorker,
     BackoffStrategy,
@@ -26,8 +27,7 @@ from tq.client.rustq import (
     JobStatus,
     WorkerOptions,
 )
-from tq.client.rustq.redis_storage import RedisStorage
-from tq.errors import TqError
+from tq.integrations.rustq.redis_storage import RedisStorage
 from tq.task import Cause
 
 WORK_SECONDS_MAX = 0.6

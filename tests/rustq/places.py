@@ -11,7 +11,7 @@ import aio_pika
 from redis.asyncio import Redis
 
 from lab.servers import RabbitServer, RedisServer
-from tq.client.rustq import AsyncQueue, AsyncWorker, JobStatus, WorkerOptions
+from tq.integrations.rustq import AsyncQueue, AsyncWorker, JobStatus, WorkerOptions
 
 WAIT_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.01

@@ -13,7 +13,7 @@ from lab.processes import program
 from tests.admin.running import Admin
 from tests.rustq import rust
 from tests.rustq.places import WAIT_SECONDS_MAX, Deployment, Place, Seen, ended, serving
-from tq.client.rustq import BackoffStrategy, JobOptions, JobStatus
+from tq.integrations.rustq import BackoffStrategy, JobOptions, JobStatus
 
 
 def adopt(deployment: Deployment, broker: str, *options: str) -> Any:

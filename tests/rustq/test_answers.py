@@ -11,11 +11,11 @@ import pytest
 
 from tests.rustq.places import Deployment, Seen, ended, serving
 from tests.stackduck.cutting import cutter
-from tq.client.rustq import AsyncQueue, Claim, JobStatus, Verdict, WorkerOptions
-from tq.client.rustq.amqp import Link
-from tq.client.rustq.names import names_of
-from tq.client.rustq.redis_storage import RedisStorage
-from tq.client.rustq.subscription import Delivery, Subscription
+from tq.integrations.rustq import AsyncQueue, Claim, JobStatus, Verdict, WorkerOptions
+from tq.integrations.rustq.names import names_of
+from tq.integrations.rustq.rabbitmq.connection import Link
+from tq.integrations.rustq.rabbitmq.consumer import Delivery, Subscription
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 ACK = b"\x00\x3c\x00\x50"
 """What tells the frame: class 60, method 80."""

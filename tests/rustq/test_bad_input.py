@@ -13,8 +13,8 @@ import pytest
 
 from tests.rustq import rust
 from tests.rustq.places import Deployment, Seen, ended, serving, until
-from tq.client.rustq import JobOptions, JobStatus, WorkerOptions
 from tq.errors import BadRequest
+from tq.integrations.rustq import JobOptions, JobStatus, WorkerOptions
 
 DOCUMENT = json.loads(rust.PRODUCED)
 
@@ -314,7 +314,7 @@ def test_jobs_of_a_queue_that_was_deleted_while_nobody_served_it_run_if_they_nam
     ],
 )
 def test_addresses_that_make_no_sense_are_refused_at_once(redis_url: str, amqp_url: str, text: str) -> None:
-    from tq.client.rustq import AsyncQueue
+    from tq.integrations.rustq import AsyncQueue
 
     with pytest.raises(BadRequest, match=text) as caught:
         AsyncQueue("mail", redis_url, amqp_url)

@@ -14,8 +14,8 @@ from pamqp.common import FieldTable
 
 from lab.servers import RabbitServer
 from tests.rustq.places import Deployment
-from tq.client.rustq.amqp import Link, close_channel
-from tq.client.rustq.confirms import CONTENT_TYPE, PERSISTENT, Confirms
+from tq.integrations.rustq.rabbitmq.connection import Link, close_channel
+from tq.integrations.rustq.rabbitmq.publisher import CONTENT_TYPE, PERSISTENT, Confirms
 
 FULL: FieldTable = {"x-max-length": 1, "x-overflow": "reject-publish"}
 WAIT_S = 30.0

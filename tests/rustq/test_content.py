@@ -14,10 +14,9 @@ from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 
 from tests.rustq.places import WAIT_SECONDS_MAX, Deployment
-from tq.client.rustq.amqp import Link
-from tq.client.rustq.content import Content
-from tq.client.rustq.names import names_of
-from tq.client.rustq.subscription import Delivery, Subscription
+from tq.integrations.rustq.names import names_of
+from tq.integrations.rustq.rabbitmq.connection import Link
+from tq.integrations.rustq.rabbitmq.consumer import Content, Delivery, Subscription
 
 CLOSE = spec.Channel.Close(320, "it goes", 0, 0)
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from tests.rustq.places import WAIT_SECONDS_MAX, Deployment, ended, serving
-from tq.client.rustq import AsyncQueue
+from tq.integrations.rustq import AsyncQueue
 
 HEAD_BYTES = 7
 """Of a frame: type, channel, and the size of what follows beside the last byte."""

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.rustq import rust
-from tq.client.rustq import BackoffStrategy, JobOptions, WorkerOptions
-from tq.client.rustq.adopted import left_of, task_of
-from tq.client.rustq.backoff import DELAY_MS_CAP
-from tq.client.rustq.job import Additions, Job, JobStatus, from_json, to_json
-from tq.client.rustq.names import delay_queue, names_of, rounded_up
 from tq.errors import BadRequest
+from tq.integrations.rustq import BackoffStrategy, JobOptions, WorkerOptions
+from tq.integrations.rustq.backoff import DELAY_MS_CAP
+from tq.integrations.rustq.job import Additions, Job, JobStatus, from_json, to_json
+from tq.integrations.rustq.migration import left_of, task_of
+from tq.integrations.rustq.names import delay_queue, names_of, rounded_up
 from tq.retry import delay_ms
 
 DURATIONS = st.integers(0, 40 * 24 * 3600 * 1000).map(lambda ms: ms / 1000)

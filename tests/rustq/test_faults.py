@@ -7,7 +7,7 @@ import shutil
 
 from tests.rustq.faults import ADD_SECONDS, run
 from tests.rustq.places import Deployment, Seen, ended, serving
-from tq.client.rustq import WorkerOptions
+from tq.integrations.rustq import WorkerOptions
 
 SEED = 20_260
 

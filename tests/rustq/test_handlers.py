@@ -9,8 +9,8 @@ import sys
 import pytest
 
 from tests.rustq.places import WAIT_SECONDS_MAX, Place, Seen, ended, serving, until
-from tq.client.rustq import Job, JobOptions, JobStatus, Queue
 from tq.errors import BadRequest
+from tq.integrations.rustq import Job, JobOptions, JobStatus, Queue
 
 
 def test_an_object_whose_call_is_async_is_an_async_handler(place: Place) -> None:
@@ -58,7 +58,7 @@ def test_the_blocking_worker_says_what_process_async_takes() -> None:
 
 EXITING = """
 import asyncio, sys
-from tq.client.rustq import AsyncQueue, JobOptions
+from tq.integrations.rustq import AsyncQueue, JobOptions
 
 async def main():
     async def work(_):

@@ -10,8 +10,10 @@ import pytest
 
 from tests.rustq import rust
 from tests.rustq.places import WAIT_SECONDS_MAX, Deployment, Seen, ended, serving
-from tq.client.rustq import End, JobOptions, JobStatus, WorkerOptions, deployment_worker, names, recovery
-from tq.client.rustq.redis_storage import RedisStorage
+from tq.integrations.rustq import End, JobOptions, JobStatus, WorkerOptions, names
+from tq.integrations.rustq.rabbitmq import recovery
+from tq.integrations.rustq.rabbitmq import worker as deployment_worker
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 LOOKS = 5
 

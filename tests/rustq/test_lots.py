@@ -11,9 +11,10 @@ import pytest
 
 from lab.servers import RabbitServer
 from tests.rustq.places import Deployment
-from tq.client.rustq import AsyncQueue, JobOptions, JobStatus, amqp, publisher
-from tq.client.rustq.deployment import ADDED_AT_ONCE_MAX
 from tq.errors import BadRequest, OutcomeUnknown
+from tq.integrations.rustq import AsyncQueue, JobOptions, JobStatus
+from tq.integrations.rustq.rabbitmq import connection, publisher
+from tq.integrations.rustq.rabbitmq.engine import ADDED_AT_ONCE_MAX
 
 
 def test_more_jobs_than_go_together_are_queued_in_their_order_and_kept(deployment: Deployment) -> None:
@@ -85,7 +86,7 @@ def test_a_lot_that_rabbitmq_does_not_confirm_in_time_is_unknown_and_keeps_its_r
             before = await redis.scard("jobs:Pending")
             monkeypatch.setattr(publisher, "CONFIRM_SECONDS", 0.2)
             for name in ("CONNECT_SECONDS", "RPC_SECONDS", "CLOSE_SECONDS"):
-                monkeypatch.setattr(amqp, name, 0.2)
+                monkeypatch.setattr(connection, name, 0.2)
             rabbit_server.pause()
             try:
                 adding = asyncio.ensure_future(queue.add_many("work", range(3)))
@@ -108,7 +109,7 @@ def test_adding_ends_in_its_time_though_rabbitmq_stands_still(
                 await queue.add("work", 0)
             rabbit_server.pause()
             try:
-                async with asyncio.timeout(amqp.CONNECT_SECONDS):
+                async with asyncio.timeout(connection.CONNECT_SECONDS):
                     with pytest.raises(OutcomeUnknown, match="did not answer within"):
                         await queue.add("work", 1)
             finally:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.rustq.places import Place, ended, serving
-from tq.client.rustq import BackoffStrategy, JobOptions, JobStatus
+from tq.integrations.rustq import BackoffStrategy, JobOptions, JobStatus
 
 
 def test_runs_past_their_timeout_count_as_retried_and_set_aside(place: Place) -> None:

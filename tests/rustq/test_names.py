@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.rustq.places import Place, ended, serving
-from tq.client.rustq import JobOptions
+from tq.integrations.rustq import JobOptions
 
 
 def test_a_queue_may_have_a_name_in_any_script(place: Place) -> None:

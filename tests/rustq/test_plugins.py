@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.rustq.places import Deployment, ended
-from tq.client.rustq import AsyncQueue, WorkerOptions
-from tq.client.rustq.redis_storage import RedisStorage
 from tq.errors import BadRequest
+from tq.integrations.rustq import AsyncQueue, WorkerOptions
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 MODULE = """
-from tq.client.rustq.redis_storage import RedisStorage
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 class Shelf(RedisStorage):
     def __init__(self, url):

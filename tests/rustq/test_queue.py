@@ -10,8 +10,8 @@ import uuid
 import pytest
 
 from tests.rustq.places import WAIT_SECONDS_MAX, Place, Seen, ended, serving, until
-from tq.client.rustq import BackoffStrategy, Job, JobOptions, JobStatus, WorkerOptions
 from tq.errors import BadRequest
+from tq.integrations.rustq import BackoffStrategy, Job, JobOptions, JobStatus, WorkerOptions
 
 QUICK = BackoffStrategy.fixed(0.02)
 

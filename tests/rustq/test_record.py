@@ -6,8 +6,8 @@ import asyncio
 import uuid
 
 from tests.rustq.places import Deployment, ended, serving
-from tq.client.rustq import AsyncQueue, Claim, End, Job, JobStatus, Verdict
-from tq.client.rustq.redis_storage import RedisStorage
+from tq.integrations.rustq import AsyncQueue, Claim, End, Job, JobStatus, Verdict
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 
 def claim(job_id: str, retry_count: int) -> Claim:

@@ -9,9 +9,11 @@ import pytest
 
 from lab.servers import RabbitServer
 from tests.rustq.places import Deployment, ended, serving
-from tq.client.rustq import AsyncQueue, JobOptions, JobStatus, WorkerOptions, deployment_worker, intake
-from tq.client.rustq.redis_storage import RedisStorage
 from tq.errors import BadRequest, BrokerUnavailable
+from tq.integrations.rustq import AsyncQueue, JobOptions, JobStatus, WorkerOptions
+from tq.integrations.rustq.rabbitmq import dispatcher
+from tq.integrations.rustq.rabbitmq import worker as deployment_worker
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 
 class Narrow(RabbitServer):
@@ -151,7 +153,7 @@ def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_wo
 def test_a_message_that_cannot_be_put_off_is_read_again(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(intake, "BUSY_MS", 50)
+    monkeypatch.setattr(dispatcher, "BUSY_MS", 50)
 
     async def scene() -> None:
         async with deployment.queue() as queue, deployment.stores() as (redis, channel):

@@ -9,7 +9,8 @@ from contextlib import suppress
 import pytest
 
 from tests.rustq.places import WAIT_SECONDS_MAX, Deployment, Seen, ended, serving
-from tq.client.rustq import (
+from tq.errors import BrokerUnavailable, OutcomeUnknown
+from tq.integrations.rustq import (
     AsyncQueue,
     Claim,
     End,
@@ -19,8 +20,7 @@ from tq.client.rustq import (
     WorkerOptions,
     redis_storage,
 )
-from tq.client.rustq.redis_storage import RedisStorage
-from tq.errors import BrokerUnavailable, OutcomeUnknown
+from tq.integrations.rustq.redis_storage import RedisStorage
 
 REFUSING = pytest.mark.parametrize("setting", ["maxmemory", "min-replicas-to-write"])
 
@@ -112,7 +112,7 @@ class HardOfHearing(Watched):
 def test_a_worker_ends_though_a_refused_write_misses_its_cancellation(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.client.rustq.deployment_worker.SETTLE_SECONDS", 0.1)
+    monkeypatch.setattr("tq.integrations.rustq.rabbitmq.worker.SETTLE_SECONDS", 0.1)
 
     async def fail(_: object) -> None:
         raise RuntimeError("to be written down")

@@ -12,8 +12,8 @@ import time
 import pytest
 
 from tests.rustq.places import Place
-from tq.client.rustq import BackoffStrategy, Job, JobOptions, JobStatus, Queue, WorkerOptions
 from tq.errors import BadRequest, OutcomeUnknown
+from tq.integrations.rustq import BackoffStrategy, Job, JobOptions, JobStatus, Queue, WorkerOptions
 
 WAIT_SECONDS_MAX = 90.0
 
@@ -165,7 +165,7 @@ def test_a_call_that_would_wait_for_itself_says_what_to_do_instead(place: Place)
 
 PROGRAM = """
 import asyncio, sys
-from tq.client.rustq import Queue
+from tq.integrations.rustq import Queue
 
 async def hang(_):
     print("started", flush=True)

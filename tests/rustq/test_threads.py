@@ -6,7 +6,7 @@ import asyncio
 import threading
 
 from tests.rustq.places import Deployment, ended, serving, until
-from tq.client.rustq import JobOptions, JobStatus, WorkerOptions
+from tq.integrations.rustq import JobOptions, JobStatus, WorkerOptions
 
 
 def test_a_job_does_not_spend_its_time_waiting_for_a_thread(deployment: Deployment) -> None:

@@ -10,8 +10,8 @@ import pytest
 
 from tests.rustq import rust
 from tests.rustq.places import Deployment, Seen, ended, serving, until
-from tq.client.rustq import BackoffStrategy, JobOptions, JobStatus
-from tq.client.rustq.job import from_json, to_json
+from tq.integrations.rustq import BackoffStrategy, JobOptions, JobStatus
+from tq.integrations.rustq.job import from_json, to_json
 
 
 def own(body: bytes) -> tuple[bytes, str]:

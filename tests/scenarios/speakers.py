@@ -16,11 +16,11 @@ from tests.doors.serving import Dialler
 from tests.scenarios.said import ApiResponse, Fields
 from tq import ids
 from tq.errors import BadRequest, TqError
+from tq.messages import Cancel, DrainWorker, GetStats, GetTask, ListTasks, Request, Retry, Stats, Submit
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.protocol.events import CloseReceived, Welcomed
 from tq.task import STATE_OF_STATUS, STATUS_OF_STATE, TaskSpec
-from tq.verbs import Cancel, DrainWorker, GetStats, GetTask, ListTasks, Request, Retry, Stats, Submit
 
 MESSAGE_BYTES_MAX = 32 * 1024 * 1024
 

@@ -20,9 +20,9 @@ from tq.broker.node import Node
 from tq.clock import SystemClock
 from tq.config import load_broker
 from tq.ids import new_id
+from tq.messages import Deliver, Register, Registered, Settle, Settled, SettleItem
 from tq.protocol.events import Welcomed
 from tq.task import Cause
-from tq.verbs import Deliver, Register, Registered, Settle, Settled, SettleItem
 
 
 @pytest.fixture(autouse=True)

@@ -14,22 +14,22 @@ from functools import partial
 from tests.sim.consensus import Consensus, Surroundings
 from tq.broker.backend import Answer, Peer
 from tq.broker.engine.applier import Applier
-from tq.broker.engine.attendance import WorkerHandlers
-from tq.broker.engine.deliveries import TaskDispatcher
+from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.leadership import on_elected, on_step_down
 from tq.broker.engine.proposer import Proposer, ignore_reply
-from tq.broker.engine.roster import WorkerRegistry
-from tq.broker.engine.succession import on_elected, on_step_down
-from tq.broker.engine.timekeeper import Ticker
-from tq.broker.engine.waiters import Waiters
+from tq.broker.engine.ticker import Ticker
+from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.machine.commands import Command, SubmitTasks, Tick
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.heads import EndedRecord
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.records import EndedRecord
+from tq.broker.sessions.registry import WorkerRegistry
+from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
 from tq.errors import BrokerUnavailable, NotLeader
+from tq.messages import Heartbeat, Register, Settle
 from tq.task import TaskSpec
-from tq.verbs import Heartbeat, Register, Settle
 
 GRACE_MS = 2_000
 CHORE_SECONDS = 0.25

@@ -13,7 +13,7 @@ from tests.sim.history import FAILED, OK
 from tests.sim.invariants import Violation
 from tests.sim.node import SimNode
 from tests.sim.workload import Workload
-from tq.broker.machine.heads import EndedRecord
+from tq.broker.machine.records import EndedRecord
 
 LEADER_SECONDS = 4.0
 """Three of the longest election time-outs, and the redial."""

@@ -12,8 +12,8 @@ from tests.sim.history import FAILED, OK, UNKNOWN, History, Submitted
 from tests.sim.node import SimNode
 from tests.sim.world import World
 from tq.errors import Outcome, TqError
+from tq.messages import Reply
 from tq.task import TaskSpec
-from tq.verbs import Reply
 
 ANSWER_SECONDS = 3.0
 TRIES_MAX = 3

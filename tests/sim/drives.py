@@ -9,8 +9,8 @@ from tests.sim.consensus import Watcher
 from tests.sim.database import Image
 from tests.sim.disk import SimDisk
 from tests.sim.snapshots import SnapshotDrive
-from tq.broker.replication.journal import FAMILIES, STATE, STATE_KEY, Journal
-from tq.broker.replication.records import HardState, entry_key, unpack_state, unpack_sync_point
+from tq.broker.replication.journal.records import HardState, entry_key, unpack_state, unpack_sync_point
+from tq.broker.replication.journal.rocks import FAMILIES, STATE, STATE_KEY, Journal
 
 
 class HardDrive:
@@ -40,7 +40,7 @@ class HardDrive:
 
     @property
     def begins_as_observer(self) -> bool:
-        """It was set aside once because it was damaged: see `tq.broker.foundation`."""
+        """It was set aside once because it was damaged: see `tq.broker.bootstrap`."""
         return not self.disk_id.endswith("/1")
 
     def spoil(self, how: str, rng: Random) -> bool:

@@ -17,11 +17,14 @@ from tests.sim.hard_log import HardLog
 from tests.sim.members import SimMembers
 from tests.sim.schedule import Options
 from tests.sim.snapshots import SimSnapshots
-from tq.broker.replication import sending, tail
-from tq.broker.replication.core import RaftCore
-from tq.broker.replication.lookout import ChangeNotifier
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.messages import (
+from tq.broker.replication.cluster.raft_log import ChangeNotifier
+from tq.broker.replication.journal import cache
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.raft import replicator
+from tq.broker.replication.raft.core import RaftCore
+from tq.broker.replication.raft.interfaces import RaftTimeouts
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import (
     Ack,
     Message,
     Refusal,
@@ -30,8 +33,6 @@ from tq.broker.replication.messages import (
     pack_message,
     unpack_message,
 )
-from tq.broker.replication.ports import RaftTimeouts
-from tq.broker.replication.records import EntryId
 from tq.broker.storage.store import Store
 from tq.errors import TqError
 
@@ -338,11 +339,11 @@ def _small_windows(options: Options) -> Iterator[None]:
     """Windows of thousands of entries would keep every short run from ever needing a snapshot, and messages of hundreds
     would bring whoever is behind up in one step."""
     small = {
-        (tail, "TRAILING_ENTRIES"): max(options.compact_entries // 4, 5),
-        (tail, "TRIM_ENTRIES_MIN"): max(options.compact_entries // 8, 5),
-        (tail, "MARK_ENTRIES"): max(options.compact_entries // 16, 3),
-        (tail, "TAIL_ENTRIES_MAX"): max(options.compact_entries // 8, 4),
-        (sending, "APPEND_ENTRIES_MAX"): options.batch_bytes // 1_000,
+        (cache, "TRAILING_ENTRIES"): max(options.compact_entries // 4, 5),
+        (cache, "TRIM_ENTRIES_MIN"): max(options.compact_entries // 8, 5),
+        (cache, "MARK_ENTRIES"): max(options.compact_entries // 16, 3),
+        (cache, "TAIL_ENTRIES_MAX"): max(options.compact_entries // 8, 4),
+        (replicator, "APPEND_ENTRIES_MAX"): options.batch_bytes // 1_000,
     }
     before = {place: vars(place[0])[place[1]] for place in small}
     _bind(small)

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tq.broker.replication import steward
-from tq.broker.replication.membership import Configuration, MemberSpec
-from tq.broker.replication.trust import PeerIdentity, believes
+from tq.broker.replication.cluster import reconfiguration
+from tq.broker.replication.raft.membership import Configuration, MemberSpec
+from tq.broker.replication.raft.voter_identity import PeerIdentity, believes
 
 if TYPE_CHECKING:
     from tests.sim.hardened import HardNode
@@ -30,7 +30,7 @@ class SimMembers:
         self._streams: set[str] = set()
 
     def begin(self) -> None:
-        self._owner.around.loop.call_later(steward.POLL_SECONDS, self._look)
+        self._owner.around.loop.call_later(reconfiguration.POLL_SECONDS, self._look)
 
     def admits(self, peer: str, disk: str) -> bool:
         """See `cluster.ClusterMember._check_disk`."""
@@ -96,7 +96,7 @@ class SimMembers:
         strange, self._strange = self._strange, {}
         for node, disk in strange.items():
             if node in self._owner.core.configuration.nodes and not self._is_connected(node):
-                return partial(steward._begin_anew, node, disk)
+                return partial(reconfiguration._begin_anew, node, disk)
         return None
 
     def _promotion(self) -> Edit | None:
@@ -104,7 +104,7 @@ class SimMembers:
         assert core is not None
         for node in core.configuration.joining:
             if self._is_connected(node) and core.has_caught_up(node):
-                return partial(steward._let_vote, node)
+                return partial(reconfiguration._let_vote, node)
         return None
 
     def _naming(self) -> Edit | None:
@@ -116,7 +116,7 @@ class SimMembers:
             for node in configuration.nodes
             if not configuration.disk(node) and (node == owner.around.node or self._is_connected(node))
         }
-        return partial(steward._name_disks, disks) if disks else None
+        return partial(reconfiguration._name_disks, disks) if disks else None
 
     def _change(self, edit: Edit) -> None:
         owner = self._owner

@@ -8,7 +8,7 @@ from tests.sim.history import History
 from tests.sim.invariants import Invariants
 from tests.sim.node import SimNode
 from tests.sim.world import World
-from tq.broker.machine.heads import EndedRecord
+from tq.broker.machine.records import EndedRecord
 from tq.errors import TqError
 
 READ_SECONDS = (0.1, 0.6)

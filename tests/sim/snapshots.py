@@ -13,8 +13,8 @@ from random import Random
 import msgpack
 
 from tests.sim.disk import SimDisk, SimDiskThread
-from tq.broker.replication.ports import SnapshotInfo
-from tq.broker.replication.records import EntryId
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.raft.interfaces import SnapshotInfo
 from tq.broker.storage.memory import Batch, MemoryStore
 from tq.broker.tables import Table
 

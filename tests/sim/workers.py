@@ -14,8 +14,7 @@ from tests.sim.history import History
 from tests.sim.node import Process, SimNode
 from tests.sim.world import World
 from tq.errors import TqError
-from tq.task import Cause
-from tq.verbs import (
+from tq.messages import (
     SETTLED_OK,
     Abort,
     Deliver,
@@ -27,6 +26,7 @@ from tq.verbs import (
     Settled,
     SettleItem,
 )
+from tq.task import Cause
 
 BEAT_SECONDS = 1.0
 LOOK_SECONDS = 0.3

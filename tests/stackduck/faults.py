@@ -21,7 +21,7 @@ from lab.ports import ReservedPort
 from lab.processes import Process, start_broker
 from lab.servers import PostgresServer, RedisServer
 from tests.grpc.serving import Client
-from tq.broker.adapters.stackduck.line import AWAY
+from tq.broker.stackduck.stores.postgres_connection import AWAY
 from tq.proto import stackduck_pb2 as duck
 
 DIAL = (("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 500))

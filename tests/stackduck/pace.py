@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tq.broker.adapters.stackduck.pace import Pace
+from tq.broker.stackduck.backend.intervals import Pace
 
 PACE = Pace(alive_ms=1_500, sweep_ms=300, orphan_ms=600, orphans_every_ms=300)

@@ -7,8 +7,8 @@ from functools import partial
 from unittest.mock import patch
 
 from tests.stackduck.pace import PACE
-from tq.broker.adapters.stackduck import backend
 from tq.broker.main import main
+from tq.broker.stackduck.backend import backend
 
 if __name__ == "__main__":
     # No setting: brokers that share a deployment have to agree on it.

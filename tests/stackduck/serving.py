@@ -15,19 +15,19 @@ import redis.asyncio as aioredis
 from lab.servers import PostgresServer, RedisServer
 from tests.grpc.serving import Client, run
 from tests.stackduck.pace import PACE
-from tq.broker.access import OpenAccess, Permission, principal
-from tq.broker.adapters.stackduck.backend import Settings, StackDuckBackend
-from tq.broker.adapters.stackduck.pace import Pace
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.grpc.door import GrpcDoor
-from tq.broker.api.stackduck.servicer import StackDuck
-from tq.broker.feed import Feed
-from tq.broker.observe import Observer
+from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.auth.permissions import OpenAccess, Permission, principal
+from tq.broker.events import Feed
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Caller, Service, Silent
+from tq.broker.stackduck.backend.backend import Settings, StackDuckBackend
+from tq.broker.stackduck.backend.intervals import Pace
+from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.clock import Clock, SystemClock
 from tq.ids import new_id
+from tq.messages import Reply, Request
 from tq.proto import stackduck_pb2 as duck
-from tq.verbs import Reply, Request
 
 WAIT_S = 60.0
 """Far longer than anything here takes, on any machine; a test that reaches it has failed."""

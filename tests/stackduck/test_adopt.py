@@ -18,7 +18,7 @@ from tests.stackduck import rust
 from tests.stackduck.serving import Deployment, Servers, deployed, run, until
 from tq.client.aio import AsyncClient
 from tq.ids import from_text
-from tq.verbs import ForgetMany
+from tq.messages import ForgetMany
 
 
 async def admin(here: Deployment, address: str, *arguments: str, code: int = 0) -> Any:

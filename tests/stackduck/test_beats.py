@@ -6,7 +6,7 @@ import weakref
 
 from tests.stackduck.serving import Servers, deployed, run
 from tests.stackduck.workers import at_work
-from tq.verbs import Heartbeat
+from tq.messages import Heartbeat
 
 
 class Text(str):

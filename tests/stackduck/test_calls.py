@@ -5,10 +5,10 @@ from __future__ import annotations
 from tests.metrics.logged import logged
 from tests.stackduck.serving import Deployment, Servers, deployed, run
 from tq.ids import new_id
+from tq.messages import GetTask, Submit
 from tq.proto import stackduck_pb2 as duck
 from tq.retry import EXPONENTIAL, RetryPolicy
 from tq.task import TaskSpec, TaskView
-from tq.verbs import GetTask, Submit
 
 
 def test_job_goes_from_enqueue_to_completed(servers: Servers) -> None:

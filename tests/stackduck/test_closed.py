@@ -7,8 +7,8 @@ import asyncio
 import pytest
 import uvloop
 
-from tq.broker.adapters.stackduck.redis_line import RedisLine
-from tq.broker.adapters.stackduck.stores import Store, StoreAway
+from tq.broker.stackduck.stores.availability import Store, StoreAway
+from tq.broker.stackduck.stores.redis_connection import RedisLine
 from tq.clock import SystemClock
 
 

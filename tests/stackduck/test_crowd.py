@@ -6,7 +6,7 @@ import asyncio
 
 from tests.stackduck.serving import Servers, deployed, run
 from tq.ids import from_text
-from tq.verbs import GetTask
+from tq.messages import GetTask
 
 
 def test_crowd_of_questions_is_no_outage_of_redis(servers: Servers) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.stackduck.serving import Servers, deployed, run
-from tq.protocol.answers import REPLIES
-from tq.verbs import Changed, ForgetMany, ListTasks, RetryMany, TaskPage
+from tq.messages import Changed, ForgetMany, ListTasks, RetryMany, TaskPage
+from tq.protocol.schemas import REPLIES
 
 ROWS = """
 INSERT INTO jobs (job_type, payload, status, created_at)

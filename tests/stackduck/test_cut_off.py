@@ -11,12 +11,12 @@ import pytest
 from tests.stackduck.cutting import Cutter, cutter
 from tests.stackduck.pace import PACE
 from tests.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
-from tq.broker.adapters.stackduck.pace import Pace
-from tq.broker.adapters.stackduck.portions import PAGE
+from tq.broker.stackduck.backend.intervals import Pace
+from tq.broker.stackduck.stores.batching import PAGE
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
 from tq.ids import from_text, new_id, to_text
+from tq.messages import GetHealth, Health, Purge, Reply, Retry, Submit, Submitted
 from tq.task import DEAD_LETTER, PENDING, TaskSpec
-from tq.verbs import GetHealth, Health, Purge, Reply, Retry, Submit, Submitted
 
 MARK = b"cut me off"
 NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)

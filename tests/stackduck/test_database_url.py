@@ -7,10 +7,10 @@ import pytest
 
 from tests.metrics.logged import logged
 from tests.stackduck.serving import Deployment, Servers, deployed, run
-from tq.broker.adapters.stackduck.line import Line
-from tq.broker.adapters.stackduck.stores import Store, StoreAway
+from tq.broker.stackduck.stores.availability import Store, StoreAway
+from tq.broker.stackduck.stores.postgres_connection import Line
 from tq.clock import SystemClock
-from tq.verbs import GetHealth, Health
+from tq.messages import GetHealth, Health
 
 UNKNOWN = "channel_binding=require&schema=hunter2&connect_timeout=5&statement-cache-capacity=10"
 

@@ -6,15 +6,15 @@ import asyncio
 from functools import partial
 from typing import cast
 
-from tq.broker.access import Permission, principal
-from tq.broker.adapters.stackduck.backend import CAPABILITIES
-from tq.broker.api.stackduck.endings import Endings
-from tq.broker.api.stackduck.holdings import Holdings
+from tq.broker.auth.permissions import Permission, principal
 from tq.broker.awaiting import awaited
 from tq.broker.service import Caller, Service, Silent
+from tq.broker.stackduck.backend.backend import CAPABILITIES
+from tq.broker.stackduck.grpc.completion import Endings
+from tq.broker.stackduck.grpc.leases import Holdings
 from tq.ids import new_id
+from tq.messages import SETTLED_LEASE_LOST, GetTask, Reply, Request, Settle, Settled
 from tq.task import IN_PROGRESS, TaskView
-from tq.verbs import SETTLED_LEASE_LOST, GetTask, Reply, Request, Settle, Settled
 
 
 class Lagging:

@@ -9,9 +9,9 @@ import pytest
 
 from tests.stackduck.serving import Servers, deployed, run, until
 from tq.ids import from_text, new_id, to_text
-from tq.protocol.answers import REPLIES
+from tq.messages import GetStats, GetTask, ListTasks, Stats, TaskPage, TaskView
+from tq.protocol.schemas import REPLIES
 from tq.task import PENDING, SCHEDULED
-from tq.verbs import GetStats, GetTask, ListTasks, Stats, TaskPage, TaskView
 
 INSERT = "INSERT INTO jobs (id, job_type, payload, status) VALUES ($1, $2, $3, 'Queued')"
 

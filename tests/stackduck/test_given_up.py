@@ -14,8 +14,8 @@ from tests.stackduck.test_outages import degraded, healthy
 from tests.stackduck.workers import Worker, at_work
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import to_text
+from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Cancel, Deregister, Settle, Settled, SettleItem
 from tq.task import Cause
-from tq.verbs import SETTLED_LEASE_LOST, SETTLED_OK, Cancel, Deregister, Settle, Settled, SettleItem
 
 UNSURE_LATE = PACE._replace(alive_ms=5_000)
 """Within half of this a broker that Redis does not answer asks nobody whose a job is."""

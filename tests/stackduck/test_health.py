@@ -6,7 +6,7 @@ import asyncio
 
 from tests.stackduck.pace import PACE
 from tests.stackduck.serving import Broker, Servers, deployed, run, until
-from tq.verbs import GetHealth, Health
+from tq.messages import GetHealth, Health
 
 
 async def problems(broker: Broker) -> tuple[str, ...]:

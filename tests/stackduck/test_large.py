@@ -8,10 +8,10 @@ import pytest
 
 from tests.stackduck.pace import PACE
 from tests.stackduck.serving import Servers, deployed, run, until
-from tq.broker.adapters.stackduck import orphans
-from tq.broker.adapters.stackduck.portions import PAGE, portion, portions
-from tq.broker.adapters.stackduck.redis_queue import TAKE_BYTES, RedisQueue, Taken
-from tq.broker.adapters.stackduck.stores import Store
+from tq.broker.stackduck.backend.recovery import orphans
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.batching import PAGE, portion, portions
+from tq.broker.stackduck.stores.redis_queue import TAKE_BYTES, RedisQueue, Taken
 from tq.clock import SystemClock
 
 LARGE = json.dumps("x" * 300_000)

@@ -12,11 +12,11 @@ import pytest
 from tests.stackduck.cutting import Cutter, cutter
 from tests.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
 from tests.stackduck.workers import at_work
-from tq.broker.adapters.stackduck.watch import Watch
+from tq.broker.stackduck.backend.recovery.monitor import Watch
 from tq.errors import InvalidStatus
 from tq.ids import from_text
+from tq.messages import SETTLED_OK, Cancel, GetHealth, GetTask, Health, Retry, Settled, TaskRef
 from tq.task import COMPLETED, DEAD_LETTER, TaskView
-from tq.verbs import SETTLED_OK, Cancel, GetHealth, GetTask, Health, Retry, Settled, TaskRef
 
 OWED, OWED_RESULTS = "tq:stackduck:owed", "tq:stackduck:owed_results"
 UPDATE_STATUS = b"completed"

@@ -9,8 +9,8 @@ import pytest
 
 from lab.servers import PostgresServer
 from tests.stackduck.serving import Servers, run
-from tq.broker.adapters.stackduck.line import Line
-from tq.broker.adapters.stackduck.stores import Store, StoreAway, StoreCut
+from tq.broker.stackduck.stores.availability import Store, StoreAway, StoreCut
+from tq.broker.stackduck.stores.postgres_connection import Line
 from tq.clock import SystemClock
 
 

@@ -9,10 +9,10 @@ import asyncpg
 from tests.stackduck.serving import WAIT_S, Servers, deployed, run, until
 from tests.stackduck.test_without_redis import redis_away
 from tests.stackduck.workers import Worker
-from tq.broker.adapters.stackduck.line import LOCK_S
+from tq.broker.stackduck.stores.postgres_connection import LOCK_S
 from tq.errors import BrokerUnavailable
 from tq.ids import to_text
-from tq.verbs import ListTasks
+from tq.messages import ListTasks
 
 
 def test_end_of_a_locked_row_is_kept_and_is_no_outage_and_holds_up_no_other(servers: Servers) -> None:

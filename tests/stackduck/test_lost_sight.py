@@ -14,7 +14,7 @@ from tests.stackduck.test_outages import degraded, healthy
 from tests.stackduck.workers import at_work
 from tq.client.aio import AsyncClient
 from tq.ids import from_text, to_text
-from tq.verbs import Retry, TaskRef
+from tq.messages import Retry, TaskRef
 
 NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)
 

@@ -12,12 +12,12 @@ from tests.stackduck.serving import WAIT_S, Broker, Servers, deployed, run, unti
 from tests.stackduck.test_lost_sight import NO_ORPHANS, brokers_alive
 from tests.stackduck.test_outages import degraded, healthy
 from tests.stackduck.workers import Worker, at_work, submit
-from tq.broker.adapters.stackduck.redis_queue import Lease, RedisQueue, member_of
-from tq.broker.adapters.stackduck.stores import Store
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
 from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable
 from tq.ids import new_id, to_text
-from tq.verbs import SETTLED_OK, Claim, Claimed, ListWorkers, SetCapacity, Settled, Workers
+from tq.messages import SETTLED_OK, Claim, Claimed, ListWorkers, SetCapacity, Settled, Workers
 
 SESSION_ID = new_id()
 PATIENT = PACE._replace(sweep_ms=60_000)

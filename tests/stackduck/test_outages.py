@@ -10,9 +10,9 @@ import pytest
 from tests.stackduck.cutting import cutter
 from tests.stackduck.pace import PACE
 from tests.stackduck.serving import Broker, Servers, deployed, run, until
-from tq.broker.adapters.stackduck.redis_queue import HOLD
+from tq.broker.stackduck.stores.redis_queue import HOLD
+from tq.messages import GetHealth, Health
 from tq.proto import stackduck_pb2 as duck
-from tq.verbs import GetHealth, Health
 
 
 async def health(broker: Broker) -> Health:

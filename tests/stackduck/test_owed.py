@@ -6,10 +6,10 @@ import pytest
 
 from tests.stackduck.cutting import cutter
 from tests.stackduck.serving import Servers, deployed, run
-from tq.broker.adapters.stackduck.owed import Debt
-from tq.broker.adapters.stackduck.portions import PAGE_BYTES
-from tq.broker.adapters.stackduck.redis_queue import RedisQueue
-from tq.broker.adapters.stackduck.stores import Store
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.batching import PAGE_BYTES
+from tq.broker.stackduck.stores.pending_writes import Debt
+from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
 from tq.ids import new_id, to_text
 

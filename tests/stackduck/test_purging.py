@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from tests.stackduck.serving import Servers, deployed, run
-from tq.broker.adapters.stackduck.portions import PAGE
+from tq.broker.stackduck.stores.batching import PAGE
+from tq.messages import ForgetMany, Purge, Purged
 from tq.task import DEAD_LETTER
-from tq.verbs import ForgetMany, Purge, Purged
 
 LETTERS = "Stackduck:dlq:mail"
 

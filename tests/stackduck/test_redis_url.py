@@ -6,11 +6,11 @@ import pytest
 
 from tests.metrics.logged import logged
 from tests.stackduck.serving import Deployment, Servers, deployed, run
-from tq.broker.adapters.stackduck.redis_line import RedisLine
-from tq.broker.adapters.stackduck.stores import Store
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.redis_connection import RedisLine
 from tq.clock import SystemClock
 from tq.errors import BadRequest
-from tq.verbs import GetHealth, Health
+from tq.messages import GetHealth, Health
 
 
 def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(servers: Servers) -> None:

@@ -14,7 +14,7 @@ from redis.exceptions import ResponseError
 
 from tests.stackduck import rust
 from tests.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
-from tq.verbs import GetHealth, Health
+from tq.messages import GetHealth, Health
 
 
 async def problems(broker: Broker) -> str:

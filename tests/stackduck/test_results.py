@@ -10,8 +10,8 @@ from tests.stackduck.serving import Broker, Servers, deployed, run, until
 from tests.stackduck.test_outages import degraded
 from tests.stackduck.workers import at_work
 from tq.errors import BrokerUnavailable
+from tq.messages import GetTask
 from tq.task import TaskView
-from tq.verbs import GetTask
 
 
 async def result_of(broker: Broker, task_id: bytes) -> bytes | None:

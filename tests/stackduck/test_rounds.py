@@ -9,9 +9,9 @@ import pytest
 from tests.stackduck.cutting import cutter
 from tests.stackduck.serving import Servers, deployed, run
 from tests.stackduck.workers import Worker, submit
-from tq.broker.adapters.stackduck import taking
-from tq.broker.adapters.stackduck.redis_queue import TAKE
-from tq.verbs import Deregister
+from tq.broker.stackduck.backend import dispatcher
+from tq.broker.stackduck.stores.redis_queue import TAKE
+from tq.messages import Deregister
 
 ROUND_S = 15.0
 """Far longer than one takes; who waits so long waits for ever."""
@@ -21,7 +21,7 @@ JOBS = 100
 def test_type_that_always_has_more_and_always_has_room_does_not_hold_up_the_others(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(taking, "TAKE_MAX", 1)
+    monkeypatch.setattr(dispatcher, "TAKE_MAX", 1)
 
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.redis.port) as way:

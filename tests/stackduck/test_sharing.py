@@ -11,11 +11,10 @@ import pytest
 from tests.metrics.test_spans import PARENT
 from tests.stackduck import rust
 from tests.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
-from tq.broker.adapters.stackduck import taking
+from tq.broker.stackduck.backend import dispatcher
 from tq.errors import Unsupported
 from tq.ids import from_text, new_id
-from tq.task import COMPLETED, TaskSpec, TaskView
-from tq.verbs import (
+from tq.messages import (
     Cancel,
     GetTask,
     ListTasks,
@@ -28,6 +27,7 @@ from tq.verbs import (
     TaskRef,
     Workers,
 )
+from tq.task import COMPLETED, TaskSpec, TaskView
 
 
 def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_once(servers: Servers) -> None:
@@ -170,7 +170,7 @@ def test_job_that_was_dequeued_and_never_ended_fails_when_its_time_is_over(
         async with deployed(servers) as here:
             broker = await here.broker()
             job_id = await broker.enqueue(max_retries=1, delay=1)
-            monkeypatch.setattr(taking, "LEASE_MS", 1)
+            monkeypatch.setattr(dispatcher, "LEASE_MS", 1)
             assert await broker.dequeued()
             monkeypatch.undo()
             again = await broker.dequeued()

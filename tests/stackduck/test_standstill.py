@@ -8,10 +8,10 @@ import pytest
 
 from tests.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
 from tests.stackduck.workers import at_work, submit
-from tq.broker.adapters.stackduck.backend import SWEEP_SECONDS
-from tq.broker.compat.stackduck.enqueue import LEASE_MS
+from tq.broker.stackduck.backend.backend import SWEEP_SECONDS
+from tq.broker.stackduck.model.enqueue import LEASE_MS
 from tq.clock import SystemClock
-from tq.verbs import SETTLED_OK, Heartbeat, Settled
+from tq.messages import SETTLED_OK, Heartbeat, Settled
 
 
 class ShiftedClock(SystemClock):

@@ -11,8 +11,8 @@ from tests.stackduck.serving import Broker, Servers, deployed, run, until
 from tq.broker.service import Silent
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import new_id
+from tq.messages import GetTask, Reply, Submit, Submitted
 from tq.task import TaskSpec
-from tq.verbs import GetTask, Reply, Submit, Submitted
 
 TURNS = 20
 """Of the loop: more than a stop takes to get to where it waits for what is under way."""

@@ -10,7 +10,7 @@ from tests.stackduck.cutting import cutter
 from tests.stackduck.serving import Servers, deployed, run, until
 from tests.stackduck.test_lost_sight import NO_ORPHANS
 from tests.stackduck.test_outages import degraded, healthy
-from tq.broker.adapters.stackduck.redis_queue import PUSH
+from tq.broker.stackduck.stores.redis_queue import PUSH
 from tq.ids import from_text
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from tests.stackduck.serving import WAIT_S, Servers, deployed, run
-from tq.broker.access import Permission, principal
+from tq.broker.auth.permissions import Permission, principal
 from tq.broker.service import Caller, Silent
 from tq.ids import from_text
-from tq.verbs import GetTask, Watch
+from tq.messages import GetTask, Watch
 
 
 def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Servers) -> None:

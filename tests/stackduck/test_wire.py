@@ -8,9 +8,9 @@ import pytest
 import redis.asyncio as aioredis
 
 from tests.stackduck.serving import Servers, run
-from tq.broker.adapters.stackduck.redis_queue import RedisQueue
-from tq.broker.adapters.stackduck.stores import Store, StoreAway
-from tq.broker.adapters.stackduck.wire import Script, Wire
+from tq.broker.stackduck.stores.availability import Store, StoreAway
+from tq.broker.stackduck.stores.redis_connection import Script, Wire
+from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
 from tq.ids import new_id
 

@@ -12,8 +12,8 @@ from tests.stackduck.serving import Broker, Servers, deployed, run, until
 from tests.stackduck.test_outages import degraded, healthy
 from tq.errors import BrokerUnavailable
 from tq.ids import from_text
+from tq.messages import Cancel, Purge, Purged
 from tq.task import CANCELLED, PENDING
-from tq.verbs import Cancel, Purge, Purged
 
 
 @asynccontextmanager

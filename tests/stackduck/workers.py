@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from tests.stackduck.serving import WAIT_S, Broker
-from tq.broker.access import Permission, principal
+from tq.broker.auth.permissions import Permission, principal
 from tq.broker.service import Caller
 from tq.errors import TqError
 from tq.ids import new_id
+from tq.messages import Abort, Deliver, Delivery, Push, Register, Reply, Request, Settle, SettleItem, Submit
 from tq.task import Cause, TaskSpec
-from tq.verbs import Abort, Deliver, Delivery, Push, Register, Reply, Request, Settle, SettleItem, Submit
 
 QUEUE = "stackduck"
 

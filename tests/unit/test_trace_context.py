@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.trace_context import (
+from tq.telemetry.trace_context import (
     TRACESTATE_CHARS_MAX,
     TRACESTATE_MEMBERS_MAX,
     TraceParent,

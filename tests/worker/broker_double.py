@@ -11,9 +11,7 @@ from collections.abc import Callable
 
 from tq import ids
 from tq.errors import TqError
-from tq.protocol.connection import Connection, Role
-from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
-from tq.verbs import (
+from tq.messages import (
     SETTLED_LEASE_LOST,
     SETTLED_OK,
     Abort,
@@ -32,6 +30,8 @@ from tq.verbs import (
     Settled,
     SettleItem,
 )
+from tq.protocol.connection import Connection, Role
+from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
 
 WAIT_S = 50.0
 

@@ -13,12 +13,12 @@ from typing import TypeVar
 import uvloop
 
 from tests.worker.broker_double import WAIT_S, BrokerDouble
+from tq.app.app import App
 from tq.client.routing import parse_addresses
 from tq.clock import Clock
-from tq.verbs import Register
-from tq.worker.app import App
+from tq.messages import Register
+from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
-from tq.worker.uplink import ConnectOptions
 
 T = TypeVar("T")
 LOOK_S, LOOK_S_MAX = 0.01, 0.05

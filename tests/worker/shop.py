@@ -10,8 +10,8 @@ import select
 import subprocess
 from pathlib import Path
 
-from tq.worker.app import App
-from tq.worker.context import current
+from tq.app.app import App
+from tq.app.context import current
 
 app = App()
 

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from tests.worker.harness import RunningWorker, run, running_worker, until
+from tq.app.app import App
+from tq.app.serialization import pack_arguments
 from tq.task import Cause
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

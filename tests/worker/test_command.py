@@ -15,9 +15,9 @@ import pytest
 from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker, start_worker, wait_until
 from tests.worker import shop
 from tq import App, TaskFailed
+from tq.app.handle import Handle
+from tq.app.task_function import TaskFunction
 from tq.errors import BrokerUnavailable
-from tq.worker.handle import Handle
-from tq.worker.task_function import TaskFunction
 
 SHOP = "tests.worker.shop:app"
 ROOT = Path(__file__).parents[2]

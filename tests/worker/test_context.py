@@ -12,13 +12,13 @@ import pytest
 
 from tests.worker.harness import run, running_worker, until
 from tq import ids
+from tq.app.app import App
+from tq.app.context import CURRENT, TaskContext, current
+from tq.app.serialization import pack_arguments
 from tq.client.routing import Address
 from tq.task import Cause
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
-from tq.worker.context import CURRENT, TaskContext, current
+from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
-from tq.worker.uplink import ConnectOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
 

@@ -8,12 +8,12 @@ import msgpack
 import pytest
 
 from tests.worker.harness import run, running_worker, until
+from tq.app.app import App
+from tq.app.control import Fatal, RetryLater, Snooze
+from tq.app.serialization import pack_arguments
 from tq.errors import BadRequest, BrokerUnavailable, LeaseLost
+from tq.messages import Settle
 from tq.task import PAYLOAD_BYTES_MAX, Cause
-from tq.verbs import Settle
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
-from tq.worker.control import Fatal, RetryLater, Snooze
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

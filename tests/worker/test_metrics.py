@@ -10,9 +10,9 @@ from prometheus_client.parser import text_string_to_metric_families as parse
 
 from tests.metrics.scrapes import http_request, value, values
 from tests.worker.harness import run, running_worker
-from tq import exposition
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
+from tq.app.app import App
+from tq.app.serialization import pack_arguments
+from tq.telemetry import metrics_server
 from tq.worker.metrics import WorkerMetrics
 from tq.worker.runtime import WorkerOptions
 
@@ -21,7 +21,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "worker.md"
 
 
 def exported(registry: CollectorRegistry) -> str:
-    return exposition.render(registry).decode()
+    return metrics_server.render(registry).decode()
 
 
 def test_what_ended_is_told_by_type_and_cause() -> None:

@@ -9,15 +9,15 @@ from itertools import pairwise
 from socket import socket
 
 from tests.worker.harness import run, until
+from tq.app.app import App
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
 from tq.clock import ManualClock
 from tq.testing.memory_broker import MemoryBroker
-from tq.worker.app import App
+from tq.worker.connection import ConnectOptions
+from tq.worker.periodic import RETRY_S, PeriodicSubmitter
 from tq.worker.runtime import EXIT_OK, Worker, WorkerOptions
-from tq.worker.timetable import RETRY_S, PeriodicSubmitter
-from tq.worker.uplink import ConnectOptions
 
 MINUTE_MS = 60_000
 

@@ -18,17 +18,17 @@ from lab.processes import wait_until
 from tests.worker import victim
 from tests.worker.broker_double import WAIT_S
 from tests.worker.harness import RunningWorker, run, running_worker, until
+from tq.app.app import App
+from tq.app.context import current
+from tq.app.serialization import pack_arguments
 from tq.client.routing import Address
 from tq.clock import ManualClock
 from tq.errors import BadRequest
+from tq.messages import Abort, Extend, Heartbeat
 from tq.task import Cause
-from tq.verbs import Abort, Extend, Heartbeat
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
-from tq.worker.context import current
+from tq.worker.connection import ConnectOptions
+from tq.worker.result_sender import LeaseKey
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
-from tq.worker.settler import LeaseKey
-from tq.worker.uplink import ConnectOptions
 
 ROOT = Path(__file__).parents[2]
 OPTIONS = WorkerOptions(concurrency=1, app_path=victim.PATH, heartbeat_ms=100)

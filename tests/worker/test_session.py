@@ -11,15 +11,15 @@ from tests.metrics.logged import logged
 from tests.worker import victim
 from tests.worker.broker_double import BrokerDouble
 from tests.worker.harness import run, running_worker, until
+from tq.app.app import App
+from tq.app.context import current
+from tq.app.serialization import pack_arguments
 from tq.client.routing import parse_addresses
 from tq.errors import AuthenticationFailed, NotLeader
+from tq.messages import Deliver, Deregister, Register, Request, SetCapacity
 from tq.task import Cause
-from tq.verbs import Deliver, Deregister, Register, Request, SetCapacity
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
-from tq.worker.context import current
+from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, EXIT_RESTART, Worker, WorkerOptions
-from tq.worker.uplink import ConnectOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
 

@@ -11,9 +11,9 @@ from lab.slow_line import SlowProxies
 from tests.worker.broker_double import WAIT_S, BrokerDouble
 from tests.worker.harness import run, running_worker, until
 from tq import Client
+from tq.app.app import App
 from tq.task import PAYLOAD_BYTES_MAX
-from tq.worker import runtime, uplink
-from tq.worker.app import App
+from tq.worker import connection, runtime
 
 RESULT_BYTES = 4_000_000
 BYTES_PER_S = 3_000_000
@@ -45,8 +45,8 @@ def app() -> App:
 def test_large_result_gets_through_though_pings_wait_behind_it(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uplink, "PING_S", 0.1)
-    monkeypatch.setattr(uplink, "PING_ANSWER_S", 0.2)
+    monkeypatch.setattr(connection, "PING_S", 0.1)
+    monkeypatch.setattr(connection, "PING_ANSWER_S", 0.2)
 
     async def scenario() -> None:
         async with running_worker(app, broker=FarBroker(lines)) as it:
@@ -62,8 +62,8 @@ def test_a_worker_that_is_stopped_while_its_last_result_is_under_way_waits_for_i
 ) -> None:
     """Though the one that looks after the connection looks at the same bytes, and a moment before."""
     monkeypatch.setattr(runtime, "SETTLE_WAIT_S", 0.1)
-    monkeypatch.setattr(uplink, "PING_S", 0.001)
-    monkeypatch.setattr(uplink, "PING_ANSWER_S", WAIT_S)
+    monkeypatch.setattr(connection, "PING_S", 0.001)
+    monkeypatch.setattr(connection, "PING_ANSWER_S", WAIT_S)
 
     async def scenario() -> None:
         async with running_worker(app, broker=FarBroker(lines)) as it:

@@ -11,12 +11,12 @@ import pytest
 from tests.metrics.logged import logged
 from tests.worker import victim
 from tests.worker.harness import LOOK_S, run, running_worker, seconds_of, until
+from tq.app.app import App
+from tq.app.context import current
+from tq.app.serialization import pack_arguments
 from tq.clock import SystemClock
+from tq.messages import Heartbeat
 from tq.task import Cause
-from tq.verbs import Heartbeat
-from tq.worker.app import App
-from tq.worker.arguments import pack_arguments
-from tq.worker.context import current
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

@@ -15,8 +15,8 @@ import pytest
 from tests.worker.broker_double import WAIT_S
 from tests.worker.harness import run, running_worker
 from tq import App
+from tq.app.context import current
 from tq.task import Cause
-from tq.worker.context import current
 
 LARGE_BYTES = 32 * 1024 * 1024
 """Half of it is more than a socket holds."""

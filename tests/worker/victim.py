@@ -12,8 +12,8 @@ import sys
 import threading
 from pathlib import Path
 
-from tq.worker.app import App
-from tq.worker.context import current
+from tq.app.app import App
+from tq.app.context import current
 
 FOREVER_S = 3600.0
 

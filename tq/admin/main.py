@@ -12,8 +12,10 @@ from typing import Annotated, NamedTuple
 import typer
 
 from tq.admin.arguments import hoist_global_options
-from tq.admin.commands import brokers, disks, keys, purging, rustq, stackduck, submitting, tasks
-from tq.admin.screen import FORMATS
+from tq.admin.commands import backup, brokers, keys, rustq, stackduck, tasks
+from tq.admin.commands import tasks as purging
+from tq.admin.commands import tasks as submitting
+from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
 from tq.errors import TqError
 from tq.version import VERSION
@@ -85,10 +87,10 @@ COMMANDS = {
         brokers.remove_node, "Take a node out of a cluster.", ("tq-admin remove-node node4",)
     ),
     "backup": Command(
-        disks.backup, "Copy all tasks while the broker works.", ("tq-admin backup /var/backups/tq/monday",)
+        backup.backup, "Copy all tasks while the broker works.", ("tq-admin backup /var/backups/tq/monday",)
     ),
     "restore": Command(
-        disks.restore,
+        backup.restore,
         "Make a data directory from a backup.",
         (
             "tq-admin restore /var/backups/tq/monday --data-dir /var/lib/tq",
@@ -96,7 +98,7 @@ COMMANDS = {
         ),
     ),
     "verify": Command(
-        disks.verify,
+        backup.verify,
         "Look for damage in a backup or data.",
         ("tq-admin verify /var/backups/tq/monday", "tq-admin verify /var/lib/tq"),
     ),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import typer
 
-from tq import verbs
+from tq import messages
 from tq.admin.values import usage_errors
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TaskNotFound, TqError
 from tq.task import TaskView
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 EXIT_DONE, EXIT_REFUSED, EXIT_USAGE, EXIT_UNREACHABLE, EXIT_UNKNOWN = 0, 1, 2, 3, 4
 EXIT_INTERRUPTED = 130
 
-_Reply = TypeVar("_Reply", bound=verbs.Reply)
+_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 NO_LEADER_HINT_SECONDS = 3.0
 """A person who has waited for so long wants to know for what."""
@@ -112,7 +112,7 @@ def reject_watch(options: Options) -> None:
         raise typer.BadParameter("--watch goes with commands that only look")
 
 
-def call(client: Client, request: verbs.Request, reply_type: type[_Reply]) -> _Reply:
+def call(client: Client, request: messages.Request, reply_type: type[_Reply]) -> _Reply:
     """One verb and the reply that belongs to it, for what the client has no method for."""
     reply = client.call(request)
     assert isinstance(reply, reply_type), reply  # the codec decodes by this very class
@@ -121,7 +121,7 @@ def call(client: Client, request: verbs.Request, reply_type: type[_Reply]) -> _R
 
 def has_task(client: Client, task_id: bytes) -> bool:
     try:
-        call(client, verbs.GetTask(task_id, with_result=False), TaskView)
+        call(client, messages.GetTask(task_id, with_result=False), TaskView)
     except TaskNotFound:
         return False
     return True

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from tq.errors import BadRequest, QueueFull, TooManyConnections
-from tq.protocol.limits import HELLO_WAIT_MS, REQUESTS_MAX
+from tq.limits import HELLO_WAIT_MS, REQUESTS_MAX
 
 MIB = 1024 * 1024
 

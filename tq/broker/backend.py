@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from tq.errors import TqError
+from tq.messages import Push, Reply, Request
 from tq.task import TaskSpec
-from tq.verbs import Push, Reply, Request
 
 Answer: TypeAlias = Callable[[Reply | TqError], None]
 """Called exactly once per request, on the event loop, never from inside `handle`'s caller's stack twice."""

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from tq.errors import StoreDamaged, TqError, Unsupported
-from tq.logs import get_logger
+from tq.telemetry.logs import get_logger
 
 EXIT_OK = 0
 EXIT_CONFIGURATION = 2

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from tq.version import VERSION
 
 if TYPE_CHECKING:
-    from tq.broker.tls import TlsContext
+    from tq.broker.auth.tls import TlsContext
     from tq.config import BrokerConfig
 
 EXAMPLES = """\
@@ -95,7 +95,7 @@ def _tls_context(config: BrokerConfig) -> TlsContext | None:
     """The certificate that the doors show, None without TLS. Raises ConfigProblems when it cannot be used."""
     if not config.api.enable_tls:
         return None
-    from tq.broker.security import tls_of
+    from tq.broker.auth.setup import tls_of
     from tq.clock import SystemClock
 
     return tls_of(config.api, SystemClock())
@@ -107,7 +107,7 @@ def _run(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], Broker
 
     import uvloop
 
-    from tq.logs import configure
+    from tq.telemetry.logs import configure
 
     configure(config.monitoring.log_level, config.monitoring.log_format)
     # Otherwise the core of grpcio writes a line, not in JSON, for each handshake that a stranger lets fail.
@@ -121,12 +121,12 @@ async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[]
     """load: reads the configuration anew, for SIGHUP."""
     import asyncio
 
+    from tq.broker.auth.setup import is_open_to_all
     from tq.broker.lifecycle import EXIT_DEFECT, EXIT_OK, CannotStart, Fatal, Signals
     from tq.broker.node import Node
     from tq.broker.reload import reload_when_asked
-    from tq.broker.security import is_open_to_all
     from tq.clock import SystemClock
-    from tq.logs import get_logger
+    from tq.telemetry.logs import get_logger
 
     log = get_logger("broker")
     loop = asyncio.get_running_loop()

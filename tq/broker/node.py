@@ -16,27 +16,27 @@ from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from typing import NamedTuple, Protocol
 
-from tq.broker.access import OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.scrapes import ScrapeGate
-from tq.broker.api.tcp import TcpServer
+from tq.broker.api.auth import ScrapeGate
+from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.permissions import OpenAccess
+from tq.broker.auth.setup import Security
+from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
-from tq.broker.feed import EVENTS_MAX, Feed
-from tq.broker.foundation import Base, Foundation, lay, rebuild_if_damaged
+from tq.broker.bootstrap import Base, Foundation, lay, rebuild_if_damaged
+from tq.broker.events import EVENTS_MAX, Feed
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
-from tq.broker.observe import Observer
-from tq.broker.replication.cluster import ClusterMember
-from tq.broker.security import Security
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.replication.cluster.member import ClusterMember
 from tq.broker.service import STOPPING_RETRY_MS, Service
-from tq.broker.tls import TlsContext
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem
 from tq.errors import BrokerUnavailable
-from tq.exposition import MetricsServer
 from tq.ids import new_id
-from tq.logs import get_logger
-from tq.verbs import Draining, Push
+from tq.messages import Draining, Push
+from tq.telemetry.logs import get_logger
+from tq.telemetry.metrics_server import MetricsServer
 
 _log = get_logger("broker")
 
@@ -267,7 +267,7 @@ class Node:
         api, found = self._config.api, list[Opening]()
         if api.rest_port is not None:
             from tq.broker.api.rest.app import RestContext
-            from tq.broker.api.rest.door import RestServer
+            from tq.broker.api.rest.server import RestServer
 
             node_id = self._config.raft.node_id
             parts = RestContext(
@@ -275,8 +275,8 @@ class Node:
             )
             found.append(Opening("rest", RestServer(parts, admission), api.rest_port))
         if api.grpc_port is not None or api.stackduck_port is not None:
-            from tq.broker.api.grpc.door import GrpcDoor
-            from tq.broker.api.stackduck.servicer import StackDuck
+            from tq.broker.api.grpc.server import GrpcDoor
+            from tq.broker.stackduck.grpc.servicer import StackDuck
 
             # One door on two ports: StackDuck's clients know theirs.
             grpc_door = GrpcDoor(

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from tq.config import BrokerConfig, ConfigProblems, differences
-from tq.logs import get_logger
+from tq.telemetry.logs import get_logger
 
 RELOADED = ("auth.api_keys", "api.tls_cert_path", "api.tls_key_path", "api.tls_client_ca_path")
 """The settings that a reload changes. Whether clients are asked for certificates at all is not among them."""

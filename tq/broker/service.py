@@ -10,14 +10,14 @@ from enum import Enum
 from functools import partial
 from typing import NamedTuple, cast
 
-from tq.broker.access import PERMISSION_OF, Access, Principal, Verdict, denial
 from tq.broker.admission import Admission
+from tq.broker.auth.permissions import PERMISSION_OF, Access, Principal, Verdict, denial
+from tq.broker.auth.rate_limit import Quota, Rates
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Answer, Backend, Capabilities, Peer
-from tq.broker.observe import Observer
-from tq.broker.rates import Quota, Rates
+from tq.broker.metrics.request_counters import Observer
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
-from tq.verbs import (
+from tq.messages import (
     Deregister,
     Extend,
     GetHealth,

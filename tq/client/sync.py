@@ -9,19 +9,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Self, TypeVar, cast
 
-from tq import ids, verbs
-from tq.client.batches import chunk_submits, submit_error, submitted_ids, to_specs
+from tq import ids, messages
+from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.info import TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
-from tq.client.sync_channel import ConnectionPool, PoolOptions
-from tq.client.sync_link import CONNECT_SECONDS
-from tq.client.sync_waits import clock, current_scope, is_scope_closed
 from tq.client.task import PriorityLike, RetryLike, Task, task_spec
 from tq.client.tls import client_context
+from tq.client.transport.sync_connection import CONNECT_SECONDS
+from tq.client.transport.sync_pool import ConnectionPool, PoolOptions
+from tq.client.transport.sync_waits import clock, current_scope, is_scope_closed
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
-from tq.spans import is_tracing, submit_span
 from tq.task import (
     CANCELLED,
     DEFAULT_MAX_RETRIES,
@@ -31,6 +30,7 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
+from tq.telemetry.tracing import is_tracing, submit_span
 
 CALL_SECONDS = 30.0
 """How long a call goes on trying by default: longer than an election or a restart."""
@@ -42,7 +42,7 @@ PURGE_ROUNDS_MAX = 1_000_000
 """Requests one purge may take; each forgets up to a thousand tasks."""
 
 _NO_METADATA: Mapping[str, str] = {}
-_Answer = TypeVar("_Answer", bound=verbs.Reply)
+_Answer = TypeVar("_Answer", bound=messages.Reply)
 
 
 class Client:
@@ -161,7 +161,7 @@ class Client:
             unique_ttl=unique_ttl,
             metadata=metadata,
         )
-        submit = verbs.Submit((spec,))
+        submit = messages.Submit((spec,))
         try:
             submitted = self._submit(submit, call_timeout)
         except TqError as error:
@@ -194,7 +194,7 @@ class Client:
         self, task_id: str, *, with_payload: bool = False, call_timeout: Duration | None = None
     ) -> TaskInfo:
         """One task as it is now, result and attempts included. Raises TaskNotFound."""
-        request = verbs.GetTask(ids.from_text(task_id), with_payload=with_payload)
+        request = messages.GetTask(ids.from_text(task_id), with_payload=with_payload)
         return TaskInfo(self._call(request, TaskView, call_timeout))
 
     def wait_for_result(self, task_id: str, timeout: Duration | None = None) -> bytes:
@@ -243,7 +243,9 @@ class Client:
         """
         state = state_of(status) if status else 0
         page = self._call(
-            verbs.ListTasks(state, task_type, queue, limit, offset, cursor), verbs.TaskPage, call_timeout
+            messages.ListTasks(state, task_type, queue, limit, offset, cursor),
+            messages.TaskPage,
+            call_timeout,
         )
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
@@ -257,7 +259,7 @@ class Client:
         wanted, within_s, now_s = ids.from_text(task_id), self._within_s(call_timeout), clock()
         deadline = now_s() + within_s
         try:
-            ref = self._call(verbs.Cancel(wanted, force), verbs.TaskRef, within_s)
+            ref = self._call(messages.Cancel(wanted, force), messages.TaskRef, within_s)
         except OutcomeUnknown:
             # An earlier try of this call may have done it: then the task is as asked for.
             if not self._is_cancelled(wanted, deadline - now_s()):
@@ -273,8 +275,8 @@ class Client:
         max_retries: None keeps the task's own. Not sent again when its outcome is unknown: look with `get_task`.
         Raises TaskNotFound, InvalidStatus, OutcomeUnknown.
         """
-        request = verbs.Retry(ids.from_text(task_id), -1 if max_retries is None else max_retries)
-        return STATUS_OF_STATE[(self._call(request, verbs.TaskRef, call_timeout)).state]
+        request = messages.Retry(ids.from_text(task_id), -1 if max_retries is None else max_retries)
+        return STATUS_OF_STATE[(self._call(request, messages.TaskRef, call_timeout)).state]
 
     def purge(
         self,
@@ -290,10 +292,10 @@ class Client:
         older_than: only those not updated for so long. Goes in steps of a thousand, call_timeout for each.
         Raises OutcomeUnknown when a step was not answered; call again for the rest.
         """
-        request = verbs.Purge(state_of(status), duration_ms(older_than, "older_than"), queue, task_type)
+        request = messages.Purge(state_of(status), duration_ms(older_than, "older_than"), queue, task_type)
         purged = 0
         for _ in range(PURGE_ROUNDS_MAX):
-            step = self._call(request, verbs.Purged, call_timeout)
+            step = self._call(request, messages.Purged, call_timeout)
             purged += step.purged
             if not step.more:
                 break
@@ -301,63 +303,63 @@ class Client:
 
     def pause_queue(self, queue: str, reason: str = "", *, call_timeout: Duration | None = None) -> None:
         """Hand out nothing from this queue until it is resumed; running tasks go on."""
-        self._call(verbs.PauseQueue(queue, reason), verbs.Done, call_timeout)
+        self._call(messages.PauseQueue(queue, reason), messages.Done, call_timeout)
 
     def resume_queue(self, queue: str, *, call_timeout: Duration | None = None) -> None:
         """Hand out from this queue again."""
-        self._call(verbs.ResumeQueue(queue), verbs.Done, call_timeout)
+        self._call(messages.ResumeQueue(queue), messages.Done, call_timeout)
 
     # ------------------------------------------------------------ the broker itself
 
-    def stats(self, *, call_timeout: Duration | None = None) -> verbs.Stats:
+    def stats(self, *, call_timeout: Duration | None = None) -> messages.Stats:
         """Counts and ages, per queue too."""
-        return self._call(verbs.GetStats(), verbs.Stats, call_timeout)
+        return self._call(messages.GetStats(), messages.Stats, call_timeout)
 
-    def workers(self, *, call_timeout: Duration | None = None) -> tuple[verbs.WorkerView, ...]:
+    def workers(self, *, call_timeout: Duration | None = None) -> tuple[messages.WorkerView, ...]:
         """The workers the broker knows, those within their grace included."""
-        return (self._call(verbs.ListWorkers(), verbs.Workers, call_timeout)).workers
+        return (self._call(messages.ListWorkers(), messages.Workers, call_timeout)).workers
 
     def drain_worker(self, worker: str, *, call_timeout: Duration | None = None) -> tuple[str, ...]:
         """Hand a worker nothing more; it finishes what it runs and goes. Returns the ids of its sessions.
 
         worker: its id, or one of its sessions'. One that is away is told when it comes back. Raises WorkerNotFound.
         """
-        drained = self._call(verbs.DrainWorker(worker), verbs.Drained, call_timeout)
+        drained = self._call(messages.DrainWorker(worker), messages.Drained, call_timeout)
         return tuple(ids.to_text(session_id) for session_id in drained.session_ids)
 
-    def cluster(self, *, call_timeout: Duration | None = None) -> verbs.Cluster:
+    def cluster(self, *, call_timeout: Duration | None = None) -> messages.Cluster:
         """The members and who leads."""
-        return self._call(verbs.GetCluster(), verbs.Cluster, call_timeout)
+        return self._call(messages.GetCluster(), messages.Cluster, call_timeout)
 
-    def health(self, *, call_timeout: Duration | None = None) -> verbs.Health:
+    def health(self, *, call_timeout: Duration | None = None) -> messages.Health:
         """Is the broker well; `problems` says in words what is not."""
-        return self._call(verbs.GetHealth(), verbs.Health, call_timeout)
+        return self._call(messages.GetHealth(), messages.Health, call_timeout)
 
     def ping(self, *, call_timeout: Duration | None = None) -> None:
         """Return as soon as a broker has answered. Raises BrokerUnavailable when none does in time."""
-        self._call(verbs.Ping(), verbs.Done, call_timeout)
+        self._call(messages.Ping(), messages.Done, call_timeout)
 
-    def backup(self, directory: str, *, call_timeout: Duration | None = BACKUP_SECONDS) -> verbs.BackedUp:
+    def backup(self, directory: str, *, call_timeout: Duration | None = BACKUP_SECONDS) -> messages.BackedUp:
         """Write a consistent copy into a new directory on the broker's own disk."""
-        return self._call(verbs.Backup(directory), verbs.BackedUp, call_timeout)
+        return self._call(messages.Backup(directory), messages.BackedUp, call_timeout)
 
-    def call(self, request: verbs.Request, *, call_timeout: Duration | None = None) -> verbs.Reply:
+    def call(self, request: messages.Request, *, call_timeout: Duration | None = None) -> messages.Reply:
         """Any verb, as it is, with the same retries; for what has no method of its own."""
         return self._channel().call(request, self._within_s(call_timeout))
 
     # ------------------------------------------------------------ inside
 
-    def _submit(self, submit: verbs.Submit, call_timeout: Duration | None) -> verbs.Submitted:
+    def _submit(self, submit: messages.Submit, call_timeout: Duration | None) -> messages.Submitted:
         if is_tracing():
             return self._submit_traced(submit, call_timeout)
-        return self._call(submit, verbs.Submitted, call_timeout)
+        return self._call(submit, messages.Submitted, call_timeout)
 
-    def _submit_traced(self, submit: verbs.Submit, call_timeout: Duration | None) -> verbs.Submitted:
+    def _submit_traced(self, submit: messages.Submit, call_timeout: Duration | None) -> messages.Submitted:
         with submit_span(submit.tasks) as traced:
-            return self._call(verbs.Submit(traced), verbs.Submitted, call_timeout)
+            return self._call(messages.Submit(traced), messages.Submitted, call_timeout)
 
     def _call(
-        self, request: verbs.Request, reply_type: type[_Answer], call_timeout: Duration | None
+        self, request: messages.Request, reply_type: type[_Answer], call_timeout: Duration | None
     ) -> _Answer:
         """reply_type: what this request is answered with; the codec sees to it that nothing else is."""
         channel = self._channels.get(current_scope()) or self._channel()
@@ -371,7 +373,7 @@ class Client:
         if within_s <= 0:
             return False
         try:
-            return (self._call(verbs.GetTask(task_id), TaskView, within_s)).state == CANCELLED
+            return (self._call(messages.GetTask(task_id), TaskView, within_s)).state == CANCELLED
         except TqError:
             return False
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from tq.client.routing import Address
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, ProtocolError, TqError
-from tq.logs import get_logger
+from tq.telemetry.logs import get_logger
 
 _log = get_logger("tls")
 

@@ -6,13 +6,12 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from tq.config import rules
-from tq.config.document import read_document
+from tq.config import validation
 from tq.config.models import BrokerConfig, File, RaftSection, WorkerConfig
+from tq.config.parser import Found, Path, Walk, read_document
 from tq.config.problems import ConfigProblems, Place, Problem, problem_at
 from tq.config.settings import Flag, flags_of
 from tq.config.values import InvalidSetting
-from tq.config.walk import Found, Path, Walk
 
 _Config = TypeVar("_Config", BrokerConfig, WorkerConfig)
 
@@ -30,7 +29,7 @@ def load_broker(
     Raises ConfigProblems with everything that is wrong. A section that is not the broker's (`worker`) is checked
     too, save that its variables need not be set here.
     """
-    config = _load(BrokerConfig, file, env or {}, flags, rules.for_broker)
+    config = _load(BrokerConfig, file, env or {}, flags, validation.for_broker)
     return dataclasses.replace(config, raft=_without_itself(config.raft))
 
 
@@ -38,7 +37,7 @@ def load_worker(
     file: str | None = None, env: Mapping[str, str] | None = None, flags: Mapping[str, object] = _NO_FLAGS
 ) -> WorkerConfig:
     """The worker's configuration; as `load_broker`, from a file of its own or the broker's."""
-    return _load(WorkerConfig, file, env or {}, flags, rules.for_worker)
+    return _load(WorkerConfig, file, env or {}, flags, validation.for_worker)
 
 
 def _load(
@@ -46,7 +45,7 @@ def _load(
     file: str | None,
     env: Mapping[str, str],
     flags: Mapping[str, object],
-    check: Callable[[_Config, Mapping[Path, Place]], Iterator[rules.Violation]],
+    check: Callable[[_Config, Mapping[Path, Place]], Iterator[validation.Violation]],
 ) -> _Config:
     file = file or env.get(FILE_VARIABLE) or None
     own = frozenset(field.name for field in dataclasses.fields(model))

@@ -26,7 +26,7 @@ from tq.config.values import (
     ServerUrl,
     Text,
 )
-from tq.logs import FORMATS, LEVELS
+from tq.telemetry.logs import FORMATS, LEVELS
 
 PERMISSIONS = ("submit_tasks", "read_tasks", "cancel_tasks", "work_tasks", "admin")
 DAYS_MAX = 3650

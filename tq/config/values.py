@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from tq.addresses import ESCAPING_HINT, url_problem
+from tq.urls import ESCAPING_HINT, url_problem
 
 ADDRESSES_MAX = 100
 TEXT_CHARS_MAX = 4096

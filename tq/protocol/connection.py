@@ -18,6 +18,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import cast
 
+from tq import limits
 from tq.errors import (
     BadRequest,
     BrokerUnavailable,
@@ -27,7 +28,8 @@ from tq.errors import (
     TqError,
     Unsupported,
 )
-from tq.protocol import decoder, limits, strangers
+from tq.messages import REPLY_OF, Done, Ping, Push, Reply, Request
+from tq.protocol import decoder, sniffing
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
     CloseReceived,
@@ -41,12 +43,11 @@ from tq.protocol.events import (
     Welcomed,
 )
 from tq.protocol.fields import FieldError
-from tq.protocol.frame_types import KNOWN_TYPES, PUSH_OF_TYPE, REQUEST_OF_TYPE, FrameType
 from tq.protocol.frames import LENGTH_BYTES, FrameReader
+from tq.protocol.operations import KNOWN_TYPES, PUSH_OF_TYPE, REQUEST_OF_TYPE, FrameType
 from tq.protocol.split import payloads_exceed, split_push, split_reply
 from tq.protocol.validate import validation_error
 from tq.task import PAYLOAD_BYTES_MAX
-from tq.verbs import REPLY_OF, Done, Ping, Push, Reply, Request
 
 
 class Role(Enum):
@@ -251,11 +252,11 @@ class Connection:
     def _lose_track(self, error: ProtocolError, events: list[Event]) -> None:
         """The bytes are no frames. Before the hello that is mostly somebody at the wrong door: tell them."""
         first = self._reader.bad_prefix
-        if self._at_broker and self._phase == _NEW and (found := strangers.detect_client(first)):
+        if self._at_broker and self._phase == _NEW and (found := sniffing.detect_client(first)):
             self._queue(found.response)
             self._phase = _CLOSED
             events.append(Failed(ProtocolError(found.text)))
-        elif not self._at_broker and self._phase == _GREETED and (text := strangers.detect_server(first)):
+        elif not self._at_broker and self._phase == _GREETED and (text := sniffing.detect_server(first)):
             self._phase = _CLOSED
             events.append(Failed(ProtocolError(text)))
         else:

@@ -11,6 +11,7 @@ from typing import NamedTuple, NoReturn, cast
 
 import msgpack
 
+from tq import limits
 from tq.errors import (
     BY_CODE,
     BadRequest,
@@ -19,12 +20,11 @@ from tq.errors import (
     OutcomeUnknown,
     TqError,
 )
-from tq.protocol import limits
-from tq.protocol.answers import REPLIES
+from tq.messages import Reply
 from tq.protocol.events import HelloReceived, Welcomed
 from tq.protocol.fields import FieldError, Int, Line, Text, describe_value
 from tq.protocol.records import Record
-from tq.verbs import Reply
+from tq.protocol.schemas import REPLIES
 
 
 class _ErrorFields(NamedTuple):

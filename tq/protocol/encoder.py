@@ -7,25 +7,25 @@ from typing import Any
 
 import msgpack
 
-from tq import verbs
+from tq import messages
 from tq.errors import BadRequest, TqError
-from tq.protocol.answers import DELIVERY, VIEW
+from tq.messages import Push, Reply, Request
 from tq.protocol.events import HelloReceived, Welcomed
-from tq.protocol.frame_types import TYPE_OF, FrameType
 from tq.protocol.frames import frame
+from tq.protocol.operations import TYPE_OF, FrameType
 from tq.protocol.records import Record
-from tq.protocol.requests import SETTLE_ITEM, TASK
+from tq.protocol.request_schemas import SETTLE_ITEM, TASK
+from tq.protocol.schemas import DELIVERY, VIEW
 from tq.task import TaskView
-from tq.verbs import Push, Reply, Request
 
 _ROWS_OF: dict[type[Any], Record] = {
-    verbs.Submit: TASK,
-    verbs.Settle: SETTLE_ITEM,
-    verbs.Deliver: DELIVERY,
-    verbs.Claimed: DELIVERY,
-    verbs.TaskEnded: VIEW,
-    verbs.TaskPage: VIEW,
-    verbs.Watching: VIEW,
+    messages.Submit: TASK,
+    messages.Settle: SETTLE_ITEM,
+    messages.Deliver: DELIVERY,
+    messages.Claimed: DELIVERY,
+    messages.TaskEnded: VIEW,
+    messages.TaskPage: VIEW,
+    messages.Watching: VIEW,
 }
 """Classes whose first field is a list of rows with many defaults."""
 

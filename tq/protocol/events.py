@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple, TypeAlias
 
 from tq.errors import TqError
-from tq.verbs import Push, Reply, Request
+from tq.messages import Push, Reply, Request
 
 
 class HelloReceived(NamedTuple):

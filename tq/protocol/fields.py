@@ -18,7 +18,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.ids import ID_BYTES
-from tq.protocol.limits import INT_MAX, METADATA_ITEMS_MAX
+from tq.limits import INT_MAX, METADATA_ITEMS_MAX
 from tq.task import METADATA_BYTES_MAX
 
 _NOT_IN_LINES = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")

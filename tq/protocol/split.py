@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any
 
-from tq.verbs import Abort, Claimed, Deliver, Push, Reply, TaskEnded, Watching
+from tq.messages import Abort, Claimed, Deliver, Push, Reply, TaskEnded, Watching
 
 _LONG_FIELD = {
     Deliver: attrgetter("payload"),

@@ -11,10 +11,10 @@ from itertools import islice
 from typing import TypeVar, cast
 
 from tq.errors import BadRequest, TqError
+from tq.messages import Request
 from tq.protocol.fields import Compound, Field, FieldError
-from tq.protocol.requests import REQUESTS, TASKS
+from tq.protocol.request_schemas import REQUESTS, TASKS
 from tq.task import TaskSpec
-from tq.verbs import Request
 
 ERRORS_SHOWN_MAX = 50
 """A request with more wrong fields than this is told the first ones."""

@@ -37,8 +37,8 @@ def tq_broker() -> Iterator[MemoryBroker]:
 @pytest.fixture
 def tq_app(tq_broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[AppUnderTest]:
     """Every App talks to a broker in memory while the test runs, whatever address it was made with."""
+    from tq.app.app import App
     from tq.testing.app_under_test import AppUnderTest
-    from tq.worker.app import App
 
     under_test = AppUnderTest(tq_broker)
     monkeypatch.setattr(App, "client", property(under_test.client_of))

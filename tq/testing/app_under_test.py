@@ -11,22 +11,22 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from tq import ids
+from tq.app.app import App
+from tq.app.context import TaskContext
+from tq.app.definition import Definition
+from tq.app.serialization import unpack_arguments, unpack_result
+from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
 from tq.client.durations import Duration
 from tq.client.info import TaskInfo
-from tq.client.link import ClientConnection
 from tq.client.sync import Client
+from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
+from tq.messages import Claim, Claimed, Delivery, Deregister, Register, Settle, SettleItem
 from tq.testing.memory_broker import MemoryBroker
-from tq.verbs import Claim, Claimed, Delivery, Deregister, Register, Settle, SettleItem
 from tq.version import VERSION
-from tq.worker.app import App
-from tq.worker.arguments import unpack_arguments, unpack_result
-from tq.worker.context import TaskContext
-from tq.worker.definition import Definition
-from tq.worker.ending import AttemptResult
+from tq.worker.attempt import AttemptResult
 from tq.worker.invoke import invoke_async, invoke_sync
-from tq.worker.task_function import TaskFunction
 
 RUNS_MAX = 10_000
 """Tasks one `drain` runs before it says that there is no end to them."""

@@ -8,12 +8,12 @@ from collections.abc import Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from tq.broker.access import OpenAccess
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.tcp import TcpServer
+from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.permissions import OpenAccess
 from tq.broker.engine.backend import EngineSettings, NativeBackend
-from tq.broker.feed import Feed
-from tq.broker.observe import Observer
+from tq.broker.events import Feed
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
 from tq.broker.storage.disk import DiskThread

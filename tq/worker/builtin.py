@@ -15,7 +15,7 @@ import operator
 from collections.abc import Callable
 from typing import TypeAlias
 
-from tq.worker.app import App
+from tq.app.app import App
 
 Number: TypeAlias = int | float
 

@@ -13,13 +13,12 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from tq.app.context import TaskContext
+from tq.app.definition import Definition
 from tq.clock import Clock
-from tq.floods import LogThrottle
-from tq.logs import get_logger
-from tq.verbs import Abort, Delivery, SettleItem
-from tq.worker.context import TaskContext
-from tq.worker.definition import Definition
-from tq.worker.ending import (
+from tq.messages import Abort, Delivery, SettleItem
+from tq.telemetry.logs import LogThrottle, get_logger
+from tq.worker.attempt import (
     CANCELLED,
     CRASH,
     DONE,
@@ -29,11 +28,11 @@ from tq.worker.ending import (
     RELEASED,
     TIMEOUT,
     AttemptResult,
+    RunningAttempt,
 )
-from tq.worker.lanes.lane import ABANDON_AFTER_MS, Executor
-from tq.worker.run import RunningAttempt
-from tq.worker.settler import LeaseKey, ResultSender
-from tq.worker.upkeep import HeartbeatSender
+from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
+from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.result_sender import LeaseKey, ResultSender
 
 SWEEP_S = 0.1
 """How often time limits are looked at. One pass over the runs costs less than a timer for each of them."""

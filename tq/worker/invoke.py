@@ -8,15 +8,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from tq.spans import run_span
-from tq.worker.arguments import unpack_arguments
-from tq.worker.context import CURRENT, TaskContext
-from tq.worker.ending import AttemptResult, result_from_exception, result_from_value
-from tq.worker.middleware import wrap_async, wrap_sync
+from tq.app.context import CURRENT, TaskContext
+from tq.app.middleware import wrap_async, wrap_sync
+from tq.app.serialization import unpack_arguments
+from tq.telemetry.tracing import run_span
+from tq.worker.attempt import AttemptResult, result_from_exception, result_from_value
 
 if TYPE_CHECKING:
-    from tq.worker.app import App
-    from tq.worker.definition import Definition
+    from tq.app.app import App
+    from tq.app.definition import Definition
 
 T = TypeVar("T")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 import sys
 
+from tq.app.app import App
 from tq.errors import BadRequest
-from tq.worker.app import App
 
 DEFAULT_ATTRIBUTE = "app"
 

@@ -13,8 +13,8 @@ from tq.version import VERSION
 if TYPE_CHECKING:
     import asyncio
 
+    from tq.app.app import App
     from tq.config import WorkerConfig
-    from tq.worker.app import App
     from tq.worker.runtime import Worker
 
 BUILTIN_APP = "tq.worker.builtin:make_app"
@@ -50,7 +50,7 @@ last results), 77 the broker refuses this worker
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a worker until it is told to stop. Returns the exit code."""
     from tq.config import ConfigProblems, load_worker
-    from tq.logs import configure
+    from tq.telemetry.logs import configure
 
     flags = vars(_parser().parse_args(arguments))
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")
@@ -109,7 +109,7 @@ def _load_and_run(app_path: str, config: WorkerConfig, only_check: bool) -> int:
     import uvloop
 
     from tq.errors import TqError
-    from tq.logs import get_logger
+    from tq.telemetry.logs import get_logger
     from tq.worker.loading import load_app
     from tq.worker.runtime import EXIT_FAILED
 
@@ -131,10 +131,10 @@ def _load_and_run(app_path: str, config: WorkerConfig, only_check: bool) -> int:
 
 
 async def _check(app: App, config: WorkerConfig) -> int:
-    from tq.client.link import ClientConnection
+    from tq.client.transport.aio_connection import ClientConnection
     from tq.errors import TqError
-    from tq.logs import get_logger
-    from tq.verbs import Ping
+    from tq.messages import Ping
+    from tq.telemetry.logs import get_logger
     from tq.worker.settings import connect_options
 
     try:
@@ -165,7 +165,7 @@ async def _serve(app: App, app_path: str, config: WorkerConfig) -> int:
     import threading
 
     from tq.errors import TqError
-    from tq.logs import get_logger
+    from tq.telemetry.logs import get_logger
     from tq.worker.runtime import Worker
     from tq.worker.settings import connect_options, worker_options
 

@@ -17,28 +17,28 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tq import ids
-from tq.client.backlog import SendBufferProbe
+from tq.app.app import App
+from tq.app.definition import Definition, Kind
+from tq.client.transport.send_buffer import SendBufferProbe
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
-from tq.logs import get_logger
+from tq.messages import Abort, Delivery, Drain, Reply
 from tq.task import DEFAULT_QUEUE
-from tq.verbs import Abort, Delivery, Drain, Reply
+from tq.telemetry.logs import get_logger
 from tq.version import VERSION
-from tq.worker.app import App
+from tq.worker.attempt import DONE, RELEASED
+from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
 from tq.worker.consumer import ABANDONED_MAX, Consumer
 from tq.worker.counts import WorkerCounts
-from tq.worker.definition import Definition, Kind
-from tq.worker.ending import DONE, RELEASED
-from tq.worker.lanes.lane import Executor
-from tq.worker.lanes.loops import AsyncExecutor
-from tq.worker.lanes.processes import ProcessExecutor
-from tq.worker.lanes.threads import ThreadExecutor
-from tq.worker.settler import LeaseKey, Requester, ResultSender
-from tq.worker.upkeep import HeartbeatSender
-from tq.worker.uplink import BrokerConnection, ConnectOptions, WorkerIdentity
+from tq.worker.executors.base import Executor
+from tq.worker.executors.event_loop import AsyncExecutor
+from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.result_sender import LeaseKey, Requester, ResultSender
 
 if TYPE_CHECKING:
-    from tq.exposition import MetricsServer
+    from tq.telemetry.metrics_server import MetricsServer
 
 log = get_logger("worker")
 
@@ -226,7 +226,7 @@ class Worker:
     async def _keep_timetable(self) -> None:
         """Submit periodic tasks, each time over a connection of its own."""
         from tq.client.aio import AsyncClient  # most workers never submit
-        from tq.worker.timetable import PeriodicSubmitter
+        from tq.worker.periodic import PeriodicSubmitter
 
         addresses, api_key, tls = self._dialing
 
@@ -337,7 +337,7 @@ class Worker:
         if self._options.metrics_port is None:
             return
         # The library costs 100 ms of start: only for those who want metrics.
-        from tq.exposition import MetricsServer
+        from tq.telemetry.metrics_server import MetricsServer
         from tq.worker.metrics import WorkerMetrics
 
         self._metrics = MetricsServer(WorkerMetrics(lambda: self.counts, self._consumer).registry)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import ssl
 from typing import cast
 
+from tq.app.app import App
+from tq.app.definition import Kind
 from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
 from tq.config import WorkerSection
-from tq.worker.app import App
-from tq.worker.definition import Kind
+from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import WorkerOptions
-from tq.worker.uplink import ConnectOptions
 
 
 def worker_options(section: WorkerSection, app_path: str) -> WorkerOptions:

@@ -12,9 +12,9 @@ import pytest
 from tests.sim.ablations.lone_log import LoneLog
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
-from tq.broker.replication import tail
-from tq.broker.replication.journal import FAMILIES, Journal
-from tq.broker.replication.records import EntryId, entry_key
+from tq.broker.replication.journal import cache
+from tq.broker.replication.journal.records import EntryId, entry_key
+from tq.broker.replication.journal.rocks import FAMILIES, Journal
 from tq.broker.rocksdb.files import wal_files
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged
 
@@ -102,7 +102,7 @@ def changes_of_one_step_are_one_batch() -> None:
 
 def journal_holds_no_more_than_its_tail_in_memory() -> None:
     journal = journal_on(empty_database())
-    for _ in range(tail.TAIL_ENTRIES_MAX + 10):
+    for _ in range(cache.TAIL_ENTRIES_MAX + 10):
         journal.append(1, b"x")
     journal.sync()
     journal.append(1, b"y")
@@ -112,14 +112,14 @@ def journal_holds_no_more_than_its_tail_in_memory() -> None:
 
 
 def trimming_leaves_what_a_follower_may_still_need() -> None:
-    marks = tail.TrimMarks()
-    for index in range(1, 3 * tail.TRAILING_ENTRIES):
+    marks = cache.TrimMarks()
+    for index in range(1, 3 * cache.TRAILING_ENTRIES):
         marks.note(EntryId(index, 1, 0), 10)
 
-    chosen = marks.take(3 * tail.TRAILING_ENTRIES)
+    chosen = marks.take(3 * cache.TRAILING_ENTRIES)
 
     assert chosen is not None
-    assert chosen.index < 2 * tail.TRAILING_ENTRIES
+    assert chosen.index < 2 * cache.TRAILING_ENTRIES
 
 
 def start_returns_when_a_node_alone_leads() -> None:

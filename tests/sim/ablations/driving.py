@@ -10,16 +10,15 @@ from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds,
 from tests.sim.ablations.messages import BUSY
 from tests.sim.broker import Broker
 from tests.sim.reproductions import test_tq_durability, test_tq_elections, test_tq_replication
-from tq.broker.replication import library
-from tq.broker.replication.core import RaftCore
-from tq.broker.replication.leading import LeaderRequests
-from tq.broker.replication.membership import Membership
-from tq.broker.replication.overrides import SyncObjAdapter, SyncObjOverrides
-from tq.broker.replication.proposals import PendingProposals
-from tq.broker.replication.raft import RaftLog
-from tq.broker.replication.reads import PendingReads
-from tq.broker.replication.replica import Replica
-from tq.broker.replication.sending import Replicator
+from tq.broker.replication.cluster.raft_log import RaftLog
+from tq.broker.replication.raft import pysyncobj_adapter
+from tq.broker.replication.raft.core import RaftCore
+from tq.broker.replication.raft.leader import LeaderRequests, PendingProposals
+from tq.broker.replication.raft.membership import Membership
+from tq.broker.replication.raft.pysyncobj_adapter import SyncObjAdapter, SyncObjOverrides
+from tq.broker.replication.raft.read_index import PendingReads
+from tq.broker.replication.raft.replica import Replica
+from tq.broker.replication.raft.replicator import Replicator
 from tq.errors import BrokerUnavailable
 
 
@@ -245,19 +244,25 @@ DRIVING = (
     Ablation(
         "O8",
         "a node has its own clock and chance",
-        (edited(library, "load_library", ('"monotonicTime": clock,', '"monotonicTime": lambda: 0.0,')),),
+        (
+            edited(
+                pysyncobj_adapter,
+                "load_library",
+                ('"monotonicTime": clock,', '"monotonicTime": lambda: 0.0,'),
+            ),
+        ),
         Scene(test_library.test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone),
     ),
     Ablation(
         "O1 Z3",
         "pickle, dumps and forks are closed",
-        (Change(library, "_refuse", _nothing),),
+        (Change(pysyncobj_adapter, "_refuse", _nothing),),
         Scene(test_library.test_pickle_is_closed),
     ),
     Ablation(
         "O",
         "only the audited library runs",
-        (edited(library, "_code", ("if found != expected:", "if False:")),),
+        (edited(pysyncobj_adapter, "_code", ("if found != expected:", "if False:")),),
         Scene(test_library.test_changed_source_is_refused),
     ),
     Ablation(

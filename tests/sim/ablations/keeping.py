@@ -12,17 +12,17 @@ from tests.sim.ablations import disk_scenes, scenes
 from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds, edited
 from tests.sim.hardened import HardNode
 from tests.sim.reproductions import test_tq_durability, test_tq_replication
-from tq.broker.replication import journal, records, snapshot, tail
-from tq.broker.replication.journal import Journal
-from tq.broker.replication.log_view import LogView
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.outbox import Outbox
-from tq.broker.replication.overrides import SyncObjOverrides
-from tq.broker.replication.raft import RaftLog
-from tq.broker.replication.replica import Replica
-from tq.broker.replication.sending import Replicator
-from tq.broker.replication.transfers import SnapshotSender
-from tq.broker.rocksdb import inspection, opening, wal
+from tq.broker.replication.cluster import snapshots
+from tq.broker.replication.cluster.raft_log import RaftLog
+from tq.broker.replication.journal import cache, records, rocks
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.raft.outbox import Outbox
+from tq.broker.replication.raft.pysyncobj_adapter import LogView, SyncObjOverrides
+from tq.broker.replication.raft.replica import Replica
+from tq.broker.replication.raft.replicator import Replicator
+from tq.broker.replication.raft.snapshot_transfer import SnapshotSender
+from tq.broker.rocksdb import integrity, opening, wal_reader
 from tq.broker.rocksdb.options import database_options
 
 
@@ -88,7 +88,7 @@ KEEPING = (
         "trimming leaves a window",
         (
             edited(
-                tail.TrimMarks,
+                cache.TrimMarks,
                 "take",
                 ("leaves_entries < TRAILING_ENTRIES and leaves_bytes < TRAILING_BYTES", "False"),
             ),
@@ -112,7 +112,7 @@ KEEPING = (
         "a hole is damage",
         (
             edited(
-                journal,
+                rocks,
                 "verified_entries",
                 ("if key != entry_key(last.index + 1):\n            raise", "if False:\n            raise"),
             ),
@@ -156,16 +156,16 @@ KEEPING = (
         "a changed byte of the newest log is not taken for its end",
         (
             Change(opening, "database_options", _with_default_recovery),
-            edited(wal, "check_wals", ("if sequence != expected and", "if False and")),
-            Change(inspection, "_compare", _accept),
-            Change(journal, "check_sync_point", _accept),
+            edited(wal_reader, "check_wals", ("if sequence != expected and", "if False and")),
+            Change(integrity, "_compare", _accept),
+            Change(rocks, "check_sync_point", _accept),
         ),
         Scene(disk_scenes.bit_flipped_in_the_newest_log_is_refused),
     ),
     Ablation(
         "J8",
         "the witness knows how far the log was synced",
-        (Change(journal, "check_sync_point", _accept),),
+        (Change(rocks, "check_sync_point", _accept),),
         Scene(disk_scenes.log_that_ends_sooner_than_it_was_synced_is_damage),
     ),
     Ablation(
@@ -188,7 +188,7 @@ KEEPING = (
         "the log is not held in memory",
         (
             edited(
-                tail.EntryCache,
+                cache.EntryCache,
                 "add",
                 ("while len(held) > TAIL_ENTRIES_MAX or self._bytes > TAIL_BYTES_MAX:", "while False:"),
             ),
@@ -243,11 +243,11 @@ KEEPING = (
         (
             edited(records, "unpack_entry", ("if zlib.crc32(", "if crc != crc and zlib.crc32(")),
             edited(
-                journal,
+                rocks,
                 "verified_entries",
                 ("if key != entry_key(last.index + 1):\n            raise", "if False:\n            raise"),
             ),
-            Change(journal, "check_sync_point", _accept),
+            Change(rocks, "check_sync_point", _accept),
         ),
         Seeds("J4 damage not noticed", ("lose_end", "flip_bit"), (2,)),
     ),
@@ -262,7 +262,7 @@ KEEPING = (
         "a snapshot is verified before anything is touched",
         (
             edited(
-                snapshot,
+                snapshots,
                 "_unpack",
                 ("if digest.digest() != info.digest or stream.stat().st_size != info.size:", "if False:"),
             ),
@@ -272,7 +272,7 @@ KEEPING = (
     Ablation(
         "Z2",
         "an installation that was begun is finished",
-        (edited(snapshot, "_unpack", ('write_durably(root / "install.json", _pack_info(info))', "pass")),),
+        (edited(snapshots, "_unpack", ('write_durably(root / "install.json", _pack_info(info))', "pass")),),
         Scene(
             test_store_snapshots.test_crash_within_the_swap_is_finished_by_the_next_start,
             {"crash": "before the swap"},
@@ -283,7 +283,7 @@ KEEPING = (
         "the note of an installation has a checksum",
         (
             edited(
-                snapshot,
+                snapshots,
                 "_read_info",
                 ('if document["crc32"] != zlib.crc32(repr(fields).encode()):', "if False:"),
             ),

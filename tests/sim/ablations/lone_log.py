@@ -10,10 +10,10 @@ from tests.sim.disk import SimDisk, SimDiskThread
 from tests.sim.loop import SimLoop
 from tests.sim.reproductions.lone import TIMES, Copies
 from tests.sim.world import World
-from tq.broker.replication.journal import FAMILIES, Journal
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.messages import Message
-from tq.broker.replication.raft import NodeIdentity, RaftLog
+from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
+from tq.broker.replication.journal.rocks import FAMILIES, Journal
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import Message
 
 
 class LoneLog:

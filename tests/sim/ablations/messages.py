@@ -12,15 +12,15 @@ from tests.sim.ablations import scenes
 from tests.sim.ablations.ablation import Ablation, Change, Scene, Seeds, edited
 from tests.sim.reproductions import test_tq_elections, test_tq_replication
 from tests.sim.schedule import LEADER, Fault
-from tq.broker.replication import handshake
-from tq.broker.replication.core import RaftCore
-from tq.broker.replication.elections import Elections
-from tq.broker.replication.guard import MessageHandler
-from tq.broker.replication.leading import LeaderRequests
-from tq.broker.replication.peer_book import PeerDisks
-from tq.broker.replication.sending import Replicator
-from tq.broker.replication.transfers import SnapshotReceiver
-from tq.broker.replication.trust import VoterIdentities
+from tq.broker.replication.cluster.peer_disks import PeerDisks
+from tq.broker.replication.raft.core import RaftCore
+from tq.broker.replication.raft.elections import Elections
+from tq.broker.replication.raft.inbound import MessageHandler
+from tq.broker.replication.raft.leader import LeaderRequests
+from tq.broker.replication.raft.replicator import Replicator
+from tq.broker.replication.raft.snapshot_transfer import SnapshotReceiver
+from tq.broker.replication.raft.voter_identity import VoterIdentities
+from tq.broker.replication.transport import handshake
 
 _ON_APPEND = MessageHandler._on_append
 BUSY = {"latency": (0.0005, 0.03), "rate": 40.0, "nodes": 3}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.reproductions.lone import Lone, ack, append, chain, chunk
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.messages import (
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.raft.leader import PROPOSALS_MAX
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import (
     Ack,
     Append,
     LeaderHeartbeat,
@@ -18,7 +19,6 @@ from tq.broker.replication.messages import (
     Vote,
     VoteRequest,
 )
-from tq.broker.replication.proposals import PROPOSALS_MAX
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 
 ENTRIES = [(1, b"%d" % number) for number in range(10)]

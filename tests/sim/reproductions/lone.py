@@ -7,12 +7,20 @@ from hashlib import sha256
 from random import Random
 from typing import TypeVar
 
-from tq.broker.replication.core import RaftCore
-from tq.broker.replication.membership import Configuration
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.messages import Ack, Append, Message, PreVote, PreVoteRequest, SnapshotChunk, Vote
-from tq.broker.replication.ports import RaftTimeouts, SnapshotInfo
-from tq.broker.replication.records import LOG_START, EntryId, pack_entry
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.journal.records import LOG_START, EntryId, pack_entry
+from tq.broker.replication.raft.core import RaftCore
+from tq.broker.replication.raft.interfaces import RaftTimeouts, SnapshotInfo
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import (
+    Ack,
+    Append,
+    Message,
+    PreVote,
+    PreVoteRequest,
+    SnapshotChunk,
+    Vote,
+)
 from tq.errors import TqError
 
 TIMES = RaftTimeouts()

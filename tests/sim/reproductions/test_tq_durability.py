@@ -9,10 +9,10 @@ import pytest
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
 from tests.sim.reproductions.lone import Lone, append, chain, chunk
-from tq.broker.replication.journal import FAMILIES, Journal
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.messages import unpack_message
-from tq.broker.replication.records import EntryId, entry_key
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.journal.records import EntryId, entry_key
+from tq.broker.replication.journal.rocks import FAMILIES, Journal
+from tq.broker.replication.raft.messages import unpack_message
 from tq.errors import OutcomeUnknown, ProtocolError, StoreDamaged
 
 ENTRIES = [(1, b"%d" % number) for number in range(10)]

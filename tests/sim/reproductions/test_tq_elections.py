@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.sim.reproductions.lone import Lone, append, chain
-from tq.broker.replication.membership import Configuration, pack_configuration
-from tq.broker.replication.memory_journal import MemoryJournal
-from tq.broker.replication.messages import Ack, TermNotice, VoteRequest
+from tq.broker.replication.journal.memory import MemoryJournal
+from tq.broker.replication.raft.membership import Configuration, pack_configuration
+from tq.broker.replication.raft.messages import Ack, TermNotice, VoteRequest
 from tq.errors import BrokerUnavailable, TqError
 
 

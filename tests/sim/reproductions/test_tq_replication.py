@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.sim.reproductions.lone import Lone, ack, append, chain, chunk
-from tq.broker.replication.messages import APPEND_BYTES_MAX, Ack, Append, LeaderHeartbeat, SnapshotAck
-from tq.broker.replication.records import EntryId
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.raft.messages import APPEND_BYTES_MAX, Ack, Append, LeaderHeartbeat, SnapshotAck
 from tq.errors import OutcomeUnknown
 
 ENTRIES = [(1, b"%d" % number) for number in range(10)]

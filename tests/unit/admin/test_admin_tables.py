@@ -7,11 +7,11 @@ import io
 import pytest
 from rich.console import Console
 
-from tq.admin import tables
-from tq.admin.layout import Grid, Styled, TextBlock, View
-from tq.admin.paint import render
+from tq.admin.output import tables
+from tq.admin.output.model import Grid, Styled, TextBlock, View
+from tq.admin.output.rich_renderer import render
+from tq.messages import BackedUp, Cluster, Health, Member, QueueStats, Stats, TaskPage, Workers, WorkerView
 from tq.task import LIVE_STATES, STATUS_OF_STATE, Attempt, Cause, TaskView
-from tq.verbs import BackedUp, Cluster, Health, Member, QueueStats, Stats, TaskPage, Workers, WorkerView
 
 NOW_MS = 1_700_000_192_000
 TASK_ID = bytes(range(16))

@@ -11,9 +11,10 @@ import typer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.admin import values, words
+from tq.admin import values
 from tq.admin.arguments import GLOBAL_SWITCHES, GLOBAL_VALUES, SWITCHES, hoist_global_options
 from tq.admin.main import COMMANDS, make_app
+from tq.admin.output import humanize
 from tq.task import PAYLOAD_BYTES_MAX
 
 
@@ -25,20 +26,20 @@ from tq.task import PAYLOAD_BYTES_MAX
     ],
 )  # fmt: skip
 def test_a_duration_is_its_two_largest_units(ms: int, text: str) -> None:
-    assert words.duration(ms) == text
+    assert humanize.duration(ms) == text
 
 
 def test_an_age_says_never_ago_or_ahead() -> None:
-    assert words.age(0, 100_000) == "-"
-    assert words.age(40_000, 100_000) == "1m"
-    assert words.age(100_000, 40_000) == "in 1m"
+    assert humanize.age(0, 100_000) == "-"
+    assert humanize.age(40_000, 100_000) == "1m"
+    assert humanize.age(100_000, 40_000) == "in 1m"
 
 
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KB"), (10 * 1024**2, "10.0 MB")]
 )
 def test_a_size_is_said_in_powers_of_1024(count: int, text: str) -> None:
-    assert words.size(count) == text
+    assert humanize.size(count) == text
 
 
 @pytest.mark.parametrize(
@@ -49,29 +50,29 @@ def test_a_size_is_said_in_powers_of_1024(count: int, text: str) -> None:
     ],
 )  # fmt: skip
 def test_a_payload_is_shown_as_json_text_or_hexadecimal(content: bytes, shown: str) -> None:
-    assert words.data(content) == shown
+    assert humanize.data(content) == shown
 
 
 def test_a_long_payload_is_cut_and_says_so() -> None:
-    shown = words.data("ü".encode() * words.BYTES_SHOWN_MAX)
-    assert shown.endswith(f"... {words.BYTES_SHOWN_MAX:,} bytes more")
+    shown = humanize.data("ü".encode() * humanize.BYTES_SHOWN_MAX)
+    assert shown.endswith(f"... {humanize.BYTES_SHOWN_MAX:,} bytes more")
 
 
 @given(st.binary(max_size=200))
 def test_no_payload_can_move_the_cursor(content: bytes) -> None:
-    assert all(letter.isprintable() or letter == "\n" for letter in words.data(content))
+    assert all(letter.isprintable() or letter == "\n" for letter in humanize.data(content))
 
 
 @given(st.text(max_size=100))
 def test_no_name_can_move_the_cursor_or_start_a_line(text: str) -> None:
-    assert words.escape_line(text).isprintable()
+    assert humanize.escape_line(text).isprintable()
 
 
 def test_a_bar_is_as_long_as_its_part_and_never_empty_for_something() -> None:
-    assert len(words.bar(10, 10)) == words.BAR_CELLS
-    assert len(words.bar(5, 10)) == words.BAR_CELLS // 2
-    assert words.bar(1, 1_000_000) == "▏"
-    assert words.bar(0, 10) == words.bar(0, 0) == ""
+    assert len(humanize.bar(10, 10)) == humanize.BAR_CELLS
+    assert len(humanize.bar(5, 10)) == humanize.BAR_CELLS // 2
+    assert humanize.bar(1, 1_000_000) == "▏"
+    assert humanize.bar(0, 10) == humanize.bar(0, 0) == ""
 
 
 @pytest.mark.parametrize(

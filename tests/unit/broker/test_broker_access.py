@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from tq.broker.access import PERMISSION_OF, OpenAccess, Permission, Principal, denial, principal
+from tq.broker.auth.permissions import PERMISSION_OF, OpenAccess, Permission, Principal, denial, principal
 from tq.errors import AuthenticationFailed
-from tq.verbs import Backup, Cancel, GetHealth, GetTask, Ping, Purge, Register, Request, Settle, Submit
+from tq.messages import Backup, Cancel, GetHealth, GetTask, Ping, Purge, Register, Request, Settle, Submit
 
 VERBS = set(get_args(Request))
 

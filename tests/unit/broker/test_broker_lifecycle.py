@@ -13,7 +13,6 @@ from io import StringIO
 import pytest
 import uvloop
 
-from tq import logs
 from tq.broker.lifecycle import (
     EXIT_CONFIGURATION,
     EXIT_DAMAGED,
@@ -27,6 +26,7 @@ from tq.broker.lifecycle import (
     opening,
 )
 from tq.errors import BrokerUnavailable, StoreDamaged, Unsupported
+from tq.telemetry import logs
 
 
 @pytest.mark.parametrize(

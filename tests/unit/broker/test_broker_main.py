@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tq.broker.auth.setup import is_open_to_all
 from tq.broker.main import main
-from tq.broker.security import is_open_to_all
 from tq.config import load_broker
 from tq.version import VERSION
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from io import StringIO
 
-from tq import logs
-from tq.broker.observe import DEPTH_CALM, DEPTH_WARNING, Observer
+from tq.broker.metrics.request_counters import DEPTH_CALM, DEPTH_WARNING, Observer
+from tq.telemetry import logs
 
 
 def test_a_deep_queue_is_warned_of_once_until_it_has_calmed_down() -> None:

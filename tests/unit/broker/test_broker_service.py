@@ -7,15 +7,15 @@ import asyncio
 import pytest
 
 from tests.doors.double import MemoryBackend
-from tq.broker.access import OpenAccess, Permission, principal
 from tq.broker.admission import Admission, Limits
+from tq.broker.auth.permissions import OpenAccess, Permission, principal
 from tq.broker.backend import Answer, Peer
-from tq.broker.observe import Observer
+from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Caller, Service, Silent
 from tq.errors import BrokerUnavailable, PermissionDenied, QueueFull, TaskNotFound, TqError
 from tq.ids import new_id
+from tq.messages import Cancel, Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
 from tq.task import TaskSpec
-from tq.verbs import Cancel, Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
 
 ROOT = Caller(Silent(), principal("root", [Permission.ADMIN]))
 

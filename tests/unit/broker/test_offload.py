@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from tests.doors.serving import WAIT_S, run
-from tq.broker.offload import Offload
+from tq.broker.parser_process import Offload
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.ids import from_text
 from tq.protocol.validate import check_tasks

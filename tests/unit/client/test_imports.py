@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tq.client.batches import SUBMIT_BYTES_MAX, chunk_imports
+from tq.client.chunking import SUBMIT_BYTES_MAX, chunk_imports
 from tq.ids import new_id
-from tq.protocol.limits import CHANGE_TASKS_MAX, FRAME_BYTES_MAX
+from tq.limits import CHANGE_TASKS_MAX, FRAME_BYTES_MAX
 from tq.protocol.validate import check_request
 from tq.task import COMPLETED, EndedTask
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq import verbs
+from tq import messages
 from tq.client.routing import (
     ADDRESSES_MAX,
     BACK_OFF_CAP_S,
@@ -170,26 +170,26 @@ def test_back_off_is_between_half_and_whole_of_a_capped_doubling(attempt: int, s
 
 
 def test_every_request_is_in_the_resend_table_with_a_reason() -> None:
-    assert set(RESEND) == set(get_args(verbs.Request))
+    assert set(RESEND) == set(get_args(messages.Request))
     assert all(resend.why for resend in RESEND.values())
 
 
 def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() -> None:
     assert {kind for kind, resend in RESEND.items() if not resend.safe} == {
-        verbs.Retry,
-        verbs.Purge,
-        verbs.Backup,
-        verbs.Claim,
-        verbs.CancelMany,
-        verbs.RetryMany,
-        verbs.ForgetMany,
-        verbs.RemoveNode,
-        verbs.TransferLeadership,
+        messages.Retry,
+        messages.Purge,
+        messages.Backup,
+        messages.Claim,
+        messages.CancelMany,
+        messages.RetryMany,
+        messages.ForgetMany,
+        messages.RemoveNode,
+        messages.TransferLeadership,
     }
 
 
 @pytest.mark.parametrize("kind", RESEND)
-def test_rejected_request_is_never_sent_again(kind: type[verbs.Request]) -> None:
+def test_rejected_request_is_never_sent_again(kind: type[messages.Request]) -> None:
     error = InvalidStatus("no")
     with pytest.raises(InvalidStatus) as caught:
         RetryState(kind).pause_s(error, Half())
@@ -197,14 +197,16 @@ def test_rejected_request_is_never_sent_again(kind: type[verbs.Request]) -> None
 
 
 @pytest.mark.parametrize("kind", RESEND)
-def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(kind: type[verbs.Request]) -> None:
+def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(
+    kind: type[messages.Request],
+) -> None:
     tries = RetryState(kind)
     assert 2.0 <= tries.pause_s(QueueFull("full", retry_after_ms=2000), Half()) <= 2.2
     assert 0 < tries.pause_s(BrokerUnavailable("gone"), Half()) < 1
 
 
 @pytest.mark.parametrize("kind", RESEND)
-def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[verbs.Request]) -> None:
+def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[messages.Request]) -> None:
     tries, error = RetryState(kind), OutcomeUnknown("lost")
     if RESEND[kind].safe:
         assert tries.pause_s(error, Half()) > 0
@@ -215,17 +217,17 @@ def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[verbs.
 
 
 def test_fresh_leader_hint_is_followed_at_once_and_a_second_one_after_a_pause() -> None:
-    tries = RetryState(verbs.Submit)
+    tries = RetryState(messages.Submit)
     assert tries.pause_s(NotLeader(leader="b:2"), Half()) == 0
     assert tries.pause_s(NotLeader(leader="a:1"), Half()) > 0
 
 
 def test_not_leader_without_a_hint_waits() -> None:
-    assert RetryState(verbs.Submit).pause_s(NotLeader(), Half()) > 0
+    assert RetryState(messages.Submit).pause_s(NotLeader(), Half()) > 0
 
 
 def test_leader_is_looked_for_several_times_a_second_while_one_is_elected_and_less_often_later() -> None:
-    tries = RetryState(verbs.Submit)
+    tries = RetryState(messages.Submit)
     pauses = [tries.pause_s(NotLeader(), Half()) for _ in range(40)]
     soon = [pause for place, pause in enumerate(pauses) if sum(pauses[:place]) < 2.4]
     assert max(soon) <= 0.2
@@ -238,7 +240,7 @@ def test_leader_is_looked_for_several_times_a_second_while_one_is_elected_and_le
     )
 )
 def test_change_that_may_have_happened_once_is_never_called_undone(kinds: list[type[TqError]]) -> None:
-    tries = RetryState(verbs.Submit)
+    tries = RetryState(messages.Submit)
     for kind in kinds:
         tries.pause_s(kind("x"), Half())
     gave_up = tries.timeout_error(BrokerUnavailable("nobody there"))
@@ -246,13 +248,15 @@ def test_change_that_may_have_happened_once_is_never_called_undone(kinds: list[t
 
 
 def test_read_that_was_not_answered_is_unavailable_because_it_changes_nothing() -> None:
-    tries = RetryState(verbs.GetStats)
+    tries = RetryState(messages.GetStats)
     tries.pause_s(OutcomeUnknown("lost"), Half())
     assert tries.timeout_error().outcome is Outcome.UNAVAILABLE
 
 
-@pytest.mark.parametrize("kind", [verbs.Cancel, verbs.Submit])
-def test_rejection_after_an_unanswered_change_leaves_its_outcome_unknown(kind: type[verbs.Request]) -> None:
+@pytest.mark.parametrize("kind", [messages.Cancel, messages.Submit])
+def test_rejection_after_an_unanswered_change_leaves_its_outcome_unknown(
+    kind: type[messages.Request],
+) -> None:
     tries = RetryState(kind)
     tries.pause_s(OutcomeUnknown("lost"), Half())
 

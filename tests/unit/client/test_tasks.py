@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq import ids
-from tq.client.batches import (
+from tq.client.chunking import (
     SUBMIT_BYTES_MAX,
     chunk_submits,
     packed_bytes_max,
@@ -19,12 +19,13 @@ from tq.client.batches import (
     submitted_ids,
     to_specs,
 )
-from tq.client.gathering import SubmitBatcher
 from tq.client.info import TaskInfo
 from tq.client.task import Task
+from tq.client.transport.inflight import SubmitBatcher
 from tq.errors import BadRequest, OutcomeUnknown, PayloadTooLarge, QueueFull, TaskFailed, TqError
+from tq.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX
+from tq.messages import Existing, Reply, Submit, Submitted
 from tq.protocol.connection import Connection, Role
-from tq.protocol.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX
 from tq.retry import CUSTOM, RetryPolicy
 from tq.task import (
     COMPLETED,
@@ -37,7 +38,6 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
-from tq.verbs import Existing, Reply, Submit, Submitted
 
 ID = "0190a1b2-0000-7000-8000-000000000001"
 

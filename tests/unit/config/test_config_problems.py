@@ -9,9 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq.config import ConfigProblems, Problem, load_broker, load_worker
-from tq.config.document import ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, parse_document
 from tq.config.models import File
-from tq.config.walk import Walk
+from tq.config.parser import ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, Walk, parse_document
 
 HASH = "$2b$12$" + "a" * 53
 

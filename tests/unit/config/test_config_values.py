@@ -247,6 +247,6 @@ def test_every_setting_says_what_it_means() -> None:
 
 
 def test_the_permissions_are_those_the_broker_knows() -> None:
-    from tq.broker.access import Permission
+    from tq.broker.auth.permissions import Permission
 
     assert {permission.value for permission in Permission} == set(PERMISSIONS)

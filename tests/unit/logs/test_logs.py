@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tq import logs
 from tq.clock import ManualClock
+from tq.telemetry import logs
 
 
 @pytest.fixture(autouse=True)
@@ -274,5 +274,5 @@ def test_a_reader_that_goes_away_does_not_kill_the_process(tmp_path: Path) -> No
 
 
 def test_importing_logs_does_not_import_structlog() -> None:
-    code = "import sys, tq.logs; sys.exit('structlog' in sys.modules)"
+    code = "import sys, tq.telemetry.logs; sys.exit('structlog' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=90, check=False).returncode == 0

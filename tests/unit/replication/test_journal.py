@@ -13,11 +13,11 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from tq.broker.replication import journal as journal_module
-from tq.broker.replication import tail
-from tq.broker.replication.journal import ENTRIES, FAMILIES, STATE, STATE_KEY, Journal
-from tq.broker.replication.ports import LogSlice
-from tq.broker.replication.records import LOG_START, Entry, EntryId, entry_key, pack_entry
+from tq.broker.replication.journal import cache
+from tq.broker.replication.journal import rocks as journal_module
+from tq.broker.replication.journal.records import LOG_START, Entry, EntryId, entry_key, pack_entry
+from tq.broker.replication.journal.rocks import ENTRIES, FAMILIES, STATE, STATE_KEY, Journal
+from tq.broker.replication.raft.interfaces import LogSlice
 from tq.broker.rocksdb.database import Database
 from tq.errors import StoreDamaged
 
@@ -91,19 +91,19 @@ def test_stored_commit_index_is_never_above_the_last_entry(tmp_path: Path) -> No
 
 def test_unsynced_entries_can_be_read(tmp_path: Path) -> None:
     with opened(tmp_path / "j", create=True) as journal:
-        for number in range(tail.TAIL_ENTRIES_MAX + 500):
+        for number in range(cache.TAIL_ENTRIES_MAX + 500):
             journal.append(1, b"%d" % number)
         assert journal.entry(1) == Entry(1, 1, b"0")
 
 
 def test_entries_beyond_the_tail_are_looked_up(tmp_path: Path) -> None:
     with opened(tmp_path / "j", create=True) as journal:
-        for number in range(1, tail.TAIL_ENTRIES_MAX + 500):
+        for number in range(1, cache.TAIL_ENTRIES_MAX + 500):
             journal.append(1, b"%d" % number)
             if number % 100 == 0:
                 journal.sync()
         journal.sync()
-        assert len(journal._tail._held) <= tail.TAIL_ENTRIES_MAX
+        assert len(journal._tail._held) <= cache.TAIL_ENTRIES_MAX
         assert [journal.entry(n).data for n in (1, 300, 1000)] == [b"1", b"300", b"1000"]
 
 
@@ -143,12 +143,12 @@ def test_read_gives_consecutive_entries_within_both_bounds(tmp_path: Path) -> No
 
 @pytest.fixture
 def small_windows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tail, "TRAILING_ENTRIES", 20)
-    monkeypatch.setattr(tail, "TRAILING_BYTES", 10_000)
-    monkeypatch.setattr(tail, "TRIM_ENTRIES_MIN", 10)
-    monkeypatch.setattr(tail, "TRIM_BYTES_MIN", 5_000)
-    monkeypatch.setattr(tail, "MARK_ENTRIES", 5)
-    monkeypatch.setattr(tail, "MARK_BYTES", 2_000)
+    monkeypatch.setattr(cache, "TRAILING_ENTRIES", 20)
+    monkeypatch.setattr(cache, "TRAILING_BYTES", 10_000)
+    monkeypatch.setattr(cache, "TRIM_ENTRIES_MIN", 10)
+    monkeypatch.setattr(cache, "TRIM_BYTES_MIN", 5_000)
+    monkeypatch.setattr(cache, "MARK_ENTRIES", 5)
+    monkeypatch.setattr(cache, "MARK_BYTES", 2_000)
 
 
 @pytest.mark.usefixtures("small_windows")
@@ -368,7 +368,7 @@ def test_older_term_and_vote_than_were_synced_are_damage(tmp_path: Path) -> None
 def test_disk_use_stays_bounded_while_entries_come_and_go(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tail, "TRAILING_BYTES", 4 * 1024**2)
+    monkeypatch.setattr(cache, "TRAILING_BYTES", 4 * 1024**2)
     data = bytes(range(256)) * 1024
     with opened(tmp_path / "j", create=True) as journal:
         for number in range(1, 801):

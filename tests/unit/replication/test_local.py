@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tq.broker.replication.journal import Journal
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from tq.broker.replication.membership import Configuration, MemberSpec
-from tq.broker.replication.plight import diagnose_no_leader
+from tq.broker.replication.cluster.diagnostics import diagnose_no_leader
+from tq.broker.replication.raft.membership import Configuration, MemberSpec
 
 THREE = Configuration.of({"n1": "", "n2": "", "n3": ""}, {})
 MISSING = "n2 cannot be reached, and 2 of the 3 nodes that vote must be up"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.replication.wall_clock import FRESH_MS, TOLERANCE_MS, ClusterClock
+from tq.broker.replication.cluster.clock import FRESH_MS, TOLERANCE_MS, ClusterClock
 from tq.clock import ManualClock
 
 YEAR_MS = 365 * 24 * 3600 * 1000

@@ -19,10 +19,9 @@ from rocksdict import Cache
 
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.files import manifest_number, manifest_path, wal_files
-from tq.broker.rocksdb.framing import records
-from tq.broker.rocksdb.inspection import check_integrity
+from tq.broker.rocksdb.integrity import check_integrity
 from tq.broker.rocksdb.options import Family
-from tq.broker.rocksdb.wal import check_wals
+from tq.broker.rocksdb.wal_reader import check_wals, records
 from tq.errors import StoreDamaged
 
 FAMILIES = (Family("rows", buffer_bytes=64 * 1024), Family("last", buffer_bytes=256 * 1024))

@@ -10,12 +10,11 @@ from random import Random
 
 import pytest
 
-from tq.broker.replication.journal import Journal
-from tq.broker.rocksdb.crc32c import crc32c
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.rocksdb.files import wal_files
-from tq.broker.rocksdb.framing import end_of_records
-from tq.broker.rocksdb.room import PREALLOCATED_BYTES
-from tq.broker.rocksdb.witness import FILE_NAME
+from tq.broker.rocksdb.preallocation import PREALLOCATED_BYTES
+from tq.broker.rocksdb.sync_marker import FILE_NAME
+from tq.broker.rocksdb.wal_reader import crc32c, end_of_records
 from tq.errors import StoreDamaged
 
 SEED = int(os.environ.get("TQ_TEST_SEED", "1"))

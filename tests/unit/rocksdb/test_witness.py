@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tq.broker.rocksdb.witness import FILE_NAME, NOTE_BYTES_MAX, SyncMarker, SyncPosition, read_sync_marker
+from tq.broker.rocksdb.sync_marker import (
+    FILE_NAME,
+    NOTE_BYTES_MAX,
+    SyncMarker,
+    SyncPosition,
+    read_sync_marker,
+)
 from tq.errors import StoreDamaged
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.broker.replication.journal import Journal
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.storage.data_dir import DataDir
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table

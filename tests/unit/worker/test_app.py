@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from tq.app.app import App
+from tq.app.definition import Kind
+from tq.app.options import Retry, SubmitOptions
 from tq.clock import ManualClock
 from tq.errors import BadRequest
 from tq.retry import CUSTOM, LINEAR, RetryPolicy
-from tq.worker.app import App
-from tq.worker.definition import Kind
 from tq.worker.loading import load_app
-from tq.worker.options import Retry, SubmitOptions
 
 APP = App(clock=ManualClock(1_000_000))
 
@@ -180,7 +180,7 @@ def test_dependencies_take_ids_and_handles() -> None:
 
 
 def test_every_option_of_the_keywords_is_one_of_submit_options() -> None:
-    from tq.worker.options import OPTION_NAMES, OptionChanges, TaskDefaults
+    from tq.app.options import OPTION_NAMES, OptionChanges, TaskDefaults
 
     assert OptionChanges.__annotations__.keys() == OPTION_NAMES
     assert TaskDefaults.__annotations__.keys() <= OPTION_NAMES

@@ -6,15 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tq.app.serialization import checked_result, pack_arguments, pack_result, unpack_arguments, unpack_result
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.task import PAYLOAD_BYTES_MAX
-from tq.worker.arguments import (
-    checked_result,
-    pack_arguments,
-    pack_result,
-    unpack_arguments,
-    unpack_result,
-)
 
 SCALARS = (
     st.none()

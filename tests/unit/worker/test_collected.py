@@ -6,7 +6,7 @@ import ast
 import asyncio
 import gc
 
-from tq.worker.ending import ERROR, AttemptResult, result_from_exception
+from tq.worker.attempt import ERROR, AttemptResult, result_from_exception
 
 
 def test_ending_of_a_collected_handler_does_not_break_the_parser_that_it_interrupts() -> None:

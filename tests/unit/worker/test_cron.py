@@ -7,9 +7,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from tq.app.app import App
+from tq.app.cron import Cron
 from tq.errors import BadRequest
-from tq.worker.app import App
-from tq.worker.cron import Cron
 
 PARIS = "Europe/Paris"
 

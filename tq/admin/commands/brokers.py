@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import documents
-from tq.admin import tables
-from tq.admin.layout import KeyValues
-from tq.admin.screen import Result, run_query, show
+from tq import json_views
+from tq.admin.output import tables
+from tq.admin.output.model import KeyValues
+from tq.admin.output.printer import Result, run_query, show
 from tq.admin.session import EXIT_REFUSED, call, connected_for_write, options_of
 from tq.clock import SystemClock
-from tq.verbs import AddNode, Cluster, Health, RemoveNode, Stats, TransferLeadership, Workers
+from tq.messages import AddNode, Cluster, Health, RemoveNode, Stats, TransferLeadership, Workers
 
 if TYPE_CHECKING:
     from tq.client.sync import Client
@@ -130,15 +130,15 @@ def _queue(queue: str, *, is_paused: bool) -> Result:
 
 
 def _workers(reply: Workers) -> Result:
-    return Result(documents.of_workers(reply), tables.of_workers(reply, SystemClock().now_ms()))
+    return Result(json_views.of_workers(reply), tables.of_workers(reply, SystemClock().now_ms()))
 
 
 def _stats(reply: Stats) -> Result:
-    return Result(documents.of_stats(reply), tables.of_stats(reply))
+    return Result(json_views.of_stats(reply), tables.of_stats(reply))
 
 
 def _depths(reply: Stats) -> Result:
-    return Result(documents.of_depths(reply), tables.of_depths(reply))
+    return Result(json_views.of_depths(reply), tables.of_depths(reply))
 
 
 def _standing(client: Client) -> Result:
@@ -153,8 +153,8 @@ def _standing(client: Client) -> Result:
 
 
 def _cluster(reply: Cluster) -> Result:
-    return Result(documents.of_cluster(reply), tables.of_cluster(reply))
+    return Result(json_views.of_cluster(reply), tables.of_cluster(reply))
 
 
 def _health(reply: Health) -> Result:
-    return Result(documents.of_health(reply), tables.of_health(reply), is_healthy=reply.status == "healthy")
+    return Result(json_views.of_health(reply), tables.of_health(reply), is_healthy=reply.status == "healthy")

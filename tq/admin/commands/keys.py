@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from tq.admin.layout import TextBlock
-from tq.admin.screen import Result, show
+from tq.admin.output.model import TextBlock
+from tq.admin.output.printer import Result, show
 from tq.admin.session import options_of, reject_watch
 
 KEY_BYTES_MAX = 72

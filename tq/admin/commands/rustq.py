@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import ids, verbs
-from tq.admin import words
-from tq.admin.layout import KeyValues, TextBlock
-from tq.admin.progress import progress
-from tq.admin.screen import Result, show
+from tq import ids, messages
+from tq.admin.output import humanize
+from tq.admin.output.model import KeyValues, TextBlock
+from tq.admin.output.printer import Result, show
+from tq.admin.output.progress import progress
+from tq.admin.output.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.session import call, connected_for_write, failure, has_task, options_of, print_message
-from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.values import usage_errors
 from tq.clock import SystemClock
 from tq.errors import TqError
 
 if TYPE_CHECKING:
-    from tq.client.rustq.adoption import Adoption
     from tq.client.sync import Client
     from tq.client.task import Task
+    from tq.integrations.rustq.migration import Adoption
     from tq.task import EndedTask
 
 TYPES_SHOWN_MAX = 20
@@ -65,7 +65,7 @@ def adopt(
             asyncio.run(_run(adoption, may_share=force or dry_run))
         except (TqError, KeyboardInterrupt):
             if not dry_run:
-                moved = words.number(adoption.counts["moved"])
+                moved = humanize.number(adoption.counts["moved"])
                 print_message(f"tq-admin: {moved} jobs were moved before this; run it again")
             raise
     _show(context, adoption)
@@ -84,12 +84,12 @@ def _adoption(
         try:
             from asyncio import to_thread
 
-            from tq.client.rustq.adoption import Adoption
-            from tq.client.rustq.amqp import Link
+            from tq.integrations.rustq.migration import Adoption
+            from tq.integrations.rustq.rabbitmq.connection import Link
         except ImportError as error:
             raise failure(f"{error}; adopting needs `pip install 'tq[rustq]'`") from error
-        from tq.client.rustq.names import names_of
-        from tq.client.rustq.plugins import storage_of
+        from tq.integrations.rustq.names import names_of
+        from tq.integrations.rustq.plugins import storage_of
 
         async def submit(tasks: Sequence[Task]) -> int:
             return await to_thread(_known if is_dry else _submit, client, tasks)
@@ -130,16 +130,16 @@ async def _run(adoption: Adoption, *, may_share: bool) -> None:
 
 
 def _submit(client: Client, tasks: Sequence[Task]) -> int:
-    from tq.client.batches import chunk_submits
+    from tq.client.chunking import chunk_submits
 
     specs = [task.spec_with(ids.new_id()) for task in tasks]
-    return sum(len(call(client, request, verbs.Submitted).existing) for request in chunk_submits(specs))
+    return sum(len(call(client, request, messages.Submitted).existing) for request in chunk_submits(specs))
 
 
 def _import(client: Client, tasks: Sequence[EndedTask]) -> int:
-    from tq.client.batches import chunk_imports
+    from tq.client.chunking import chunk_imports
 
-    return sum(call(client, request, verbs.Changed).skipped for request in chunk_imports(tasks))
+    return sum(call(client, request, messages.Changed).skipped for request in chunk_imports(tasks))
 
 
 def _known(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
@@ -151,14 +151,14 @@ def _known(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
 
 
 def _show(context: typer.Context, adoption: Adoption) -> None:
-    from tq.client.rustq.adoption import COUNTS
+    from tq.integrations.rustq.migration import COUNTS
 
     counts = {count.name: adoption.counts[count.name] for count in COUNTS}
     refused = dict(islice(adoption.refused.items(), REFUSED_SHOWN_MAX))
     document = {
         "queue": adoption.names.main, "dry_run": adoption.is_dry, **counts, "refused_jobs": refused,
     }  # fmt: skip
-    facts = [(count.name, f"{words.number(counts[count.name]):>8}  {count.meaning}") for count in COUNTS]
+    facts = [(count.name, f"{humanize.number(counts[count.name]):>8}  {count.meaning}") for count in COUNTS]
     heading = TextBlock("nothing was changed; this is what would be done" if adoption.is_dry else "", "")
     parts = [KeyValues([("queue", adoption.names.main), *facts]), *refused_jobs(refused)]
     show(Result(document, [heading, *parts] if adoption.is_dry else parts), options_of(context))

@@ -1,6 +1,6 @@
 """stackduck adopt, stackduck check: take a StackDuck deployment over into a broker, and look for what is wrong in one.
 
-Only the broker's code reads StackDuck's stores, in a process of its own: `tq.broker.adapters.stackduck.inspection`.
+Only the broker's code reads StackDuck's stores, in a process of its own: `tq.broker.stackduck.backend.inspection`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from tq import ids, verbs
-from tq.admin import words
-from tq.admin.layout import KeyValues, Part, TextBlock
-from tq.admin.progress import progress
-from tq.admin.screen import Result, show
+from tq import ids, messages
+from tq.admin.output import humanize
+from tq.admin.output.model import KeyValues, Part, TextBlock
+from tq.admin.output.printer import Result, show
+from tq.admin.output.progress import progress
+from tq.admin.output.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.session import call, connected_for_write, failure, has_task, options_of, reject_watch
-from tq.admin.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.errors import BadRequest
 from tq.retry import EXPONENTIAL, RetryPolicy
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, EndedTask, TaskSpec
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tq.client.sync import Client
 
 Each = TypeVar("Each", TaskSpec, EndedTask)
-PROGRAM = (sys.executable, "-m", "tq.broker.adapters.stackduck.inspection")
+PROGRAM = (sys.executable, "-m", "tq.broker.stackduck.backend.inspection")
 BATCH_MAX = 200
 QUEUE = "stackduck"
 LEASE_MS = 1_800_000
@@ -84,7 +84,8 @@ def adopt(
             advance(len(batch))
     shown = {name: counts[name] for name in COUNT_DESCRIPTIONS}
     facts = [
-        (name, f"{words.number(shown[name]):>8}  {meaning}") for name, meaning in COUNT_DESCRIPTIONS.items()
+        (name, f"{humanize.number(shown[name]):>8}  {meaning}")
+        for name, meaning in COUNT_DESCRIPTIONS.items()
     ]
     parts: list[Part] = [KeyValues(facts)]
     if dry_run:
@@ -104,7 +105,7 @@ def check(context: typer.Context, redis_url: RedisUrl, database_url: DatabaseUrl
     findings: dict[str, list[str]] = document.get("findings", {})
     named = [f"{name.replace('_', ' ')}: {job_id}" for name, found in findings.items() for job_id in found]
     named += [f"unreadable: {text}" for text in document.get("unreadable", [])]
-    facts = [(name.replace("_", " "), words.number(number)) for name, number in counts.items()]
+    facts = [(name.replace("_", " "), humanize.number(number)) for name, number in counts.items()]
     shown = {**counts, "findings": findings, "unreadable_members": document.get("unreadable", [])}
     found = [TextBlock("\n".join(named), "findings")] if named else []
     show(Result(shown, [KeyValues(facts), *found]), options)
@@ -129,7 +130,7 @@ class Adopter:
         """Job id -> why no task can be it; REFUSED_SHOWN_MAX of them."""
 
     def adopt_batch(self, jobs: Sequence[dict[str, Any]]) -> None:
-        from tq.client.batches import chunk_imports, chunk_submits
+        from tq.client.chunking import chunk_imports, chunk_submits
 
         waiting = self._fitting([_waiting(job) for job in jobs if job["kind"] == WAITING])
         ended = self._fitting([_ended(job) for job in jobs if job["kind"] in STATE_OF_KIND])
@@ -145,11 +146,11 @@ class Adopter:
         for submit in chunk_submits(waiting):
             self._submit(submit)
         for request in chunk_imports(ended):
-            changed = call(self._client, request, verbs.Changed)
+            changed = call(self._client, request, messages.Changed)
             self._count(changed.done, changed.skipped)
 
     def _fitting(self, tasks: list[Each]) -> list[Each]:
-        from tq.client.fitting import validation_problem
+        from tq.client.chunking import validation_problem
 
         fitting = []
         for task in tasks:
@@ -165,11 +166,11 @@ class Adopter:
         if len(self.refused) < REFUSED_SHOWN_MAX:
             self.refused[job_id] = reason
 
-    def _submit(self, submit: verbs.Submit) -> None:
+    def _submit(self, submit: messages.Submit) -> None:
         """In halves, if the broker never takes so many at once; what it refuses a single one for, which could be a task,
         concerns them all and is raised."""
         try:
-            existing = len(call(self._client, submit, verbs.Submitted).existing)
+            existing = len(call(self._client, submit, messages.Submitted).existing)
         except BadRequest:
             half = len(submit.tasks) // 2
             if not half:

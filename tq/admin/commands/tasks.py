@@ -1,25 +1,53 @@
-"""status, list, cancel, retry: what becomes of tasks."""
+"""status, list, cancel, retry: what becomes of tasks.
+
+submit: one task from the command line.
+
+purge: forget tasks, after a look at how many and a question.
+"""
 
 from __future__ import annotations
 
-from typing import Annotated
+import sys
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import documents, ids, verbs
-from tq.admin import tables, values
-from tq.admin.layout import KeyValues
-from tq.admin.screen import Result, run_query, show
-from tq.admin.session import call, connected_for_write, options_of
+from tq import ids, json_views, messages
+from tq.admin import values
+from tq.admin.output import humanize, tables
+from tq.admin.output.model import KeyValues
+from tq.admin.output.printer import Result, run_query, show
+from tq.admin.output.progress import progress
+from tq.admin.session import (
+    EXIT_INTERRUPTED,
+    Options,
+    call,
+    connected_for_write,
+    failure,
+    options_of,
+    print_message,
+)
 from tq.clock import SystemClock
-from tq.task import RETRIES_MAX, TaskView
+from tq.errors import OutcomeUnknown, TqError
+from tq.task import (
+    COMPLETED,
+    DEFAULT_MAX_RETRIES,
+    DEFAULT_PRIORITY,
+    DEFAULT_QUEUE,
+    DEFAULT_TIMEOUT_MS,
+    RETRIES_MAX,
+    STATUS_OF_STATE,
+    TIMEOUT_MS_MAX,
+    TaskSpec,
+    TaskView,
+)
 
 TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id, a UUID.")]
 
 
 def status(context: typer.Context, task_id: TaskId) -> None:
     """Show one task: where it stands and why, its attempts, its payload and its result."""
-    request = verbs.GetTask(task_id, with_payload=True)
+    request = messages.GetTask(task_id, with_payload=True)
     run_query(options_of(context), lambda client: _task(call(client, request, TaskView)))
 
 
@@ -44,8 +72,8 @@ def list_tasks(
     ] = 0,
 ) -> None:
     """List tasks, newest first."""
-    request = verbs.ListTasks(status or 0, task_type, queue, limit, offset, cursor)
-    run_query(options_of(context), lambda client: _page(call(client, request, verbs.TaskPage)))
+    request = messages.ListTasks(status or 0, task_type, queue, limit, offset, cursor)
+    run_query(options_of(context), lambda client: _page(call(client, request, messages.TaskPage)))
 
 
 def cancel(
@@ -78,11 +106,11 @@ def retry(
 
 
 def _task(task: TaskView) -> Result:
-    return Result(documents.of_task(task), tables.of_task(task, SystemClock().now_ms()))
+    return Result(json_views.of_task(task), tables.of_task(task, SystemClock().now_ms()))
 
 
-def _page(page: verbs.TaskPage) -> Result:
-    return Result(documents.of_page(page), tables.of_page(page, SystemClock().now_ms()))
+def _page(page: messages.TaskPage) -> Result:
+    return Result(json_views.of_page(page), tables.of_page(page, SystemClock().now_ms()))
 
 
 def _changed(task_id: bytes, word: str) -> Result:
@@ -90,3 +118,193 @@ def _changed(task_id: bytes, word: str) -> Result:
     return Result(
         {"task_id": name, "status": word}, [KeyValues([("task", name), ("status", tables.status(word))])]
     )
+
+
+if TYPE_CHECKING:
+    from tq.client.sync import Client
+
+
+def submit(
+    context: typer.Context,
+    task_type: Annotated[
+        str, typer.Option("--type", "--task-type", metavar="T", help="What kind of task it is.")
+    ],
+    source: Annotated[str | None, typer.Argument(metavar="-", help="- reads the payload from stdin.")] = None,
+    payload: Annotated[str | None, typer.Option(metavar="TEXT", help="The payload as text.")] = None,
+    payload_file: Annotated[
+        str | None, typer.Option(metavar="F", help="A file with the payload; - is stdin.")
+    ] = None,
+    priority: Annotated[
+        int | None,
+        typer.Option(
+            metavar="P", parser=values.priority, help="0-255, higher first; or high, normal (150), low."
+        ),
+    ] = None,
+    queue: Annotated[str, typer.Option(metavar="Q", help="The queue to put it on.")] = DEFAULT_QUEUE,
+    schedule_at: Annotated[
+        str | None, typer.Option(metavar="T", help="Not before: an ISO 8601 time, or a delay such as +5m.")
+    ] = None,
+    timeout_seconds: Annotated[
+        float,
+        typer.Option(
+            metavar="N", min=0.001, max=TIMEOUT_MS_MAX / 1000, help="Longest run time of an attempt."
+        ),
+    ] = DEFAULT_TIMEOUT_MS / 1000,
+    max_retries: Annotated[
+        int, typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="It runs at most once more than that.")
+    ] = DEFAULT_MAX_RETRIES,
+    task_id: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="An id of your own; submitting it again is the same task."),
+    ] = None,
+    unique_key: Annotated[
+        str, typer.Option(metavar="KEY", help="While a task with this key lives, it is that task.")
+    ] = "",
+    depends_on: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ID", help="Only after this task has completed; may be repeated."),
+    ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for its end; exit code 1 unless it completed.")
+    ] = False,
+) -> None:
+    """Put a task on a queue and print its id once the broker has it on disk."""
+    from tq.client.task import task_spec
+
+    options = options_of(context)
+    start_at, delay = values.start(schedule_at) if schedule_at else (None, None)
+    content = values.payload(text=payload, file=payload_file, source=source)
+    with values.usage_errors():
+        spec = task_spec(
+            task_type,
+            content,
+            DEFAULT_PRIORITY if priority is None else priority,
+            task_id=ids.from_text(task_id) if task_id else ids.new_id(),
+            queue=queue,
+            schedule_at=start_at,
+            delay=delay,
+            timeout=timeout_seconds,
+            max_retries=max_retries,
+            retry=None,
+            dependencies=depends_on or (),
+            expires_at=None,
+            unique_key=unique_key,
+            unique_ttl=None,
+            metadata={},
+        )
+    with connected_for_write(options) as client:
+        task_id = _submit(client, spec, options, is_shown=not wait)
+        if wait:
+            _wait(client, task_id, options)
+
+
+def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool) -> str:
+    """Submit it and return its id, or that of the task that exists."""
+    name = ids.to_text(spec.task_id)
+    try:
+        submitted = call(client, messages.Submit((spec,)), messages.Submitted)
+    except (OutcomeUnknown, KeyboardInterrupt) as error:
+        # With its id a second try is safe; without it, it could become a second task.
+        text = error.text if isinstance(error, TqError) else "interrupted"
+        raise OutcomeUnknown(f"{text}; submit again with --task-id {name}, which is safe") from error
+    task_id, created_ms, state = spec.task_id, submitted.created_ms, submitted.states[0]
+    if submitted.existing:
+        task_id, created_ms = submitted.existing[0].task_id, submitted.existing[0].created_ms
+        name = ids.to_text(task_id)
+        print_message(f"tq-admin: task {name} exists already")
+    if is_shown:
+        facts = KeyValues([("task", name), ("status", tables.status(STATUS_OF_STATE[state]))])
+        try:
+            show(Result(json_views.of_submitted(task_id, state, created_ms), [facts]), options)
+        except typer.Exit:
+            print_message(
+                f"tq-admin: the task is {name}"
+            )  # stdout did not take it, and without its id it is lost
+            raise
+    return name
+
+
+def _wait(client: Client, task_id: str, options: Options) -> None:
+    print_message(f"tq-admin: waiting for task {task_id}")
+    try:
+        (task,) = client.wait_for_tasks([task_id])
+    except KeyboardInterrupt as error:
+        print_message(f"tq-admin: interrupted; task {task_id} goes on")
+        raise typer.Exit(EXIT_INTERRUPTED) from error
+    show(Result(json_views.of_task(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
+    if task.view.state != COMPLETED:
+        raise failure(f"task {task_id} is {task.status}")
+
+
+if TYPE_CHECKING:
+    from tq.client.sync import Client
+
+STEPS_MAX = 1_000_000
+"""Requests one purge may take; each forgets up to a thousand tasks."""
+
+
+def purge(
+    context: typer.Context,
+    status: Annotated[int, typer.Option(metavar="S", parser=values.status, help="Tasks of this status.")],
+    older_than: Annotated[
+        int,
+        typer.Option(
+            metavar="D", parser=values.duration_ms, help="Not changed for so long: 7d, 12h; 0 is all."
+        ),
+    ],
+    queue: Annotated[str, typer.Option(metavar="Q", help="Only of this queue.")] = "",
+    task_type: Annotated[
+        str, typer.Option("--task-type", "--type", metavar="T", help="Only of this type.")
+    ] = "",
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+) -> None:
+    """Forget tasks for good; those that wait are cancelled first. Counts them and asks before it does."""
+    options = options_of(context)
+    request = messages.Purge(status, older_than, queue, task_type)
+    with connected_for_write(options) as client:
+        count = call(client, messages.ListTasks(status, task_type, queue, limit=1), messages.TaskPage).total
+        if count and not yes:
+            _confirm(_question(request, count))
+        purged = _purge(client, request, count) if count else 0
+    document = {"status": STATUS_OF_STATE[status], "purged": purged}
+    show(
+        Result(
+            document, [KeyValues([("status", STATUS_OF_STATE[status]), ("purged", humanize.number(purged))])]
+        ),
+        options,
+    )
+
+
+def _question(request: messages.Purge, count: int) -> str:
+    tasks = f"{humanize.number(count)} {STATUS_OF_STATE[request.state]} task{'s' if count != 1 else ''}"
+    where = f" of queue {request.queue!r}" if request.queue else ""
+    kind = f" of type {request.task_type!r}" if request.task_type else ""
+    if not request.older_than_ms:
+        return f"This forgets {tasks}{where}{kind}, for good. Go on?"
+    since = humanize.duration(request.older_than_ms)
+    return f"Of {tasks}{where}{kind}, this forgets those not changed for {since}, for good. Go on?"
+
+
+def _confirm(question: str) -> None:
+    if not sys.stdin.isatty():
+        print_message(question)
+        raise typer.BadParameter("nobody is there to ask; add --yes")
+    if not typer.confirm(question, err=True):
+        raise failure("nothing was purged")
+
+
+def _purge(client: Client, request: messages.Purge, count: int) -> int:
+    """Step by step; what was purged before a failure is said."""
+    purged = 0
+    with progress("purging", count) as advance:
+        for _ in range(STEPS_MAX):
+            try:
+                step = call(client, request, messages.Purged)
+            except (TqError, KeyboardInterrupt):
+                print_message(f"tq-admin: {humanize.number(purged)} tasks were purged before this")
+                raise
+            purged += step.purged
+            advance(step.purged)
+            if not step.more:
+                break
+    return purged

@@ -15,11 +15,11 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
-from tq.broker.engine.entries import pack_writes, unpack_ended, unpack_metadata, unpack_row
+from tq.broker.engine.codec import pack_writes, unpack_ended, unpack_metadata, unpack_row
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.heads import EndedRecord
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.storage import keys
 from tq.broker.storage.disk import DiskThread

@@ -12,26 +12,23 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.engine.announcer import EventPublisher
+from tq.broker.engine.admin.backups import BackupRunner
+from tq.broker.engine.admin.handlers import AdminHandlers
+from tq.broker.engine.admin.retention import Purger
 from tq.broker.engine.applier import Applier
-from tq.broker.engine.attendance import WorkerHandlers
-from tq.broker.engine.backups import BackupRunner
-from tq.broker.engine.chronicle import TaskLogger
-from tq.broker.engine.deliveries import TaskDispatcher
+from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.operating import AdminHandlers
+from tq.broker.engine.leadership import on_elected, on_step_down, renew_leases
 from tq.broker.engine.proposer import Proposer, ignore_reply
-from tq.broker.engine.purges import Purger
-from tq.broker.engine.reader import TaskReader
-from tq.broker.engine.reads import ReadBatcher
-from tq.broker.engine.roster import WorkerRegistry
-from tq.broker.engine.standing import HealthReporter
-from tq.broker.engine.standstill import StallDetector
-from tq.broker.engine.succession import on_elected, on_step_down, renew_leases
-from tq.broker.engine.tallies import TaskCounters
-from tq.broker.engine.timekeeper import Ticker
-from tq.broker.engine.waiters import Waiters
-from tq.broker.feed import Feed
+from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.reader import TaskReader
+from tq.broker.engine.reporting.counters import TaskCounters
+from tq.broker.engine.reporting.health import HealthReporter
+from tq.broker.engine.reporting.publisher import EventPublisher
+from tq.broker.engine.reporting.task_log import TaskLogger
+from tq.broker.engine.ticker import Ticker
+from tq.broker.engine.worker_handlers import WorkerHandlers
+from tq.broker.events import Feed
 from tq.broker.machine.commands import (
     CancelTask,
     RetryTask,
@@ -39,13 +36,15 @@ from tq.broker.machine.commands import (
     Tick,
 )
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.measures import Measures
+from tq.broker.metrics.samples import Measures
 from tq.broker.replication.log import ReplicatedLog
+from tq.broker.sessions.registry import WorkerRegistry
+from tq.broker.sessions.stall_detector import StallDetector
+from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.store import Store
 from tq.clock import Clock
-from tq.task import IN_PROGRESS, PENDING, TaskSpec
-from tq.verbs import (
+from tq.messages import (
     AddNode,
     Backup,
     Cancel,
@@ -72,6 +71,7 @@ from tq.verbs import (
     TransferLeadership,
     Watch,
 )
+from tq.task import IN_PROGRESS, PENDING, TaskSpec
 
 SWEEP_SECONDS = 0.25
 RETENTION_INTERVAL_SECONDS = 60.0

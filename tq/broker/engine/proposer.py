@@ -16,14 +16,14 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from tq.broker.backend import Answer
-from tq.broker.engine.entries import pack_entry, unpack_entry
+from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.measures import DISK_BOUNDS_NS, Histogram, no_time
-from tq.broker.replication import messages
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.log import ReplicatedLog
+from tq.broker.replication.raft import messages
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
-from tq.verbs import Reply
+from tq.messages import Reply
 
 ENTRY_TASKS_MAX = 2_000
 """Tasks an entry gathers before the next one begins: bounds how long applying it holds the loop. A single larger

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
+from tq.messages import SettleItem
 from tq.task import EndedTask, TaskSpec
-from tq.verbs import SettleItem
 
 
 class SubmitTasks(NamedTuple):

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from tq.broker.tables import Table
 from tq.errors import TqError
+from tq.messages import Reply
 from tq.task import Attempt
-from tq.verbs import Reply
 
 if TYPE_CHECKING:
-    from tq.broker.machine.heads import EndedRecord, LiveTask
-    from tq.broker.machine.kinds import ReadyQueue
+    from tq.broker.machine.ready_queue import ReadyQueue
+    from tq.broker.machine.records import EndedRecord, LiveTask
 
 
 class DeliverTasks(NamedTuple):
@@ -49,7 +49,7 @@ RowValue: TypeAlias = bytes | tuple[object, ...] | dict[str, str] | None
 class ApplyResult(NamedTuple):
     """What one entry did.
 
-    replies: one per command, in order: a reply class of `tq.verbs` or an error.
+    replies: one per command, in order: a reply class of `tq.messages` or an error.
     writes: (table, key, record) in order; keys are values (seq, id, name or a tuple of them), which
         `storage/keys` turns into bytes. payloads, metadata: by seq, of tasks submitted by this entry, and
         archived: what the archive must answer for an id from now on: until the writes have reached the store,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.heads import LiveTask
-from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, is_live

@@ -9,14 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tq.broker.machine.attend import (
-    change_capacity,
-    claim_tasks,
-    close_session,
-    drain_sessions,
-    open_session,
-)
-from tq.broker.machine.checkout import assign_tasks
 from tq.broker.machine.commands import (
     CancelTask,
     ChangeCapacity,
@@ -34,22 +26,29 @@ from tq.broker.machine.commands import (
     SubmitTasks,
     Tick,
 )
-from tq.broker.machine.control import cancel_task, delete_tasks, retry_task, set_pause
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.ending import update_meter
-from tq.broker.machine.gate import wait_reason
-from tq.broker.machine.heads import EndedRecord, LiveTask
-from tq.broker.machine.imports import import_tasks
+from tq.broker.machine.finalize import update_meter
+from tq.broker.machine.handlers.control import cancel_task, delete_tasks, retry_task, set_pause
+from tq.broker.machine.handlers.sessions import (
+    change_capacity,
+    claim_tasks,
+    close_session,
+    drain_sessions,
+    open_session,
+)
+from tq.broker.machine.handlers.settle import extend_leases, settle_tasks
+from tq.broker.machine.handlers.submit import import_tasks, submit_tasks
+from tq.broker.machine.handlers.tick import tick
 from tq.broker.machine.invariants import check_invariants
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
-from tq.broker.machine.settle import extend_leases, settle_tasks
+from tq.broker.machine.scheduler import assign_tasks
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
-from tq.broker.machine.submit import submit_tasks
-from tq.broker.machine.tick import tick
+from tq.broker.machine.wait_reason import wait_reason
 from tq.broker.tables import Table
 from tq.errors import TqError
+from tq.messages import Reply
 from tq.task import COMPLETED
-from tq.verbs import Reply
 
 _HANDLERS: dict[type[Command], Callable[[MachineState, Any], Reply | TqError]] = {
     SubmitTasks: submit_tasks,

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any
 
-from tq.broker.machine.attend import get_or_create_group
-from tq.broker.machine.heads import Lease, LiveTask, extras_from_record
+from tq.broker.machine.handlers.sessions import get_or_create_group
+from tq.broker.machine.handlers.submit import link_dependencies
+from tq.broker.machine.records import Lease, LiveTask, extras_from_record
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import INDEX_CLASS, MachineState, MinuteCounts, Pause, UniqueKeyOwner
-from tq.broker.machine.submit import link_dependencies
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
 from tq.broker.tables import Table
 from tq.retry import RetryPolicy

@@ -12,7 +12,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from tq.broker.machine.kinds import ReadyQueue
+    from tq.broker.machine.ready_queue import ReadyQueue
 
 RANKS_SPARE = 64
 """Entries a group keeps beyond two for each ready kind before it drops the dead ones."""

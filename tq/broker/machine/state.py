@@ -14,8 +14,8 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
-from tq.broker.machine.heads import EndedRecord, Lease, LiveTask, TaskPolicy
-from tq.broker.machine.kinds import ReadyQueue
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.timers import LeaseDeadlines, TimerHeap
 from tq.broker.tables import Table

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from tq.task import COMPLETED, RETRYING, SCHEDULED
 
 if TYPE_CHECKING:
-    from tq.broker.machine.heads import LiveTask
+    from tq.broker.machine.records import LiveTask
 
 DUE, EXPIRY, UNIQUE = 0, 1, 2
 Timer: TypeAlias = "tuple[int, int, int, LiveTask | str]"

@@ -8,13 +8,13 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from tq import exposition
-from tq.broker.measures import LogMeasures, Measures, StoreMeasures
 from tq.broker.metrics import families
-from tq.broker.observe import Observer
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.samples import LogMeasures, Measures, StoreMeasures
+from tq.telemetry import metrics_server
 from tq.version import VERSION
 
-CONTENT_TYPE = exposition.CONTENT_TYPE
+CONTENT_TYPE = metrics_server.CONTENT_TYPE
 """What `Exporter.render` gives."""
 
 
@@ -42,11 +42,11 @@ class Exporter(Collector):
 
     def render(self) -> bytes:
         """Everything in Prometheus' plain text format, `CONTENT_TYPE`."""
-        return exposition.render(self.registry)
+        return metrics_server.render(self.registry)
 
-    def render_for(self, accept: str) -> exposition.MetricsPage:
+    def render_for(self, accept: str) -> metrics_server.MetricsPage:
         """The same in the format that the header `Accept` prefers, with its content type."""
-        return exposition.page_for(self.registry, accept)
+        return metrics_server.page_for(self.registry, accept)
 
     def describe(self) -> list[Metric]:
         """Registering it must not ask a broker that is not running yet."""

@@ -10,8 +10,8 @@ from itertools import accumulate
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from tq.broker.measures import Histogram, LogMeasures, Measures, StoreMeasures
-from tq.broker.observe import Observer
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.samples import Histogram, LogMeasures, Measures, StoreMeasures
 
 MS = 1_000
 NS = 1_000_000_000

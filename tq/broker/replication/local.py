@@ -12,11 +12,11 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, Future, TimerHandle, get_running_loop
 from collections.abc import Callable
 
-from tq.broker.measures import LogMeasures
+from tq.broker.metrics.samples import LogMeasures
 from tq.broker.replication.disk import Disk, run_on_disk
-from tq.broker.replication.journal import Journal
+from tq.broker.replication.journal.records import Entry, EntryId
+from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.log import OnCommit, OnFatal
-from tq.broker.replication.records import Entry, EntryId
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged, Unsupported
 
 TERM = 1

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from tq.broker.rocksdb.database import Database
-from tq.broker.rocksdb.inspection import OnVerified, ignore_progress
+from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.options import Family
 from tq.broker.storage.store import Write
 from tq.broker.tables import Table

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 import grpc
 from grpc_health.v1 import health_pb2 as pb
 
-from tq.broker.api.grpc.call import Handler
-from tq.broker.api.grpc.calls import Calls, Context, parse
-from tq.broker.api.grpc.strangers import Strangers
+from tq.broker.api.grpc.anonymous_limit import Strangers
+from tq.broker.api.grpc.dispatch import Calls, Context, parse
+from tq.broker.api.grpc.runtime.call import Handler
 
 NAME = pb.DESCRIPTOR.services_by_name["Health"].full_name
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Sequence
 
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from tq.broker.api.grpc.call import EOF, Handler
-from tq.broker.api.grpc.calls import Calls, Context, parse
-from tq.broker.api.grpc.strangers import Strangers
+from tq.broker.api.grpc.anonymous_limit import Strangers
+from tq.broker.api.grpc.dispatch import Calls, Context, parse
+from tq.broker.api.grpc.runtime.call import EOF, Handler
 
 
 class Reflection:

@@ -13,10 +13,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import Response
 
-from tq.broker.access import PERMISSION_OF
 from tq.broker.api.rest.bodies import BodyReader
-from tq.broker.api.rest.clusters import add_cluster_routes
-from tq.broker.api.rest.description import ApiDocs
+from tq.broker.api.rest.dispatch import CALL_S_MAX, RestDispatcher, charge_if_malformed
 from tq.broker.api.rest.errors import (
     ErrorResponder,
     HttpError,
@@ -25,21 +23,26 @@ from tq.broker.api.rest.errors import (
     no_such_path,
     validation_error,
 )
-from tq.broker.api.rest.events import KEY_CHECK_S, add_event_routes
-from tq.broker.api.rest.front import RootMiddleware, without_query
-from tq.broker.api.rest.gate import CALL_S_MAX, RestDispatcher, charge_if_malformed
-from tq.broker.api.rest.many import add_bulk_routes
+from tq.broker.api.rest.middleware import RootMiddleware, without_query
+from tq.broker.api.rest.models.parameters import reject_repeated_parameters
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
-from tq.broker.api.rest.operations import add_admin_routes
-from tq.broker.api.rest.overview import add_overview_routes
-from tq.broker.api.rest.parameters import reject_repeated_parameters
-from tq.broker.api.rest.probes import RenderMetrics, add_health_routes
-from tq.broker.api.rest.reads import TaskListHandler, add_read_routes
-from tq.broker.api.rest.site import DashboardFiles, load_dashboard
-from tq.broker.api.rest.tasks import SubmitHandlers, add_task_routes
-from tq.broker.feed import Feed
-from tq.broker.observe import Observer
-from tq.broker.offload import Offload
+from tq.broker.api.rest.routes.admin import add_admin_routes, add_overview_routes
+from tq.broker.api.rest.routes.cluster import add_cluster_routes
+from tq.broker.api.rest.routes.dashboard import DashboardFiles, load_dashboard
+from tq.broker.api.rest.routes.docs import ApiDocs
+from tq.broker.api.rest.routes.events import KEY_CHECK_S, add_event_routes
+from tq.broker.api.rest.routes.health import RenderMetrics, add_health_routes
+from tq.broker.api.rest.routes.tasks import (
+    SubmitHandlers,
+    TaskListHandler,
+    add_bulk_routes,
+    add_read_routes,
+    add_task_routes,
+)
+from tq.broker.auth.permissions import PERMISSION_OF
+from tq.broker.events import Feed
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.parser_process import Offload
 from tq.broker.service import Service
 from tq.clock import Clock
 from tq.errors import TqError

@@ -11,7 +11,7 @@ from starlette.requests import Request
 
 from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, HttpError, unsupported_media, validation_error
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge
-from tq.protocol.limits import FRAME_BYTES_MAX
+from tq.limits import FRAME_BYTES_MAX
 
 SUBMIT_BODY_BYTES_MAX = FRAME_BYTES_MAX
 """16 MiB, as one frame of the TCP protocol: one task with the largest payload, which base64 makes a third larger."""

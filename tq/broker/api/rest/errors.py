@@ -8,9 +8,9 @@ from typing import Any
 
 from starlette.responses import Response
 
-from tq import documents
-from tq.broker.api.status_map import status_of
-from tq.broker.observe import Observer
+from tq import json_views
+from tq.broker.api.errors import status_of
+from tq.broker.metrics.request_counters import Observer
 from tq.clock import Clock
 from tq.errors import (
     AuthenticationFailed,
@@ -20,7 +20,7 @@ from tq.errors import (
     PermissionDenied,
     TqError,
 )
-from tq.logs import get_logger
+from tq.telemetry.logs import get_logger
 
 RETRY_AFTER_MS = 1_000
 """Advice when an error that will pass names no time of its own."""
@@ -73,7 +73,7 @@ def status_and_document(error: TqError | HttpError, now_ms: int) -> tuple[int, d
         "error": error.text if isinstance(error, HttpError) else error.text or code,
         "code": code,
         "outcome": str(outcome),
-        "timestamp": documents.iso_timestamp(now_ms),
+        "timestamp": json_views.iso_timestamp(now_ms),
         **({"task_ids": error.task_ids} if isinstance(error, OutcomeUnknown) and error.task_ids else {}),
     }
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from starlette.types import ASGIApp, Message, Scope
 from uvicorn.protocols.http.flow_control import FlowControl
 
-from tq.logs import get_logger
+from tq.telemetry.logs import get_logger
 
 _log = get_logger("rest")
 

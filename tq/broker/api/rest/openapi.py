@@ -11,9 +11,6 @@ from fastapi.openapi.utils import get_openapi
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from tq.broker.access import PERMISSION_OF
-from tq.broker.api.rest import answers, schemas
-from tq.broker.api.rest.answers import ErrorBody
 from tq.broker.api.rest.errors import (
     HttpError,
     internal_error,
@@ -22,6 +19,10 @@ from tq.broker.api.rest.errors import (
     status_and_document,
     unsupported_media,
 )
+from tq.broker.api.rest.models import requests
+from tq.broker.api.rest.models import responses as answers
+from tq.broker.api.rest.models.responses import ErrorBody
+from tq.broker.auth.permissions import PERMISSION_OF
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -34,20 +35,20 @@ from tq.errors import (
     TqError,
     Unsupported,
 )
-from tq.verbs import GetHealth, Ping, Request, Submit
+from tq.messages import GetHealth, Ping, Request, Submit
 from tq.version import VERSION
 
 BODIES: tuple[type[BaseModel], ...] = (
-    schemas.NewTask,
-    schemas.NewTasks,
-    schemas.RetryBody,
-    schemas.PauseBody,
-    schemas.PurgeBody,
-    schemas.CancelManyBody,
-    schemas.RetryManyBody,
-    schemas.DeleteManyBody,
-    schemas.NewNode,
-    schemas.TransferBody,
+    requests.NewTask,
+    requests.NewTasks,
+    requests.RetryBody,
+    requests.PauseBody,
+    requests.PurgeBody,
+    requests.CancelManyBody,
+    requests.RetryManyBody,
+    requests.DeleteManyBody,
+    requests.NewNode,
+    requests.TransferBody,
 )
 REF = "#/components/schemas/{model}"
 EXAMPLE_MS = 1_893_456_000_000

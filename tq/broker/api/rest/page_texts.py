@@ -2,7 +2,7 @@
 
 A page is a hundred tasks of thirty fields each, and nearly all of them are null, or the same as the neighbour's. To make
 documents of them and encode those was more than half of what a page cost the event loop; this is a quarter of that. What
-few tasks have is still made by `tq.documents`. A test holds both to each other, with tasks of every kind.
+few tasks have is still made by `tq.json_views`. A test holds both to each other, with tasks of every kind.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import json
 from functools import lru_cache
 from json.encoder import encode_basestring as quoted
 
-from tq import documents
+from tq import json_views
 from tq.ids import to_text
+from tq.messages import TaskPage
 from tq.retry import RetryPolicy
 from tq.task import Counters, TaskView
-from tq.verbs import TaskPage
 
 ALIKE_MAX = 256
 """Retry policies, and counts of attempts, whose text is kept; a broker's tasks share a few."""
@@ -25,7 +25,7 @@ _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 def page_text(page: TaskPage) -> str:
     """The document of a page, encoded."""
-    rest = _encode(documents.of_page(page._replace(tasks=()))).removeprefix(_HEAD)
+    rest = _encode(json_views.of_page(page._replace(tasks=()))).removeprefix(_HEAD)
     return _HEAD + ",".join([task_text(task) for task in page.tasks]) + rest
 
 
@@ -40,7 +40,7 @@ def task_text(task: TaskView) -> str:
         f',"created_at":{created},"updated_at":{updated}'
         f',"started_at":{_moment(task.started_ms)},"ended_at":{_moment(task.ended_ms)}'
         f',"schedule_at":{_moment(task.schedule_at_ms)},"expires_at":{_moment(task.expires_at_ms)}'
-        f',"timeout_seconds":{documents.seconds(task.timeout_ms)},"max_retries":{task.max_retries}'
+        f',"timeout_seconds":{json_views.seconds(task.timeout_ms)},"max_retries":{task.max_retries}'
         f',"retry_count":{task.retry_count},"retry":{_retry(task.retry)},"worker_id":{_text(task.worker_id)}'
         f',"result":{_bytes(task.result)},"error":{_text(task.error)},"progress":{_progress(task)}'
         f',"attempts":{_attempts(task)},"counters":{_counters(task.counters)},"payload":{_bytes(task.payload)}'
@@ -51,7 +51,7 @@ def task_text(task: TaskView) -> str:
 
 
 def _moment(ms: int) -> str:
-    text = documents.iso_timestamp(ms) if ms else None
+    text = json_views.iso_timestamp(ms) if ms else None
     return "null" if text is None else f'"{text}"'
 
 
@@ -60,7 +60,7 @@ def _text(text: str) -> str:
 
 
 def _bytes(data: bytes | None) -> str:
-    text = documents.base64(data)
+    text = json_views.base64(data)
     return "null" if text is None else f'"{text}"'
 
 
@@ -69,13 +69,13 @@ def _known(number: int) -> int | str:
 
 
 def _progress(task: TaskView) -> str:
-    return "null" if task.progress is None else _encode(documents.of_progress(task.progress))
+    return "null" if task.progress is None else _encode(json_views.of_progress(task.progress))
 
 
 def _attempts(task: TaskView) -> str:
     if not task.attempts:
         return "[]"
-    return _encode([documents.of_attempt(attempt) for attempt in task.attempts])
+    return _encode([json_views.of_attempt(attempt) for attempt in task.attempts])
 
 
 def _dependencies(task: TaskView) -> str:
@@ -84,7 +84,7 @@ def _dependencies(task: TaskView) -> str:
 
 @lru_cache(maxsize=ALIKE_MAX)
 def _retry(policy: RetryPolicy) -> str:
-    return _encode(documents.of_retry(policy))
+    return _encode(json_views.of_retry(policy))
 
 
 @lru_cache(maxsize=ALIKE_MAX)

@@ -1,0 +1,135 @@
+"""backup, restore, verify. A backup is made by the broker; the other two work on a disk without one."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from tq import json_views
+from tq.admin import backups, offline
+from tq.admin.output import humanize, tables
+from tq.admin.output.model import KeyValues, Part, TextBlock
+from tq.admin.output.printer import Result, show
+from tq.admin.output.progress import progress
+from tq.admin.session import Options, connected_for_write, failure, options_of, print_message, reject_watch
+
+DAMAGES_SHOWN_MAX = 100
+
+
+def backup(
+    context: typer.Context,
+    directory: Annotated[
+        str, typer.Argument(metavar="DIR", help="A directory on the broker's disk that is not there yet.")
+    ],
+) -> None:
+    """Write a consistent copy of all tasks, on the broker's own disk, while it works."""
+    options = options_of(context)
+    with connected_for_write(options) as client:
+        # The broker's working directory is nobody's business; with the broker elsewhere the path is still its own.
+        reply = client.backup(os.path.abspath(directory))
+    show(Result(json_views.of_backup(reply), tables.of_backup(reply)), options)
+
+
+def verify(
+    context: typer.Context,
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIR", help="A backup, or the data directory of a stopped broker.")
+    ],
+) -> None:
+    """Read every byte of a backup or of a data directory and say what is damaged. Exit code 1 if anything is."""
+    options = options_of(context)
+    reject_watch(options)
+    if not directory.is_dir():
+        raise failure(f"{directory} is not a directory")
+    # Hashes show that nothing changed since the backup was made, the rows that it was whole when it was made.
+    found = _damages(_read(directory)) if backups.is_backup(directory) else []
+    found = found or _damages_of_rows(directory)
+    _show_verdict(directory, found, options)
+    if found:
+        raise failure(f"{directory} is damaged")
+
+
+def restore(
+    context: typer.Context,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The backup.")],
+    data_dir: Annotated[
+        Path, typer.Option("--data-dir", metavar="D", help="The new data directory, empty or absent.")
+    ] = Path("data"),
+    cluster: Annotated[
+        bool,
+        typer.Option(
+            "--cluster",
+            help="It is a node's: restore the same backup on every node before any of them starts.",
+        ),
+    ] = False,
+) -> None:
+    """Make a data directory from a backup, after checking it. A broker started on it has the backup's tasks."""
+    options = options_of(context)
+    reject_watch(options)
+    found = _read(directory)
+    if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
+        raise failure(
+            f"{data_dir} is not empty; nothing was changed. Name a directory that is empty or not there yet"
+        )
+    damages = _damages(found)
+    if damages:
+        _show_verdict(directory, damages, options)
+        raise failure(f"{directory} is damaged; nothing was restored")
+    try:
+        with progress("copying", found.size) as advance:
+            backups.copy(found, data_dir, advance)
+        offline.finish_restore(data_dir, found.log_index, is_node=cluster)
+    except (OSError, backups.NotABackup, offline.OfflineFailed) as error:
+        raise failure(f"{error}; {data_dir} is not complete, remove it") from error
+    document: json_views.Document = {
+        "data_dir": str(data_dir),
+        "index": found.log_index,
+        "files": len(found.files),
+        "bytes": found.size,
+    }
+    facts = [
+        ("data directory", str(data_dir)),
+        ("log index", humanize.number(found.log_index)),
+        ("files", humanize.number(len(found.files))),
+        ("size", humanize.size(found.size)),
+    ]
+    show(Result(document, [KeyValues(facts)]), options)
+
+
+def _read(directory: Path) -> backups.Backup:
+    try:
+        return backups.read_backup(directory)
+    except (OSError, backups.NotABackup) as error:
+        raise failure(str(error)) from error
+
+
+def _damages(backup: backups.Backup) -> list[str]:
+    with progress("verifying", backup.size) as advance:
+        return list(backups.verify_files(backup, advance))
+
+
+def _damages_of_rows(directory: Path) -> list[str]:
+    try:
+        return offline.verify_rows(directory)
+    except offline.OfflineFailed as error:
+        raise failure(str(error)) from error
+
+
+def _show_verdict(directory: Path, damages: list[str], options: Options) -> None:
+    shown = damages[:DAMAGES_SHOWN_MAX]
+    if len(damages) > len(shown):
+        print_message(f"tq-admin: {len(damages) - len(shown)} more damages are not shown")
+    parts: list[Part] = [
+        KeyValues([("directory", str(directory)), ("verdict", "damaged" if damages else "good")])
+    ]
+    if shown:
+        parts.append(TextBlock("\n".join(shown), "damages"))
+    document: json_views.Document = {
+        "directory": str(directory),
+        "status": "damaged" if damages else "good",
+        "damages": list(shown),
+    }
+    show(Result(document, parts), options)

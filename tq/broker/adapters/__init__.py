@@ -1,1 +1,0 @@
-"""Backends on stores that tq does not own."""

@@ -1,0 +1,98 @@
+"""From a token to whoever holds it, for doors that await.
+
+Who may scrape the metrics at their own port: with keys on, whoever may read tasks, as at the REST port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+
+from tq.broker.api.errors import status_of
+from tq.broker.auth.permissions import Principal, denial
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.service import Service
+from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
+from tq.limits import TOKEN_CHARS_MAX
+from tq.messages import GetStats
+from tq.telemetry.logs import get_logger
+from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection
+
+WAIT_S_MAX = 30.0
+"""Longest wait for a key that is checked: with a dozen hashes of cost 12 and a crowd before it, a check takes seconds."""
+
+
+async def recognise(
+    service: Service, token: str, address: str, *, wait_s_max: float = WAIT_S_MAX
+) -> Principal:
+    """Whoever holds the token; nobody in particular while keys are off.
+
+    address: the caller's host, empty = not known. Raises AuthenticationFailed, and BrokerUnavailable when too many
+    keys are being checked.
+    """
+    verdict = _Verdict()
+    service.authenticate(token, verdict, address)
+    found = verdict.found or await verdict.later(wait_s_max)
+    if isinstance(found, TqError):
+        raise found
+    return found
+
+
+def bearer_of(authorization: str) -> str:
+    """The key in the value of an HTTP header `Authorization`, empty when there is none. Raises AuthenticationFailed."""
+    if not authorization:
+        return ""
+    scheme, _, token = authorization.partition(" ")
+    token = token.strip()
+    if scheme.lower() != "bearer" or not token:
+        raise AuthenticationFailed("send one header `Authorization: Bearer KEY`")
+    if len(token) > TOKEN_CHARS_MAX:
+        raise AuthenticationFailed(f"a key has at most {TOKEN_CHARS_MAX} characters")
+    return token
+
+
+class _Verdict:
+    """Takes a verdict that mostly comes at once, and makes no future unless it does not."""
+
+    def __init__(self) -> None:
+        self.found: Principal | TqError | None = None
+        self._waiter: asyncio.Future[Principal | TqError] | None = None
+
+    def __call__(self, found: Principal | TqError) -> None:
+        self.found = found
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(found)
+
+    async def later(self, wait_s_max: float) -> Principal | TqError:
+        """A key that is not remembered: its hash takes a thread and a tenth of a second."""
+        self._waiter = asyncio.get_running_loop().create_future()
+        try:
+            async with asyncio.timeout(wait_s_max):
+                return await self._waiter
+        except TimeoutError:
+            return BrokerUnavailable("the key could not be checked in time; try again")
+
+
+_log = get_logger("metrics")
+
+
+class ScrapeGate:
+    """A `tq.telemetry.metrics_server.Gate` over the broker's keys."""
+
+    def __init__(self, service: Service, observer: Observer) -> None:
+        self._service = service
+        self._observer = observer
+
+    async def __call__(self, authorization: str, address: str) -> ScrapeRejection | None:
+        try:
+            # An answer that comes later than the request may take would find the connection closed.
+            who = await recognise(
+                self._service, bearer_of(authorization), address, wait_s_max=REQUEST_WAIT_S / 2
+            )
+            if GetStats not in who.verbs:
+                raise denial(who, GetStats)
+        except TqError as error:
+            self._observer.rejections[error.code] += 1
+            _log.debug("request_refused", error.text, code=error.code)
+            return ScrapeRejection(HTTPStatus(status_of(error).http), error.text)
+        return None

@@ -1,0 +1,123 @@
+"""What operators look at beside single tasks, and what they do to queues and to many tasks: from verb to answer."""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from typing import Any
+
+from tq.broker.backend import Answer, Peer
+from tq.broker.engine.admin.bulk import BulkOperations
+from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.dead_letters import DeadLetterReader
+from tq.broker.engine.reporting.counters import TaskCounters
+from tq.broker.engine.reporting.failures import RecentFailures
+from tq.broker.engine.reporting.statistics import build_queue_list, build_stats, build_worker_list
+from tq.broker.engine.reporting.time_series import TimeSeries
+from tq.broker.machine.commands import ImportTasks, SetPause
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.state import MachineState
+from tq.broker.sessions.registry import WorkerRegistry
+from tq.broker.storage.store import Store
+from tq.clock import Clock
+from tq.messages import (
+    CancelMany,
+    ForgetMany,
+    GetSeries,
+    GetStats,
+    GroupDeadLetters,
+    Import,
+    ListFailures,
+    ListQueues,
+    ListWorkers,
+    PauseQueue,
+    Request,
+    ResumeQueue,
+    RetryMany,
+    Series,
+    Stats,
+)
+
+Handler = Callable[[Peer, Any, Answer], None]
+
+
+class AdminHandlers:
+    def __init__(
+        self,
+        store: Store,
+        reads: ReadBatcher,
+        state: MachineState,
+        roster: WorkerRegistry,
+        proposer: Proposer,
+        clock: Clock,
+        loop: AbstractEventLoop,
+        *,
+        tallies: TaskCounters,
+        now_ms: Callable[[], int],
+        durability: str,
+    ) -> None:
+        """now_ms: by the entries' clock."""
+        self._store = store
+        self._state = state
+        self._roster = roster
+        self._proposer = proposer
+        self._now_ms = now_ms
+        self._durability = durability
+        self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
+        self._many = BulkOperations(store, reads, state, proposer, self.dead_letters)
+        self._trends = TimeSeries(state, tallies, now_ms)
+        self._failures = RecentFailures()
+        self.sample = self._trends.sample
+        """To be called about once a second."""
+
+    def handlers(self) -> dict[type[Request], Handler]:
+        return {
+            GetStats: lambda peer, request, answer: answer(self.stats()),
+            ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._roster)),
+            ListQueues: lambda peer, request, answer: answer(build_queue_list(self._state, self.stats())),
+            GetSeries: lambda peer, request, answer: answer(self._trends.series()),
+            ListFailures: lambda peer, request, answer: answer(self._failures.latest(request.limit)),
+            GroupDeadLetters: self.dead_letters.groups,
+            CancelMany: self._many.cancel,
+            RetryMany: self._many.retry,
+            ForgetMany: self._many.delete,
+            Import: self._import,
+            PauseQueue: self._pause,
+            ResumeQueue: self._resume,
+        }
+
+    def finish_replay(self) -> None:
+        """The log is replayed, and the tallies count from here on."""
+        self._failures.load(self._store, self._state)
+        self._trends.finish_replay()
+
+    def on_applied(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
+        """An entry was applied. notable: ended heads, the dead letters among them."""
+        if notable or outcome.attempts:
+            self._failures.record(outcome, notable, self._state.clock_ms)
+
+    def stats(self) -> Stats:
+        return build_stats(
+            self._state,
+            now_ms=self._now_ms(),
+            worker_count=self._roster.connected_count(),
+            durability=self._durability,
+            rates=self._trends.rates(),
+        )
+
+    def latest(self) -> Series:
+        """The minute that runs now, alone."""
+        return self._trends.series(1)
+
+    def _import(self, peer: Peer, request: Import, answer: Answer) -> None:
+        tasks = request.tasks
+        size = sum(len(task.payload) + len(task.result) for task in tasks)
+        self._proposer.add(ImportTasks(tasks), answer, tasks=len(tasks), size=size)
+
+    def _pause(self, peer: Peer, request: PauseQueue, answer: Answer) -> None:
+        self._proposer.add(SetPause(request.queue, True, request.reason), answer)
+
+    def _resume(self, peer: Peer, request: ResumeQueue, answer: Answer) -> None:
+        self._proposer.add(SetPause(request.queue, False, ""), answer)

@@ -1,0 +1,307 @@
+"""Forgetting tasks: by hand (Purge) and by age (retention). Found in the store, forgotten by a command.
+
+The machine cannot look for tasks by age, it has no ended ones in memory. So the leader looks, step by step
+(`old_tasks`), and proposes the ids; the machine passes over those that are no longer what they were: a task that was
+waiting, or a dead letter, may have completed since.
+
+Finding tasks that nothing has touched for long, in steps that are short on the disk thread.
+
+The index is in the order of submission, not in that in which tasks ended. So what was read is remembered, span by span,
+with the time at which the first task of the span was touched: until that is long enough ago nothing in it can be old.
+
+Rules of the file:
+- What is remembered stays true. Whatever comes into a span later, as a task does that ends or is retried, was touched
+  later than the span was read. New tasks, imported ones too, stand behind all spans.
+- Behind the spans stand tasks in the order in which they were created, so a search ends at the first that is too young.
+  Imported ones break that order: up to the last of them (`State.imported_seq`) everything is read, once.
+- It is remembered in memory only, and by each node for itself. Whoever starts, or leads for the first time, reads anew.
+- Spans belong to the disk thread. A search belongs to it during a step, and to the loop between steps.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import NamedTuple
+
+from tq.broker.backend import Answer
+from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, bucket_rows
+from tq.broker.machine.commands import CancelTask, DeleteTasks
+from tq.broker.machine.state import INDEX_CLASS, MachineState
+from tq.broker.storage.store import Store
+from tq.broker.tables import Table
+from tq.errors import BadRequest, TqError
+from tq.messages import Purge, Purged, Reply
+from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
+
+STEP_ROWS = 200
+"""Read at once: a few milliseconds."""
+BUCKET_ROWS = 5
+"""To find the place in a bucket takes as long as to read so many rows."""
+SEARCHED_ROWS_MAX = 20_000
+"""Read for one search. Whoever asked is answered then, and the next search goes on behind what this one has read."""
+SPAN_MS = 60_000
+"""Spans whose first tasks were touched so close together are one: the same look reads them again."""
+
+
+class AgeSearch:
+    """For up to `limit` tasks of a state that nothing has touched since before_ms.
+
+    buckets: those still to be searched, the last one first. above: how far the search has come in it.
+    found: their ids; more than limit when there are more.
+    now_ms, imported_seq: the machine's when the next step is given to the disk thread; whatever the store does not show
+    by then is touched at now_ms or later.
+    """
+
+    __slots__ = (
+        "above",
+        "before_ms",
+        "buckets",
+        "found",
+        "imported_seq",
+        "limit",
+        "now_ms",
+        "read_rows",
+        "state",
+    )
+
+    def __init__(self, state: int, buckets: list[Bucket], *, before_ms: int, limit: int) -> None:
+        self.state = state
+        self.buckets = buckets
+        self.before_ms = before_ms
+        self.limit = limit
+        self.above = self.read_rows = 0
+        self.now_ms = self.imported_seq = 0
+        self.found: list[bytes] = []
+
+    @property
+    def has_more(self) -> bool:
+        """Whether it has found or read enough before it was through."""
+        return len(self.found) > self.limit or (bool(self.buckets) and self.read_rows >= SEARCHED_ROWS_MAX)
+
+    @property
+    def is_done(self) -> bool:
+        return not self.buckets or self.has_more
+
+
+class _Span(NamedTuple):
+    """Rows of a bucket, from behind the span before up to last_seq. touched_ms: none of them was touched earlier."""
+
+    last_seq: int
+    rows: int
+    touched_ms: int
+
+
+class OldTaskScanner:
+    def __init__(self, store: Store, state: MachineState) -> None:
+        self._store = store
+        self._heads = state.live_tasks
+        self._spans: dict[Bucket, list[_Span]] = {}
+
+    def step(self, search: AgeSearch) -> None:
+        """Go on with a search for about STEP_ROWS rows. On the disk thread."""
+        room = STEP_ROWS
+        while room > 0 and not search.is_done:
+            room -= BUCKET_ROWS + self._go_on(search, room)
+
+    def _go_on(self, search: AgeSearch, rows_max: int) -> int:
+        """Read in the next span that may hold old tasks, or behind all spans; how many rows that were."""
+        bucket = search.buckets[-1]
+        spans = self._spans.setdefault(bucket, [])
+        at = bisect_right(spans, search.above, key=_last_seq)
+        while at < len(spans) and spans[at].touched_ms > search.before_ms:
+            at += 1
+        # Not from where the search stands: another one may have joined spans since, and a span is read from its beginning.
+        start = spans[at - 1].last_seq if at else 0
+        end = spans[at].last_seq if at < len(spans) else SEQ_MAX
+        rows = bucket_rows(self._store, *bucket, end + 1, above=start, oldest_first=True)
+        read, is_rest_young = self._read(search, islice(rows, rows_max), start)
+        is_through = read.rows < rows_max
+        if is_rest_young or (is_through and end == SEQ_MAX):
+            search.buckets.pop()
+            search.above = 0
+        else:
+            read = read._replace(last_seq=end) if is_through else read
+            search.above = read.last_seq
+        if read.last_seq > start:
+            _remember(spans, at, read)
+        search.read_rows += read.rows
+        return read.rows
+
+    def _read(self, search: AgeSearch, rows: Iterable[tuple[int, bytes]], start: int) -> tuple[_Span, bool]:
+        """(what was read, whether it ended at a task behind which all are too young)"""
+        last_seq, count, first_ms = start, 0, search.now_ms
+        for seq, task_id in rows:
+            times = self._times(task_id, search.state)
+            if times is not None:
+                created_ms, touched_ms = times
+                if created_ms > search.before_ms and seq > search.imported_seq:
+                    return _Span(last_seq, count, first_ms), True
+                if touched_ms <= search.before_ms:
+                    search.found.append(task_id)
+                first_ms = min(first_ms, touched_ms)
+            last_seq, count = seq, count + 1
+        return _Span(last_seq, count, first_ms), False
+
+    def _times(self, task_id: bytes, state: int) -> tuple[int, int] | None:
+        """When it was created and last touched; None when it is in this state no more."""
+        if state < COMPLETED:
+            head = self._heads.get(task_id)
+            return None if head is None or head.state != state else (head.created_ms, head.updated_ms)
+        value = self._store.get(Table.ENDED, task_id)
+        if value is None:
+            return None
+        record = unpack_ended(value)
+        return record.created_ms, record.ended_ms
+
+
+def _remember(spans: list[_Span], at: int, span: _Span) -> None:
+    """Put in what was read: all of the span that stood there, or its beginning."""
+    if at < len(spans) and spans[at].last_seq == span.last_seq:
+        del spans[at]
+    if at:
+        before = spans[at - 1]
+        is_small = before.rows + span.rows <= STEP_ROWS
+        if is_small or abs(before.touched_ms - span.touched_ms) < SPAN_MS:
+            touched_ms = min(before.touched_ms, span.touched_ms)
+            spans[at - 1] = _Span(span.last_seq, before.rows + span.rows, touched_ms)
+            return
+    spans.insert(at, span)
+
+
+def _last_seq(span: _Span) -> int:
+    return span.last_seq
+
+
+RETENTION_CHUNK = 1_000
+DELETE_CHUNK_TASKS = 500
+"""Forgotten by one command: some 10 ms of the loop with their cancels. What arrives meanwhile has its turn before the next."""
+PAUSE_SECONDS = 0.01
+"""Between two steps of a look by age, which nobody waits for: commits have the disk thread for most of the time."""
+
+CallLater = Callable[[float, Callable[[], None]], object]
+"""(seconds, what to do then)"""
+
+
+class Purger:
+    def __init__(
+        self,
+        store: Store,
+        reads: ReadBatcher,
+        state: MachineState,
+        proposer: Proposer,
+        *,
+        now_ms: Callable[[], int],
+        later: CallLater,
+        retention_ms: int,
+        dead_letter_retention_ms: int,
+    ) -> None:
+        """retention_ms: how long ended tasks are kept; 0 = for ever. Dead letters have their own."""
+        self._old_tasks = OldTaskScanner(store, state)
+        self._reads = reads
+        self._state = state
+        self._proposer = proposer
+        self._now_ms = now_ms
+        self._later = later
+        self._retention_ms = {
+            COMPLETED: retention_ms,
+            CANCELLED: retention_ms,
+            EXPIRED: retention_ms,
+            DEAD_LETTER: dead_letter_retention_ms,
+        }
+        self._is_retiring = False
+
+    def purge(self, request: Purge, answer: Answer) -> None:
+        if request.state not in STATES or request.state == IN_PROGRESS:
+            answer(BadRequest("status: name one whose tasks are not running; cancel running tasks first"))
+            return
+        self._go_on(self._search(request), answer, rest_s=0)
+
+    def enforce_retention(self) -> None:
+        """Forget what is past its retention, a chunk of each state. To be called every minute or so."""
+        if self._is_retiring:
+            return
+        self._is_retiring = True
+        self._retire_next([state for state, ms in self._retention_ms.items() if ms])
+
+    def _retire_next(self, states: list[int]) -> None:
+        if not states:
+            self._is_retiring = False
+            return
+        request = Purge(states[0], self._retention_ms[states[0]], limit=RETENTION_CHUNK)
+
+        def purged(reply: Reply | TqError) -> None:
+            more = isinstance(reply, Purged) and reply.more
+            self._retire_next(states if more else states[1:])
+
+        self._go_on(self._search(request), purged, rest_s=PAUSE_SECONDS)
+
+    def _search(self, request: Purge) -> AgeSearch:
+        state = request.state
+        buckets = [
+            (INDEX_CLASS[state], kind.number)
+            for kind in self._state.kinds.values()
+            if kind.counts[state]
+            and (not request.queue or kind.queue == request.queue)
+            and (not request.task_type or kind.task_type == request.task_type)
+        ]
+        before_ms = self._now_ms() - request.older_than_ms
+        return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
+
+    def _go_on(self, search: AgeSearch, answer: Answer, *, rest_s: float) -> None:
+        """Search on, step by step, and forget what was found. rest_s: between two steps."""
+        if search.is_done:
+            self._forget(search.state, search.found[: search.limit], search.has_more, answer)
+            return
+
+        def stepped(result: None | Exception) -> None:
+            if isinstance(result, Exception):
+                answer(_as_error(result))
+            elif search.is_done or not rest_s:
+                self._go_on(search, answer, rest_s=rest_s)
+            else:
+                self._later(rest_s, lambda: self._go_on(search, answer, rest_s=rest_s))
+
+        search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
+        self._reads.call(lambda: self._old_tasks.step(search), stepped)
+
+    def _forget(self, state: int, task_ids: list[bytes], more: bool, answer: Answer) -> None:
+        """Forget these, a portion after the other; cancelled first when they wait."""
+        is_waiting = state < COMPLETED
+        if is_waiting:
+            task_ids = self._newest_first(task_ids)
+
+        def go_on(start: int, purged: int) -> None:
+            portion = tuple(task_ids[start : start + DELETE_CHUNK_TASKS])
+            if not portion:
+                answer(Purged(purged, more))
+                return
+
+            def forgotten(reply: Reply | TqError) -> None:
+                if isinstance(reply, Purged):
+                    go_on(start + DELETE_CHUNK_TASKS, purged + reply.purged)
+                else:
+                    # What was done is said; whoever goes on with the rest is told why it fails.
+                    answer(Purged(purged, True) if purged else reply)
+
+            if is_waiting:
+                for task_id in portion:
+                    self._proposer.add(CancelTask(task_id, False), ignore_reply)
+            command = DeleteTasks(portion, CANCELLED if is_waiting else state)
+            self._proposer.add(command, forgotten, tasks=len(portion))
+
+        go_on(0, 0)
+
+    def _newest_first(self, task_ids: list[bytes]) -> list[bytes]:
+        """Those that live still. A task is newer than those it depends on, and would be a dead letter once they are cancelled."""
+        heads = [head for task_id in task_ids if (head := self._state.live_tasks.get(task_id)) is not None]
+        heads.sort(key=lambda head: head.seq, reverse=True)
+        return [head.task_id for head in heads]
+
+
+def _as_error(error: Exception) -> TqError:
+    return error if isinstance(error, TqError) else TqError(f"reading the store failed: {error}")

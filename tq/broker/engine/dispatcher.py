@@ -1,0 +1,240 @@
+"""Leader only: the machine's leases and revocations become pushes and answers to claims.
+
+A lease may come to gigabytes. What is read, encoded and on its way to a worker at a time is a portion: the rest follows
+while the worker reads. Nobody writes down what is still to be sent: the session holds it, and when its worker comes back
+without it, it is leased to it again.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop, TimerHandle
+from collections.abc import Callable, Sequence
+
+from tq.broker.backend import Answer, Peer, is_behind
+from tq.broker.engine.applier import WriteBuffer
+from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks
+from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
+from tq.broker.machine.records import LiveTask
+from tq.broker.sessions.registry import WorkerRegistry
+from tq.clock import Clock
+from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, SettleItem
+from tq.task import LEASE_SLACK_MS, Cause, lease_ms
+
+CHUNK_BYTES = 2 * 1024 * 1024
+"""Of payloads in one push, but for the last payload: some milliseconds of the loop."""
+READ_MAX = 16
+"""Payloads read at once. More at a time would not be faster, and they may have 10 MB each."""
+POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
+"""When to look again whether a worker has read what it was sent; each time twice as long after the last."""
+RENEW_MS = LEASE_SLACK_MS // 2
+"""A lease that is older begins anew before its task is sent; while that cannot be, when half of it is over."""
+
+
+class TaskDispatcher:
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        written: WriteBuffer,
+        roster: WorkerRegistry,
+        clock: Clock,
+        *,
+        propose: Callable[[Command], None],
+    ) -> None:
+        """propose: put a command into the next entry, whose reply interests nobody."""
+        self._loop = loop
+        self._written = written
+        self._roster = roster
+        self._clock = clock
+        self._propose = propose
+        self._claims: dict[bytes, tuple[Answer, TimerHandle | None]] = {}
+        # What is leased to each peer and still to be sent, by task id and token, in order. There is an entry for as long as `_go_on` is due.
+        self._owed: dict[Peer, dict[tuple[bytes, int], LiveTask]] = {}
+        self._read_count = READ_MAX
+        self._is_stopped = False
+
+    def perform_effects(self, outcome: ApplyResult) -> None:
+        """Perform what the outcome asks for."""
+        aborts: dict[bytes, list[tuple[bytes, int, str]]] = {}
+        for effect in outcome.effects:
+            if isinstance(effect, DeliverTasks):
+                self._hand_out(effect)
+            elif isinstance(effect, RevokeLease):
+                if not (self._owed and self._call_off(effect)):
+                    item = (effect.task_id, effect.token, effect.reason)
+                    aborts.setdefault(effect.session_id, []).append(item)
+            else:
+                self._roster.push(effect.session_id, Drain("an operator drains this worker"))
+        for session_id, items in aborts.items():
+            self._roster.push(session_id, Abort(tuple(items)))
+
+    def open_claim(self, session_id: bytes, answer: Answer, wait_ms: int) -> None:
+        """Answer with the session's next lease, or with nothing after wait_ms. A claim before it ends empty.
+
+        To be called before the claim's command is applied, so that a lease of the same entry finds it.
+        """
+        self.end_claim(session_id)
+        timer = self._loop.call_later(wait_ms / 1000, self.end_claim, session_id) if wait_ms else None
+        self._claims[session_id] = (answer, timer)
+
+    def take_unsent(self, peer: Peer, limit: int) -> list[Delivery]:
+        """The next portion of what is leased to the peer and still to be sent, for a claim: at most so many."""
+        owed, session_id = self._owed.get(peer), self._roster.session_of(peer)
+        if owed is None or session_id is None or self._is_stopped:
+            return []
+        heads = [head for (_, token), head in owed.items() if _is_held(head, session_id, token)][:limit]
+        tasks = self._portion(heads)
+        if tasks:
+            self._renew(session_id, heads[: len(tasks)])
+        for task in tasks:
+            del owed[task.task_id, task.token]
+        return tasks
+
+    def end_claim(self, session_id: bytes, *tasks: Delivery) -> bool:
+        """Answer the open claim, if there is one, with these tasks."""
+        claim = self._claims.pop(session_id, None)
+        if claim is None:
+            return False
+        answer, timer = claim
+        if timer is not None:
+            timer.cancel()
+        # Its unspent credit.
+        self._propose(ClaimTasks(session_id, 0))
+        answer(Claimed(tasks))
+        return True
+
+    def end_own_claim(self, session_id: bytes, answer: Answer) -> None:
+        """Answer the claim with nothing, if it is still this one that is open."""
+        if session_id in self._claims and self._claims[session_id][0] is answer:
+            self.end_claim(session_id)
+
+    def end_claims(self) -> None:
+        """Answer every open claim with nothing."""
+        for session_id in list(self._claims):
+            self.end_claim(session_id)
+
+    def stop(self) -> None:
+        """End the claims, and read nothing more: the store is about to be closed."""
+        self._is_stopped = True
+        self.end_claims()
+
+    def _hand_out(self, lease: DeliverTasks) -> None:
+        session_id, heads = lease
+        if session_id in self._claims:
+            tasks = self._portion(heads)
+            self.end_claim(session_id, *tasks)
+            heads = heads[len(tasks) :]
+            if not heads:
+                return
+        peer = self._roster.peer_of(session_id)
+        if peer is None:
+            # It lists what it holds when it comes back, and what never arrived is leased to it again then.
+            return
+        if peer not in self._owed and not is_behind(peer):
+            tasks = self._portion(heads)
+            peer.push(Deliver(tuple(tasks)))
+            if len(tasks) == len(heads):
+                return
+            heads = heads[len(tasks) :]
+        self._owe(peer, heads)
+
+    # ------------------------------------------------------------ the rest, a portion at a time
+
+    def _owe(self, peer: Peer, heads: Sequence[LiveTask]) -> None:
+        owed = self._owed.get(peer)
+        if owed is None:
+            owed = self._owed[peer] = {}
+            self._loop.call_soon(self._go_on, peer, self._clock.monotonic_ms())
+        for head in heads:
+            assert head.lease is not None, "a leased task has a hold"
+            owed[head.task_id, head.lease.token] = head
+
+    def _call_off(self, revoke: RevokeLease) -> bool:
+        """Whether the task was still to be sent. Its worker has never heard of it, and would not say that its slot is free."""
+        peer = self._roster.peer_of(revoke.session_id)
+        owed = self._owed.get(peer) if peer is not None else None
+        if owed is None or owed.pop((revoke.task_id, revoke.token), None) is None:
+            return False
+        item = SettleItem(revoke.task_id, revoke.token, Cause.CANCELLED)
+        self._propose(SettleTasks(revoke.session_id, (item,)))
+        return True
+
+    def _go_on(self, peer: Peer, renewed_ms: int, look_again_s: float = POLL_SECONDS) -> None:
+        """Called a turn of the loop after a push: only then is it known whether the worker takes it.
+
+        renewed_ms: since when the leases of what is owed run, at least.
+        """
+        owed, session_id = self._owed[peer], self._roster.session_of(peer)
+        # A worker that is gone, or another session, holds none of them.
+        heads = [head for (_, token), head in owed.items() if _is_held(head, session_id, token)]
+        if session_id is None or not heads or self._is_stopped:
+            del self._owed[peer]
+            return
+        now_ms, renew_ms, has_to_wait = self._clock.monotonic_ms(), RENEW_MS, is_behind(peer)
+        if has_to_wait:
+            renew_ms = lease_ms(min([head.policy.timeout_ms for head in heads])) // 2
+        if now_ms - renewed_ms >= renew_ms:
+            # Waiting for their turn is not their handlers' time. A worker that reads nothing is ended by its door.
+            renewed_ms = now_ms
+            self._renew(session_id, heads)
+        if has_to_wait:
+            next_look_s = min(2 * look_again_s, POLL_SECONDS_MAX)
+            self._loop.call_later(look_again_s, self._go_on, peer, renewed_ms, next_look_s)
+            return
+        tasks = self._portion(heads)
+        peer.push(Deliver(tuple(tasks)))
+        for task in tasks:
+            del owed[task.task_id, task.token]
+        self._loop.call_soon(self._go_on, peer, renewed_ms)
+
+    def _renew(self, session_id: bytes, heads: Sequence[LiveTask]) -> None:
+        items = [
+            (head.task_id, head.lease.token, lease_ms(head.policy.timeout_ms))
+            for head in heads
+            if head.lease is not None
+        ]
+        self._propose(ExtendLeases(session_id, tuple(items)))
+
+    # ------------------------------------------------------------ reading
+
+    def _portion(self, heads: Sequence[LiveTask]) -> list[Delivery]:
+        """The first of these, up to the one whose payload fills the room.
+
+        Nobody knows how long a payload is before it is read. What turns out to have no room is read once more, with the next portion; so as
+        many are read at once as had room the last time.
+        """
+        made: list[Delivery] = []
+        room = CHUNK_BYTES
+        while len(made) < len(heads):
+            some = heads[len(made) : len(made) + self._read_count]
+            payloads = self._written.payloads([head.seq for head in some])
+            for head in some:
+                payload = payloads[head.seq]
+                made.append(self._delivery(head, payload))
+                room -= len(payload)
+                if room <= 0:
+                    self._read_count = min(len(made), READ_MAX)
+                    return made
+            self._read_count = min(2 * self._read_count, READ_MAX)
+        return made
+
+    def _delivery(self, head: LiveTask, payload: bytes) -> Delivery:
+        terms, hold, extras = head.policy, head.lease, head.extras
+        assert hold is not None, "a leased task has a hold"
+        return Delivery(
+            head.task_id,
+            hold.token,
+            terms.kind.task_type,
+            payload,
+            head.attempts,
+            terms.timeout_ms,
+            terms.kind.queue,
+            terms.priority,
+            head.created_ms,
+            terms.max_retries,
+            self._written.metadata(head.seq) if extras is not None and extras.has_metadata else {},
+        )
+
+
+def _is_held(head: LiveTask, session_id: bytes | None, token: int) -> bool:
+    hold = head.lease
+    return hold is not None and hold.session_id == session_id and hold.token == token

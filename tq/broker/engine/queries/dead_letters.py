@@ -1,0 +1,454 @@
+"""Dead letters by what went wrong: grouped, and found by group. Nothing is kept per group: rows are read when somebody asks.
+
+Dead letters as rows, each with the fingerprint of what went wrong; read in steps that are short on the disk thread.
+
+Groups of dead letters, made when somebody asks: of the newest at once, of all of them in the background.
+
+Rules of the file:
+- Whoever asks first is answered from the newest QUICK_ROWS, in some 100 milliseconds. Where there are more, a survey of
+  all begins in the background, one at a time, that leaves the disk thread alone for most of the time; once it is
+  through, its groups are the answer.
+- An answer is kept for twenty times as long as the work for it took, so that however many look, and however many dead
+  letters there are, looking costs a twentieth of the time at most. A survey's answer is told until the next one is through.
+- How many there are is told as of now, and a group that was retried or deleted shrinks at once. What leaves while a
+  survey is under way is taken off its answer: it may not have been counted yet, so the answer may say too few, and is
+  good for no longer than until somebody asks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from heapq import merge
+from itertools import islice
+from typing import NamedTuple
+
+from tq.broker.backend import Answer, Peer
+from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.pagination import SEQ_MAX, scan_newest_first
+from tq.broker.engine.reporting.failures import summary_line
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.state import INDEX_CLASS, MachineState
+from tq.broker.storage.store import Store
+from tq.broker.tables import Table
+from tq.errors import TqError
+from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters
+from tq.task import DEAD_LETTER
+
+STEP_ROWS = 400
+"""Read at once: a few milliseconds."""
+ERROR_CHARS_MAX = 300
+REASONS_MAX = 10_000
+"""Different reasons whose fingerprint is remembered."""
+
+_LAST_TIME = "; the last time: "
+_VARYING = re.compile(
+    r"'[^']*'|\"[^\"]*\"|`[^`]*`"
+    r"|[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
+    r"|0[xX][0-9a-fA-F]+|\b[0-9a-fA-F]*[0-9][0-9a-fA-F]{5,}\b|[0-9]+(?:[.,:][0-9]+)*"
+)
+"""What differs between two errors that are the same: quoted words, ids, addresses, numbers."""
+
+
+class DeadLetterRow(NamedTuple):
+    seq: int
+    task_id: bytes
+    kind: int
+    ended_ms: int
+    fingerprint: str
+    error: str
+
+
+class DeadLetterScanner:
+    def __init__(self, store: Store, reads: ReadBatcher, state: MachineState) -> None:
+        self._store = store
+        self._reads = reads
+        self._state = state
+        # Only the disk thread touches it.
+        self._fingerprints: dict[tuple[int, str], tuple[str, str]] = {}
+
+    def kinds(self, task_type: str, queue: str) -> tuple[list[int], int]:
+        """(numbers of the kinds that have any, how many they have)"""
+        kinds = [
+            kind
+            for kind in self._state.kinds.values()
+            if kind.counts[DEAD_LETTER]
+            and (not task_type or kind.task_type == task_type)
+            and (not queue or kind.queue == queue)
+        ]
+        return [kind.number for kind in kinds], sum(kind.counts[DEAD_LETTER] for kind in kinds)
+
+    def step(
+        self,
+        kinds: Sequence[int],
+        cursor: int,
+        done: Callable[[list[DeadLetterRow] | TqError], None],
+        peer: Peer | None,
+    ) -> None:
+        """Give `done` the next STEP_ROWS rows below the cursor (0 = the newest), fewer at the end only.
+
+        peer: who asks; None = the broker itself, which nothing takes the question back from.
+        """
+
+        def read(rows: list[DeadLetterRow] | Exception) -> None:
+            if isinstance(rows, Exception) and not isinstance(rows, TqError):
+                rows = TqError(f"reading the store failed: {rows}")
+            done(rows)
+
+        self._reads.call(lambda: self._read(kinds, cursor or SEQ_MAX), read, peer)
+
+    def walk(
+        self,
+        kinds: Sequence[int],
+        cursor: int,
+        take: Callable[[list[DeadLetterRow] | TqError], bool],
+        peer: Peer | None,
+    ) -> None:
+        """Give `take` the rows below the cursor, step by step, as long as it wants more."""
+
+        def stepped(rows: list[DeadLetterRow] | TqError) -> None:
+            if take(rows) and isinstance(rows, list):
+                self.walk(kinds, rows[-1].seq, take, peer)
+
+        self.step(kinds, cursor, stepped, peer)
+
+    def _read(self, kinds: Sequence[int], below: int) -> list[DeadLetterRow]:
+        """On the disk thread."""
+        state_class = INDEX_CLASS[DEAD_LETTER]
+        counts = {kind: self._state.kinds_by_number[kind].counts[DEAD_LETTER] for kind in kinds}
+        buckets = [((state_class, kind), count) for kind, count in counts.items()]
+        scans = scan_newest_first(self._store, self._state, buckets, below, wanted=STEP_ROWS)
+        index = list(islice(merge(*scans, reverse=True), STEP_ROWS))
+        values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
+        rows = []
+        for (seq, task_id), value in zip(index, values, strict=True):
+            # Index and record are written together, so what one of them has the other has.
+            assert value is not None, f"an index row without a record: task number {seq}"
+            record = unpack_ended(value)
+            told = self._fingerprint(record.kind, record.reason)
+            rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *told))
+        return rows
+
+    def _fingerprint(self, kind: int, reason: str) -> tuple[str, str]:
+        """(fingerprint, the error in a line)"""
+        known = self._fingerprints.get((kind, reason))
+        if known is None:
+            if len(self._fingerprints) >= REASONS_MAX:
+                self._fingerprints.clear()
+            error = summary_line(reason.partition(_LAST_TIME)[2] or reason)[:ERROR_CHARS_MAX]
+            known = self._fingerprints[kind, reason] = (fingerprint_of(kind, error), error)
+        return known
+
+
+def fingerprint_of(kind: int, error: str) -> str:
+    """16 hexadecimal digits, the same for errors of a kind that differ only in numbers, ids and quoted words."""
+    text = f"{kind} {_VARYING.sub('#', error)}"
+    return blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+QUICK_ROWS = 10_000
+"""Looked at before the first answer: the newest."""
+FULL_SCAN_ROWS_MAX = 5_000_000
+"""Looked at in the background; a bound, and no limit that is meant to be met."""
+DISTINCT_MAX = 10_000
+"""Groups told apart in one question; what says something new after that is counted as looked at only."""
+GROUPS_SHOWN_MAX = 200
+CACHE_TTL_FACTOR = 20
+CACHE_ENTRIES_MAX = 100
+"""Different questions whose answers are kept."""
+PAUSE_FACTOR = 4
+"""A survey rests for so many times as long as its last step took: it has a fifth of the disk thread, and commits the rest."""
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.001, 0.2
+
+CallLater = Callable[[float, Callable[[], None]], object]
+"""(seconds, what to do then)"""
+
+
+class _Group:
+    __slots__ = ("count", "first_ms", "last_ms", "row")
+
+    def __init__(self, row: DeadLetterRow) -> None:
+        self.row = row
+        self.count = 0
+        self.first_ms = self.last_ms = row.ended_ms
+
+
+class _Kept(NamedTuple):
+    """An answer. is_survey: of all there were, and good until there is a newer one."""
+
+    reply: DeadLetters
+    until_ms: int
+    is_survey: bool
+
+
+class DeadLetterGrouper:
+    def __init__(
+        self,
+        rows: DeadLetterScanner,
+        kinds: dict[int, ReadyQueue],
+        elapsed_ms: Callable[[], int],
+        later: CallLater,
+    ) -> None:
+        """kinds: by number. elapsed_ms: a clock that never goes back."""
+        self._rows = rows
+        self._kinds = kinds
+        self._elapsed_ms = elapsed_ms
+        self._later = later
+        self._kept: dict[GroupDeadLetters, _Kept] = {}
+        self._asking: dict[GroupDeadLetters, list[Answer]] = {}
+        self._survey: _Survey | None = None
+
+    def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: Answer) -> None:
+        """Answer with the groups, or with what went wrong."""
+        kept = self._kept.get(request)
+        is_fresh = kept is not None and self._elapsed_ms() < kept.until_ms
+        if kept is not None and (is_fresh or kept.is_survey):
+            if not is_fresh:
+                self._begin_survey(request)
+            answer(self._as_of_now(request, kept.reply))
+            return
+        asking = self._asking.setdefault(request, [])
+        asking.append(answer)
+        if len(asking) == 1:
+            self._look(peer, request)
+
+    def on_removed(self, fingerprint: str, tasks: int) -> None:
+        """So many of a group are dead letters no more."""
+        for request, kept in self._kept.items():
+            self._kept[request] = kept._replace(reply=_less(kept.reply, fingerprint, tasks))
+        if self._survey is not None:
+            self._survey.left[fingerprint] += tasks
+
+    def _look(self, peer: Peer, request: GroupDeadLetters) -> None:
+        """Group the newest, and tell all who asked meanwhile."""
+        began_ms = self._elapsed_ms()
+        kinds, total = self._rows.kinds(request.task_type, request.queue)
+        found = _Found()
+
+        def take(rows: list[DeadLetterRow] | TqError) -> bool:
+            if isinstance(rows, TqError):
+                self._tell(request, rows)
+                return False
+            found.count(rows)
+            is_through = len(rows) < STEP_ROWS
+            if not is_through and found.scanned < QUICK_ROWS:
+                return True
+            reply = found.reply(self._kinds, total)
+            self._keep(request, reply, self._elapsed_ms() - began_ms, is_survey=False)
+            self._tell(request, reply)
+            if not is_through:
+                self._begin_survey(request)
+            return False
+
+        self._rows.walk(kinds, 0, take, peer)
+
+    def _tell(self, request: GroupDeadLetters, reply: DeadLetters | TqError) -> None:
+        for answer in self._asking.pop(request):
+            answer(reply)
+
+    def _keep(self, request: GroupDeadLetters, reply: DeadLetters, took_ms: int, *, is_survey: bool) -> None:
+        if len(self._kept) >= CACHE_ENTRIES_MAX:
+            self._kept.clear()
+        self._kept[request] = _Kept(reply, self._elapsed_ms() + CACHE_TTL_FACTOR * took_ms, is_survey)
+
+    def _as_of_now(self, request: GroupDeadLetters, reply: DeadLetters) -> DeadLetters:
+        """What has come since was not looked at; what has gone was, as far as that can be known."""
+        total = self._rows.kinds(request.task_type, request.queue)[1]
+        if total == reply.total:
+            return reply
+        if total == 0:
+            return DeadLetters((), 0, 0)
+        return reply._replace(total=total, scanned=min(reply.scanned, total))
+
+    # ------------------------------------------------------------ all of them
+
+    def _begin_survey(self, request: GroupDeadLetters) -> None:
+        if self._survey is None:
+            kinds = self._rows.kinds(request.task_type, request.queue)[0]
+            if kinds:  # all may be gone since the survey whose answer is told
+                self._survey = _Survey(request, kinds, self._elapsed_ms())
+                self._go_on(self._survey)
+
+    def _go_on(self, survey: _Survey) -> None:
+        """One step of a survey: kind by kind, so that a step reads in one place."""
+        survey.step_ms = self._elapsed_ms()
+        self._rows.step(survey.kinds[-1:], survey.cursor, lambda rows: self._surveyed(survey, rows), None)
+
+    def _surveyed(self, survey: _Survey, rows: list[DeadLetterRow] | TqError) -> None:
+        took_ms = self._elapsed_ms() - survey.step_ms
+        if isinstance(rows, TqError):
+            self._survey = None  # the broker stops, or its disk is gone; whoever asks next is told
+            return
+        survey.work_ms += took_ms
+        survey.take(rows)
+        if survey.kinds and survey.found.scanned < FULL_SCAN_ROWS_MAX:
+            rest_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+            self._later(rest_s, lambda: self._go_on(survey))
+            return
+        self._survey = None
+        total = self._rows.kinds(survey.request.task_type, survey.request.queue)[1]
+        reply = survey.found.reply(self._kinds, total)
+        for fingerprint, tasks in survey.left.items():
+            reply = _less(reply, fingerprint, tasks)
+        self._keep(survey.request, reply, 0 if survey.left else survey.work_ms, is_survey=True)
+
+
+class _Survey:
+    """A walk over all dead letters of some kinds.
+
+    kinds: what is left of them; the last one is read. left: fingerprint -> how many left since it began.
+    """
+
+    def __init__(self, request: GroupDeadLetters, kinds: list[int], now_ms: int) -> None:
+        self.request = request
+        self.kinds = kinds
+        self.cursor = 0
+        self.found = _Found()
+        self.left: Counter[str] = Counter()
+        self.work_ms = 0
+        self.step_ms = now_ms
+
+    def take(self, rows: list[DeadLetterRow]) -> None:
+        self.found.count(rows)
+        if len(rows) < STEP_ROWS:
+            self.kinds.pop()
+            self.cursor = 0
+        else:
+            self.cursor = rows[-1].seq
+
+
+class _Found:
+    """What was looked at so far."""
+
+    def __init__(self) -> None:
+        self._groups: dict[str, _Group] = {}
+        self.scanned = 0
+
+    def count(self, rows: list[DeadLetterRow]) -> None:
+        self.scanned += len(rows)
+        groups = self._groups
+        for row in rows:
+            group = groups.get(row.fingerprint)
+            if group is None:
+                if len(groups) >= DISTINCT_MAX:
+                    continue
+                group = groups[row.fingerprint] = _Group(row)
+            group.count += 1
+            group.first_ms = min(group.first_ms, row.ended_ms)
+            group.last_ms = max(group.last_ms, row.ended_ms)
+
+    def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
+        """total: how many there are; some may have come or gone while they were looked at."""
+        groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
+        shown = tuple(_shown(group, kinds[group.row.kind]) for group in groups)
+        return DeadLetters(shown, max(total, self.scanned), self.scanned)
+
+
+def _shown(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
+    row = group.row
+    return DeadLetterGroup(
+        row.fingerprint,
+        kind.task_type,
+        kind.queue,
+        row.error,
+        group.count,
+        group.first_ms,
+        group.last_ms,
+        row.task_id,
+    )
+
+
+def _less(reply: DeadLetters, fingerprint: str, tasks: int) -> DeadLetters:
+    """The answer without so many of a group, and without the group when none is left."""
+    groups = (
+        group._replace(tasks=group.tasks - tasks) if group.fingerprint == fingerprint else group
+        for group in reply.groups
+    )
+    return reply._replace(groups=tuple(group for group in groups if group.tasks > 0))
+
+
+SEARCHED_ROWS_MAX = 20_000
+"""Looked at for one page; when they are through it may be short, and its cursor goes on."""
+
+GroupPage = tuple[list[tuple[int, bytes]], int, int]
+"""([(seq, task id)], next cursor or 0, how many the group has)"""
+
+
+class DeadLetterReader:
+    def __init__(
+        self,
+        store: Store,
+        reads: ReadBatcher,
+        state: MachineState,
+        elapsed_ms: Callable[[], int],
+        later: CallLater,
+    ) -> None:
+        """elapsed_ms: a clock that never goes back."""
+        self._rows = DeadLetterScanner(store, reads, state)
+        self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, later)
+        self.groups: Callable[[Peer, GroupDeadLetters, Answer], None] = self._groups.get_groups
+        self.on_removed: Callable[[str, int], None] = self._groups.on_removed
+        """To be told of how many of a group, by its fingerprint, were retried or forgotten."""
+
+    def page(
+        self,
+        peer: Peer,
+        chosen: GroupDeadLetters,
+        fingerprint: str,
+        *,
+        limit: int,
+        cursor: int,
+        done: Callable[[GroupPage | TqError], None],
+    ) -> None:
+        """The next of a group's tasks, newest first. A page may be short though its cursor goes on."""
+
+        def counted(reply: object) -> None:
+            if isinstance(reply, TqError):
+                done(reply)
+                return
+            assert isinstance(reply, DeadLetters), "groups are answered with groups"
+            group = next((one for one in reply.groups if one.fingerprint == fingerprint), None)
+            # A group is of one type and queue: where they are known, the dead letters of no other are looked at.
+            within = chosen if group is None else GroupDeadLetters(group.task_type, group.queue)
+            total = 0 if group is None else group.tasks
+            self._search(peer, within, fingerprint, limit=limit, cursor=cursor, total=total, done=done)
+
+        self.groups(peer, chosen, counted)
+
+    def _search(
+        self,
+        peer: Peer,
+        chosen: GroupDeadLetters,
+        fingerprint: str,
+        *,
+        limit: int,
+        cursor: int,
+        total: int,
+        done: Callable[[GroupPage | TqError], None],
+    ) -> None:
+        found: list[tuple[int, bytes]] = []
+        scanned = 0
+
+        def take(rows: list[DeadLetterRow] | TqError) -> bool:
+            nonlocal scanned
+            if isinstance(rows, TqError):
+                done(rows)
+                return False
+            scanned += len(rows)
+            found.extend((row.seq, row.task_id) for row in rows if row.fingerprint == fingerprint)
+            is_through = len(rows) < STEP_ROWS
+            if len(found) > limit:
+                done((found[:limit], found[limit - 1][0], total))
+            elif is_through:
+                done((found, 0, total))
+            elif scanned >= SEARCHED_ROWS_MAX:
+                done((found, rows[-1].seq, total))
+            else:
+                return True
+            return False
+
+        kinds = self._rows.kinds(chosen.task_type, chosen.queue)[0]
+        self._rows.walk(kinds, cursor, take, peer)

@@ -1,0 +1,191 @@
+"""Pages of tasks, newest or oldest first, read from the index: the cost is that of the page, not of what is stored.
+
+The index has one row per task under (state class, kind, seq). A page is a merge, by seq, of the buckets that can match,
+and the machine's counts say which have any. A cursor is the seq of the last task shown, so a page starts where the
+last one ended whatever has moved in between.
+
+Rows that were deleted stay in the way until RocksDB has cleaned up, and it steps over them ten times slower
+backwards than forwards. Behind the last waiting task of a busy queue lie a hundred thousand. So what a page of the
+newest may come to the end of is read forwards, whole, and turned round.
+
+How much results and past attempts may make of a page of tasks: a thousand of 10 MB would stop the broker for seconds.
+
+What has no room is left out of the page, not the task: pages stay as long as they were asked to be, and the task itself
+tells all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import merge
+from itertools import islice
+from typing import NamedTuple, TypeAlias
+
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.state import INDEX_CLASS, MachineState
+from tq.broker.storage import keys
+from tq.broker.storage.store import Store
+from tq.broker.tables import Table
+from tq.limits import TEXT_CHARS_MAX
+from tq.messages import ListTasks
+from tq.task import IN_PROGRESS, PENDING, TaskView
+
+SEQ_MAX = 2**63
+OFFSET_MAX = 100_000
+STATES = tuple(INDEX_CLASS)
+REVERSED_ROWS_MAX = 5_000
+"""Read forwards for one page of the newest: some milliseconds."""
+
+Bucket: TypeAlias = tuple[int, int]
+"""(state class, kind number): a part of the index"""
+
+
+class PagePlan(NamedTuple):
+    """buckets: those that hold any match, each with how many. total: how many match.
+
+    found: for running tasks, which memory knows: (seq, task id), in order; buckets is empty then.
+    """
+
+    buckets: tuple[tuple[Bucket, int], ...]
+    total: int
+    found: tuple[tuple[int, bytes], ...] | None = None
+
+
+def plan_list(state: MachineState, request: ListTasks, states: tuple[int, ...] = STATES) -> PagePlan:
+    """Which parts of the index a page needs. On the loop.
+
+    states: what a request for every state is about.
+    """
+    kinds = [
+        kind
+        for kind in state.kinds.values()
+        if (not request.queue or kind.queue == request.queue)
+        and (not request.task_type or kind.task_type == request.task_type)
+    ]
+    if request.worker_id and request.state not in (0, IN_PROGRESS):
+        return PagePlan((), 0, ())
+    if request.worker_id or request.state == IN_PROGRESS:
+        return _plan_running(state, kinds, request)
+    states = (request.state,) if request.state else states
+    buckets: dict[Bucket, int] = {}
+    for kind in kinds:
+        for one in states:
+            if count := kind.counts[one]:
+                bucket = INDEX_CLASS[one], kind.number
+                buckets[bucket] = buckets.get(bucket, 0) + count
+    return PagePlan(tuple(buckets.items()), sum(buckets.values()))
+
+
+def _plan_running(state: MachineState, kinds: list[ReadyQueue], request: ListTasks) -> PagePlan:
+    wanted = {kind.number for kind in kinds}
+    found = []
+    for session in state.sessions.values():
+        for task_id, token in session.held.items():
+            head = state.live_tasks.get(task_id)
+            if head is None or head.lease is None or head.lease.token != token:
+                continue
+            if head.policy.kind.number in wanted and request.worker_id in ("", head.lease.worker_id):
+                found.append((head.seq, task_id))
+    found.sort(reverse=not request.oldest_first)
+    return PagePlan((), len(found), tuple(found))
+
+
+def read_page(
+    store: Store, state: MachineState, plan: PagePlan, request: ListTasks
+) -> tuple[list[tuple[int, bytes]], int]:
+    """([(seq, task id)], next cursor or 0). On the disk thread."""
+    above, below = (request.cursor, SEQ_MAX) if request.oldest_first else (0, request.cursor or SEQ_MAX)
+    if plan.found is not None:
+        rows: Iterator[tuple[int, bytes]] = (row for row in plan.found if above < row[0] < below)
+    else:
+        scans = (
+            [bucket_rows(store, *bucket, below, above=above, oldest_first=True) for bucket, _ in plan.buckets]
+            if request.oldest_first
+            else scan_newest_first(store, state, plan.buckets, below, wanted=request.offset + request.limit)
+        )
+        rows = merge(*scans, reverse=not request.oldest_first)
+    if request.state == PENDING:
+        # Running tasks are filed with the pending ones; a look at the head tells them apart.
+        heads = state.live_tasks
+        rows = (row for row in rows if (head := heads.get(row[1])) is not None and head.state == PENDING)
+    page = list(islice(rows, request.offset, request.offset + request.limit + 1))
+    more = len(page) > request.limit
+    page = page[: request.limit]
+    return page, page[-1][0] if more else 0
+
+
+def scan_newest_first(
+    store: Store, state: MachineState, buckets: Iterable[tuple[Bucket, int]], below: int, *, wanted: int
+) -> list[Iterator[tuple[int, bytes]]]:
+    """(seq, task id) of each bucket with seq < below, newest first.
+
+    buckets: each with how many rows of it can match, about. wanted: rows that are taken of all together, at most.
+    """
+    scans = []
+    room = REVERSED_ROWS_MAX
+    ordered = sorted(buckets, key=_count)
+    # Then every bucket is read to its end, however much stands there.
+    shows_all = sum(map(_count, ordered)) <= wanted
+    for bucket, count in ordered:
+        is_turned = count <= wanted and ((rows := _rows_in(state, bucket)) <= room or shows_all)
+        room -= rows if is_turned else 0
+        scans.append((_turned_rows if is_turned else bucket_rows)(store, *bucket, below))
+    return scans
+
+
+def _turned_rows(store: Store, state_class: int, kind: int, below: int) -> Iterator[tuple[int, bytes]]:
+    yield from reversed(list(bucket_rows(store, state_class, kind, below, oldest_first=True)))
+
+
+def _rows_in(state: MachineState, bucket: Bucket) -> int:
+    """Those included that do not match: running tasks are filed with the pending ones."""
+    state_class, kind = bucket
+    counts = state.kinds_by_number[kind].counts
+    return sum([counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
+
+
+def _count(bucket: tuple[Bucket, int]) -> int:
+    return bucket[1]
+
+
+def bucket_rows(
+    store: Store, state_class: int, kind: int, below: int, *, above: int = 0, oldest_first: bool = False
+) -> Iterator[tuple[int, bytes]]:
+    """(seq, task id) of one class and kind with above < seq < below, newest first unless told otherwise."""
+    start, stop = keys.index_key(state_class, kind, above + 1), keys.index_key(state_class, kind, below)
+    for key, task_id in store.scan(Table.INDEX, start, stop, reverse=not oldest_first):
+        yield keys.index_of(key)[2], task_id
+
+
+SHOWN_BYTES_MAX = 2 * 1024 * 1024
+"""Of results and errors in one page. gRPC's clients take 4 MiB in one message, and the rest of a thousand tasks is less than
+half of that."""
+READ_BYTES_MAX = 32 * 1024 * 1024
+"""What may be read for it: what turns out too long to be shown was read to know its length."""
+
+
+class PageBudget:
+    """The room of one page."""
+
+    def __init__(self) -> None:
+        self._shown_left = SHOWN_BYTES_MAX
+        self._read_left = READ_BYTES_MAX
+
+    @property
+    def may_read(self) -> bool:
+        """Whether another result may be read; without it its length is not known either."""
+        return self._read_left > 0
+
+    def fit(self, view: TaskView) -> TaskView:
+        """The next task of the page, without what has no room: its result, its attempts, and the end of a long error."""
+        size = variable_size(view)
+        self._read_left -= size
+        if size <= self._shown_left:
+            self._shown_left -= size
+            return view
+        return view._replace(result=None, attempts=(), error=view.error[:TEXT_CHARS_MAX])
+
+
+def variable_size(view: TaskView) -> int:
+    """Of what may be long in it, about."""
+    return len(view.result or b"") + sum(len(attempt.error) for attempt in view.attempts)

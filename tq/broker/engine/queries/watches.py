@@ -1,0 +1,223 @@
+"""Questions that stay open until their task ends: `GetTask` with `wait_ms`.
+
+What a peer that watches is told of tasks that had ended before it asked: with their results, which may be gigabytes.
+
+One read takes a portion, because commits wait behind it on the disk thread, and the loop encodes it at once. The first
+goes into the answer, which names all unknown tasks; the others follow as pushes, one at a time for each peer, and only
+while it reads.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop, TimerHandle
+from collections.abc import Callable, Container, Sequence
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from tq.broker.backend import Answer, Peer, is_behind
+from tq.broker.engine.queries.batcher import ReadBatcher, as_error
+from tq.broker.engine.queries.pagination import variable_size
+from tq.broker.engine.queries.views import ViewReader
+from tq.broker.machine.state import MachineState
+from tq.broker.sessions.waiters import Waiters
+from tq.broker.storage.store import Store
+from tq.broker.tables import Table
+from tq.errors import BrokerUnavailable
+from tq.messages import GetTask, TaskEnded, Watching
+from tq.task import TaskView
+
+
+class _Wait(NamedTuple):
+    request: GetTask
+    answer: Answer
+    timer: TimerHandle
+    take_back: Callable[[], None]
+
+    def close(self) -> None:
+        self.timer.cancel()
+        self.take_back()
+
+
+class LongPolls:
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        waiters: Waiters,
+        living: Container[bytes],
+        look: Callable[[Peer, GetTask, Answer], None],
+    ) -> None:
+        """living: the tasks that have not ended. look: answers with the task as it is."""
+        self._loop = loop
+        self._waiters = waiters
+        self._living = living
+        self._look = look
+        self._open: dict[Peer, dict[object, _Wait]] = {}
+
+    def add(self, peer: Peer, request: GetTask, answer: Answer) -> None:
+        """Answer when the task ends or the time is up, whichever is first."""
+        key = object()
+        take_back = self._waiters.add_callback(request.task_id, partial(self._told, peer, key))
+        timer = self._loop.call_later(request.wait_ms / 1000, self._end, peer, key)
+        self._open.setdefault(peer, {})[key] = _Wait(request, answer, timer, take_back)
+
+    def end_all(self) -> None:
+        """Answer everybody with the task as it is."""
+        for peer in list(self._open):
+            for wait in self._open.pop(peer).values():
+                wait.close()
+                self._look(peer, wait.request, wait.answer)
+
+    def release(self, peer: Peer) -> None:
+        """The peer is gone, and nothing is looked up for it."""
+        for wait in self._open.pop(peer, {}).values():
+            wait.close()
+            wait.answer(BrokerUnavailable("the connection that asked is gone"))
+
+    def _told(self, peer: Peer, key: object) -> None:
+        """The task has ended. If it was retried before that was told, the wait goes on."""
+        wait = self._open.get(peer, {}).get(key)
+        if wait is not None and wait.request.task_id in self._living:
+            take_back = self._waiters.add_callback(wait.request.task_id, partial(self._told, peer, key))
+            self._open[peer][key] = wait._replace(take_back=take_back)
+        else:
+            self._end(peer, key)
+
+    def _end(self, peer: Peer, key: object) -> None:
+        waits = self._open.get(peer, {})
+        wait = waits.pop(key, None)
+        if wait is None:
+            # Over already: the end of the task was still on its way from the disk then.
+            return
+        if not waits:
+            del self._open[peer]
+        wait.close()
+        self._look(peer, wait.request, wait.answer)
+
+
+CHUNK_BYTES = 2 * 1024 * 1024
+"""Of results and errors in one read, but for the last result: some milliseconds of the disk thread, and of the loop."""
+CHUNK_TASKS = 500
+"""The same for small ones."""
+POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
+"""When to look again whether a peer has read what it was sent; each time twice as long after the last."""
+
+
+class _Found(NamedTuple):
+    """views: the first tasks, with None for those that have no row. later: not read yet. missing: of these, without a row."""
+
+    views: dict[bytes, TaskView | None]
+    later: Sequence[bytes] = ()
+    missing: Sequence[bytes] = ()
+
+
+class FinishedTaskSender:
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        store: Store,
+        reads: ReadBatcher,
+        views: ViewReader,
+        state: MachineState,
+        waiters: Waiters,
+    ) -> None:
+        self._loop = loop
+        self._store = store
+        self._reads = reads
+        self._views = views
+        self._state = state
+        self._waiters = waiters
+        # What each peer is still to be told, in order. An entry stays until the peer is gone: that is how it is known.
+        self._owed: dict[Peer, dict[bytes, None]] = {}
+
+    def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: Answer) -> None:
+        """Answer a Watch. task_ids: those of its tasks that do not live."""
+        self._owed.setdefault(peer, {})
+
+        def found(result: _Found | Exception) -> None:
+            if isinstance(result, Exception):
+                answer(as_error(result))
+                return
+            ended = tuple(view for view in result.views.values() if view is not None)
+            missing = [task_id for task_id, view in result.views.items() if view is None]
+            answer(Watching(ended, tuple(self._unknown(peer, (*missing, *result.missing)))))
+            self._owe(peer, dict.fromkeys(result.later))
+
+        self._reads.call(lambda: self._first(task_ids), found, peer)
+
+    def release(self, peer: Peer) -> None:
+        """The peer is gone."""
+        self._owed.pop(peer, None)
+
+    # ------------------------------------------------------------ the rest, a portion at a time
+
+    def _owe(self, peer: Peer, task_ids: dict[bytes, None]) -> None:
+        owed = self._owed.get(peer)
+        if owed is None or not task_ids:
+            return
+        is_under_way = bool(owed)
+        owed.update(task_ids)
+        if not is_under_way:
+            self._loop.call_soon(self._go_on, peer)
+
+    def _go_on(self, peer: Peer, look_again_s: float = POLL_SECONDS) -> None:
+        """Called a turn of the loop after a push: only then is it known whether the peer takes it."""
+        owed = self._owed.get(peer)
+        if not owed:
+            return
+        if is_behind(peer):
+            self._loop.call_later(look_again_s, self._go_on, peer, min(2 * look_again_s, POLL_SECONDS_MAX))
+            return
+        task_ids = list(islice(owed, CHUNK_TASKS))
+        self._reads.call(lambda: self._portion(task_ids), partial(self._tell, peer), peer)
+
+    def _tell(self, peer: Peer, result: dict[bytes, TaskView | None] | Exception) -> None:
+        owed = self._owed.get(peer)
+        if owed is None or isinstance(result, BrokerUnavailable):
+            return  # The peer is gone, or the broker is about to be.
+        if isinstance(result, Exception):
+            owed.clear()
+            peer.dismiss(as_error(result))
+            return
+        for task_id in result:
+            owed.pop(task_id, None)
+        # Of one that was forgotten since the answer there is nothing to tell.
+        self._unknown(peer, [task_id for task_id, view in result.items() if view is None])
+        if ended := tuple(view for view in result.values() if view is not None):
+            peer.push(TaskEnded(ended))
+        if owed:
+            # Nothing else: who finds it empty takes it that nobody goes on.
+            self._loop.call_soon(self._go_on, peer)
+
+    def _unknown(self, peer: Peer, missing: Sequence[bytes]) -> list[bytes]:
+        """Those that no task has. One that was brought back while the store was read is watched like any that lives."""
+        unknown = []
+        for task_id in missing:
+            if task_id in self._state.live_tasks:
+                self._waiters.watch(peer, task_id)
+            else:
+                unknown.append(task_id)
+        return unknown
+
+    # ------------------------------------------------------------ on the disk thread
+
+    def _first(self, task_ids: Sequence[bytes]) -> _Found:
+        views = self._portion(task_ids)
+        rest = task_ids[len(views) :]
+        if not rest:
+            return _Found(views)
+        rows = self._store.get_many(Table.ENDED, rest)
+        missing = [task_id for task_id, row in zip(rest, rows, strict=True) if row is None]
+        later = [task_id for task_id, row in zip(rest, rows, strict=True) if row is not None]
+        return _Found(views, later, missing)
+
+    def _portion(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView | None]:
+        """The first of these, as many as one read may take."""
+        views: dict[bytes, TaskView | None] = {}
+        room = CHUNK_BYTES
+        for task_id in islice(task_ids, CHUNK_TASKS):
+            view = views[task_id] = self._views.ended(task_id, whole=False)
+            room -= variable_size(view) if view is not None else 0
+            if room <= 0:
+                break
+        return views

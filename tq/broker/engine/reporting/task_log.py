@@ -1,0 +1,110 @@
+"""The log lines about tasks and workers, written where leases are given. Successes cost nothing and write nothing.
+
+Errors: a task that failed for good, a worker that was lost. Warnings: an attempt that is tried again, a task that ran
+long, a worker whose connection went. What a handler raised is not told: its text may hold what was in the payload. It
+is in the task, for those who may read tasks.
+"""
+
+from __future__ import annotations
+
+from tq.broker.engine.reporting.publisher import CAPACITY, DISCONNECTED, LOST
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.sessions import Session
+from tq.clock import Clock
+from tq.json_views import cause_name
+from tq.task import COMPLETED, DEAD_LETTER, Attempt, Cause
+from tq.telemetry.logs import LogThrottle, get_logger
+
+_log = get_logger("broker")
+
+_QUIET = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
+"""Somebody wanted it so."""
+_WORDS = {
+    "registered": "has registered",
+    "disconnected": "has disconnected; its tasks wait for it for the grace",
+    "draining": "takes no new work",
+    "gone": "has said goodbye",
+    "lost": "is lost; its tasks go back",
+}
+
+
+class TaskLogger:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._flood = LogThrottle(_log, clock.monotonic_ms())
+
+    def log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
+        """notable: ended heads to tell of: dead letters, and what took long."""
+        last: dict[int, Attempt] = {}
+        for head, attempt in outcome.attempts:
+            if head.state == DEAD_LETTER:
+                last[head.seq] = attempt
+            elif attempt.cause not in _QUIET and head.state < COMPLETED:
+                self._retried(head, attempt)
+        for head in notable:
+            if head.state == DEAD_LETTER:
+                self._failed(head, last.get(head.seq))
+            else:
+                self._slow(head, outcome)
+
+    def log_worker(self, session: Session, change: str) -> None:
+        """One of the changes a worker_update tells."""
+        if change == CAPACITY:
+            return
+        event = f"worker_{change}"
+        fields: dict[str, object] = {
+            "worker_id": session.worker_id,
+            "host": session.host,
+            "pid": session.pid,
+            "tasks": len(session.held),
+        }
+        text = f"worker {session.worker_id} {_WORDS[change]}"
+        if change == LOST:
+            if self._flood.allows("error", event, session.host):
+                _log.error(event, text, **fields)
+        elif self._flood.allows("warning", event, session.host):
+            (_log.warning if change == DISCONNECTED else _log.info)(event, text, **fields)
+
+    def flush_suppressed(self) -> None:
+        """To be called about once a second."""
+        self._flood.tick(self._clock.monotonic_ms())
+
+    def _retried(self, head: LiveTask, attempt: Attempt) -> None:
+        kind = head.policy.kind
+        if self._flood.allows("warning", "task_retried", kind.task_type):
+            text = f"{kind.task_type}: attempt {attempt.number} ended by {cause_name(attempt.cause)}; it is tried again"
+            delay_ms = max(head.due_ms - attempt.ended_ms, 0)
+            _log.warning("task_retried", text, **_fields(head, attempt), delay_ms=delay_ms)
+
+    def _failed(self, head: LiveTask, attempt: Attempt | None) -> None:
+        kind = head.policy.kind
+        if not self._flood.allows("error", "task_failed", kind.task_type):
+            return
+        if attempt is None:
+            text = f"{kind.task_type}: it cannot run, for a task it depends on did not complete; now in dead letter"
+        else:
+            text = f"{kind.task_type}: failed for good by {cause_name(attempt.cause)}; now in dead letter"
+        _log.error("task_failed", text, **_fields(head, attempt))
+
+    def _slow(self, head: LiveTask, outcome: ApplyResult) -> None:
+        record = outcome.archived.get(head.task_id)
+        kind = head.policy.kind
+        if record is not None and self._flood.allows("warning", "task_slow", kind.task_type):
+            ms = record.ended_ms - record.started_ms
+            fields = {**_fields(head, None), "worker_id": record.worker_id, "duration_ms": ms}
+            _log.warning("task_slow", f"{kind.task_type}: took {ms / 1000:.1f} s", **fields)
+
+
+def _fields(head: LiveTask, attempt: Attempt | None) -> dict[str, object]:
+    fields: dict[str, object] = {
+        "task_id": head.task_id,
+        "task_type": head.policy.kind.task_type,
+        "queue": head.policy.kind.queue,
+        "attempt": head.attempts,
+    }
+    if attempt is not None:
+        fields["worker_id"] = attempt.worker_id
+        fields["cause"] = cause_name(attempt.cause)
+        fields["duration_ms"] = attempt.ended_ms - attempt.started_ms
+    return fields

@@ -1,0 +1,295 @@
+"""What workers ask of the backend: registering, beating, claiming, settling, leaving.
+
+Everything but the registration, and the end of a StackDuck job by its id, goes by the session of the peer that asks: a peer that
+has none, or whose session was closed meanwhile, is told to register again.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from tq.broker.backend import Answer, Peer
+from tq.broker.engine.dispatcher import TaskDispatcher
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.reporting.publisher import (
+    CAPACITY,
+    DISCONNECTED,
+    DRAINING,
+    GONE,
+    LOST,
+    REGISTERED,
+    EventPublisher,
+)
+from tq.broker.machine.commands import (
+    ChangeCapacity,
+    ClaimTasks,
+    CloseSession,
+    Command,
+    DrainSessions,
+    ExtendLeases,
+    OpenSession,
+    SettleTasks,
+)
+from tq.broker.machine.state import MachineState
+from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
+from tq.broker.sessions.waiters import Waiters
+from tq.broker.stackduck.model.names import QUEUE as JOBS_QUEUE
+from tq.errors import TqError
+from tq.messages import (
+    SETTLED_LEASE_LOST,
+    Abort,
+    Claim,
+    Claimed,
+    Deregister,
+    Done,
+    Drained,
+    DrainWorker,
+    Extend,
+    Heartbeat,
+    Register,
+    Registered,
+    Reply,
+    SetCapacity,
+    Settle,
+    Settled,
+    SettleItem,
+)
+from tq.task import BLOCKED, PENDING, Cause
+
+_Key = TypeVar("_Key")
+
+
+class WorkerHandlers:
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        proposer: Proposer,
+        roster: WorkerRegistry,
+        deliveries: TaskDispatcher,
+        announcer: EventPublisher,
+        waiters: Waiters,
+        state: MachineState,
+        *,
+        leads: Callable[[], bool],
+        grace_ms: int,
+    ) -> None:
+        """leads: whether this node does, so that the roster is its own to keep."""
+        self._loop = loop
+        self._proposer = proposer
+        self._roster = roster
+        self._deliveries = deliveries
+        self._announcer = announcer
+        self._waiters = waiters
+        self._state = state
+        self._leads = leads
+        self._grace_ms = grace_ms
+        # Sessions that are being opened, at how many peers: what was decided about them before does not hold any more.
+        self._registering: Counter[bytes] = Counter()
+        # Peers that have registered and wait for the answer, with how many they wait for; not those that are gone.
+        self._arriving: Counter[Peer] = Counter()
+
+    def register(self, peer: Peer, request: Register, answer: Answer) -> None:
+        self._registering[request.session_id] += 1
+        self._arriving[peer] += 1
+        # It was asked where the worker may not be any more: whatever is leased from here on must come to where it is.
+        self._deliveries.end_claim(request.session_id)
+
+        def registered(reply: Reply | TqError) -> None:
+            _count_off(self._registering, request.session_id)
+            is_gone = peer not in self._arriving
+            _count_off(self._arriving, peer)
+            if isinstance(reply, Registered) and not self._leads():
+                # The next leader committed it, and has the session with nobody at it: the worker must come there.
+                reply = stepped_down_error()
+            if isinstance(reply, Registered):
+                self._roster.attach(request.session_id, peer, request.heartbeat_ms)
+                self._announcer.publish_worker_update(request.session_id, REGISTERED)
+                reply = reply._replace(grace_ms=self._grace_ms)
+                if is_gone:
+                    self.disconnected(peer)
+            answer(reply)
+
+        command = OpenSession(
+            request.session_id,
+            request.worker_id,
+            request.queues,
+            request.task_types,
+            request.capacity,
+            request.holds,
+            request.host,
+            request.pid,
+            request.version,
+        )
+        self._proposer.add(command, registered)
+
+    def heartbeat(self, peer: Peer, request: Heartbeat, answer: Answer) -> None:
+        session_id = self._session_of(peer, answer)
+        if session_id is not None:
+            session = self._state.sessions.get(session_id)
+            self._roster.record_heartbeat(session_id, request, session.held if session is not None else ())
+            answer(Done())
+
+    def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
+        if request.is_by_id:
+            self._settle_by_id(request.items[0], answer)
+            return
+        session_id = self._session_of(peer, answer)
+        if session_id is not None:
+            command = SettleTasks(session_id, request.items)
+            is_patient = not self._is_urgent(request.items)
+            size = sum([len(item.result) + len(item.error) for item in request.items])
+            self._proposer.add(command, answer, tasks=len(request.items), size=size, is_patient=is_patient)
+
+    def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
+        """End a job in the name of the session without slots that holds it, at whichever node; any other lease needs its token."""
+        head = self._state.live_tasks.get(item.task_id)
+        hold = head.lease if head is not None and head.policy.kind.queue == JOBS_QUEUE else None
+        if hold is None or self._state.sessions[hold.session_id].capacity:
+            answer(Settled(bytes([SETTLED_LEASE_LOST])))
+            return
+
+        def settled(reply: Reply | TqError) -> None:
+            if isinstance(reply, Settled):
+                self._roster.push(hold.session_id, Abort(((item.task_id, hold.token, "ended by its id"),)))
+            answer(reply)
+
+        command = SettleTasks(hold.session_id, (item._replace(token=hold.token),))
+        self._proposer.add(command, settled, size=len(item.result) + len(item.error))
+
+    def _is_urgent(self, items: Sequence[SettleItem]) -> bool:
+        """Whether anybody is worse off when these end a few milliseconds later: tasks that wait for a slot or for
+        another task, people who wait for a result."""
+        totals, waiters = self._state.totals, self._waiters
+        if totals[PENDING] or totals[BLOCKED]:
+            return True
+        return waiters.any() and any(waiters.is_awaited(item.task_id) for item in items)
+
+    def extend(self, peer: Peer, request: Extend, answer: Answer) -> None:
+        session_id = self._session_of(peer, answer)
+        if session_id is not None:
+            self._propose(ExtendLeases(session_id, request.items), answer)
+
+    def set_capacity(self, peer: Peer, request: SetCapacity, answer: Answer) -> None:
+        session_id = self._session_of(peer, answer)
+        if session_id is None:
+            return
+
+        def changed(reply: Reply | TqError) -> None:
+            if not isinstance(reply, TqError):
+                self._announcer.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
+            answer(reply)
+
+        self._propose(ChangeCapacity(session_id, request.capacity), changed)
+
+    def drain(self, peer: Peer, request: DrainWorker, answer: Answer) -> None:
+        def drained(reply: Reply | TqError) -> None:
+            if isinstance(reply, Drained):
+                for session_id in reply.session_ids:
+                    self._announcer.publish_worker_update(session_id, DRAINING)
+            answer(reply)
+
+        self._propose(DrainSessions(request.worker), drained)
+
+    def claim(self, peer: Peer, request: Claim, answer: Answer) -> None:
+        session_id = self._session_of(peer, answer)
+        if session_id is None:
+            return
+        owed = self._deliveries.take_unsent(peer, request.limit)
+        if owed:
+            # Leased before, and not sent yet. To lease more first would turn their order around.
+            answer(Claimed(tuple(owed)))
+            return
+        self._deliveries.open_claim(session_id, answer, request.wait_ms)
+
+        def credited(reply: Reply | TqError) -> None:
+            # A lease of this very entry is handed out after the replies; only then is an empty answer due.
+            if isinstance(reply, TqError) or not request.wait_ms:
+                self._loop.call_soon(self._deliveries.end_own_claim, session_id, answer)
+
+        self._propose(ClaimTasks(session_id, request.limit), credited)
+
+    def deregister(self, peer: Peer, request: Deregister, answer: Answer) -> None:
+        session_id = self._session_of(peer, answer)
+        if session_id is not None:
+            self._deliveries.end_claim(session_id)
+            self._announcer.publish_worker_update(session_id, GONE)
+            self._close(session_id, Cause.RELEASED, answer)
+
+    def close_lost_sessions(self) -> None:
+        """Give up the workers that are lost. To be called a few times a second on the node that leads."""
+        # One may have come in behind our back: a registration whose fate was unknown was committed after all.
+        self.start_grace_periods()
+        for session_id in self._roster.take_lost():
+            self._close_lost(session_id)
+
+    def start_grace_periods(self) -> None:
+        """Give every session that nobody has been seen at the grace for its worker to come."""
+        for session_id in self._state.sessions:
+            if self._roster.presence(session_id) is None:
+                self._roster.expect(session_id)
+                self._suspend(session_id)
+
+    def _close_lost(self, session_id: bytes) -> None:
+        """Its worker is given up: its tasks go back. Unless it is just coming back."""
+        if session_id in self._registering:
+            self._roster.cancel_close(session_id)
+            return
+        self._announcer.publish_worker_update(session_id, LOST)
+        self._close(session_id, self._cause_of_loss(session_id), ignore_reply)
+
+    def _cause_of_loss(self, session_id: bytes) -> Cause:
+        """Tasks whose worker was lost three times are dead letters. Not so those that waited at a broker which was lost itself, for a client
+        without slots: such a one (StackDuck's) cannot come back, and may never have seen them."""
+        presence, session = self._roster.presence(session_id), self._state.sessions.get(session_id)
+        has_come = presence is not None and presence.has_connected
+        return Cause.RELEASED if session and not session.capacity and not has_come else Cause.LEASE_LOST
+
+    def disconnected(self, peer: Peer) -> None:
+        """The peer is gone; if it was a worker, its grace begins. If it is about to be one, it begins then."""
+        self._arriving.pop(peer, None)
+        session_id = self._roster.session_of(peer)
+        self._roster.release(peer)
+        if session_id is not None:
+            self._announcer.publish_worker_update(session_id, DISCONNECTED)
+            self._deliveries.end_claim(session_id)
+            self._suspend(session_id)
+
+    def _suspend(self, session_id: bytes) -> None:
+        """Lease nothing more to a session whose worker is away; when it registers again it says how many slots it has.
+
+        Without this a task submitted during the grace could be leased to nobody and wait until the grace is over.
+        Nothing happens when the worker is back already, by a registration that waits for its entry: what was decided
+        after that would be applied after it, and the worker would sit there without slots for good.
+        """
+        if session_id not in self._registering:
+            self._propose(ChangeCapacity(session_id, 0), ignore_reply)
+
+    def _close(self, session_id: bytes, cause: Cause, answer: Answer) -> None:
+        def closed(reply: Reply | TqError) -> None:
+            if isinstance(reply, TqError):
+                self._roster.cancel_close(session_id)
+            else:
+                self._roster.remove(session_id)
+            answer(reply)
+
+        self._propose(CloseSession(session_id, int(cause)), closed)
+
+    def _propose(self, command: Command, answer: Answer) -> None:
+        self._proposer.add(command, answer)
+
+    def _session_of(self, peer: Peer, answer: Answer) -> bytes | None:
+        session_id = self._roster.session_of(peer)
+        if session_id is None:
+            answer(not_registered_error())
+        return session_id
+
+
+def _count_off(counter: Counter[_Key], key: _Key) -> None:
+    """One fewer; who has none left is forgotten. `-=` does the same by looking at all others, which may be thousands."""
+    if counter[key] > 1:
+        counter[key] -= 1
+    else:
+        del counter[key]

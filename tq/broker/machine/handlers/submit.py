@@ -1,0 +1,263 @@
+"""Submitting: one or many, all or none, the same id or unique key twice is the task that exists.
+
+Tasks that ended elsewhere: they are filed as ended ones and were never alive here.
+
+What is done when a task ends is not done for them: nobody waits for them, nothing hangs on them, and the meter does not
+count them, for it tells what this broker's workers did.
+"""
+
+from __future__ import annotations
+
+from tq.broker.machine.commands import ImportTasks, SubmitTasks
+from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
+from tq.broker.machine.handlers.settle import error_summary
+from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras
+from tq.broker.machine.state import KINDS_MAX, MachineState, UniqueKeyOwner
+from tq.broker.machine.timers import DUE, EXPIRY
+from tq.broker.tables import Table
+from tq.errors import BadRequest
+from tq.ids import to_text
+from tq.messages import Changed, Existing, Submitted
+from tq.task import (
+    BLOCKED,
+    COMPLETED,
+    DEAD_LETTER,
+    EXPIRED,
+    PENDING,
+    SCHEDULED,
+    Attempt,
+    Cause,
+    Counters,
+    EndedTask,
+    TaskSpec,
+)
+
+_PAYLOAD = Table.PAYLOAD
+"""Looked up once: a member of an Enum costs four times a global."""
+
+
+def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRequest:
+    tasks = command.tasks
+    refusal = _refuse_dependencies(state, tasks) or check_kind_limit(state, tasks)
+    if refusal is not None:
+        return refusal
+    states = bytearray()
+    existing: list[Existing] = []
+    aliases: dict[bytes, bytes] = {}
+    heads, ended_now = state.live_tasks, state.ended_records
+    known = state.archive.known([spec.task_id for spec in tasks if spec.task_id not in heads])
+    for position, spec in enumerate(tasks):
+        task_id = spec.task_id
+        found = None
+        if task_id in heads or task_id in known or task_id in ended_now or spec.unique_key:
+            found = _existing(state, spec, position)
+        if found is not None:
+            existing.append(found[0])
+            states.append(found[1])
+            # Its unique key stands for another task: what depends on it in this batch depends on that one.
+            if found[0].task_id != spec.task_id:
+                aliases[spec.task_id] = found[0].task_id
+            continue
+        if aliases:
+            spec = spec._replace(dependencies=tuple(aliases.get(one, one) for one in spec.dependencies))
+            aliases.pop(spec.task_id, None)
+        states.append(_add(state, spec))
+    return Submitted(state.clock_ms, bytes(states), tuple(existing))
+
+
+def _refuse_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
+    """Why none of the batch can be taken: a dependency that does not exist and comes no earlier in it."""
+    if not any(spec.dependencies for spec in tasks):
+        return None
+    earlier: dict[bytes, None] = {}
+    for position, spec in enumerate(tasks):
+        # Sent again, it is the task that exists, even if what it depended on has been purged since.
+        if spec.dependencies and not exists(state, spec.task_id):
+            for dependency in spec.dependencies:
+                if dependency not in earlier and not exists(state, dependency):
+                    return BadRequest(
+                        f"tasks[{position}].dependencies: no task {to_text(dependency)}; a dependency must exist or"
+                        " stand earlier in the same batch"
+                    )
+        earlier[spec.task_id] = None
+    return None
+
+
+def check_kind_limit(
+    state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
+) -> BadRequest | None:
+    """Why these cannot be taken: they would bring more pairs of queue and task type than there may be."""
+    if len(state.kinds) + len(tasks) <= KINDS_MAX:
+        return None
+    fresh = {
+        (spec.queue, spec.task_type): None
+        for spec in tasks
+        if (spec.queue, spec.task_type) not in state.kinds
+    }
+    if len(state.kinds) + len(fresh) <= KINDS_MAX:
+        return None
+    return BadRequest(
+        f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use, and"
+        f" {KINDS_MAX} are the limit; put what varies into the payload"
+    )
+
+
+def exists(state: MachineState, task_id: bytes) -> bool:
+    """Whether a task has this id, a live one or one that has ended."""
+    return task_id in state.live_tasks or state.find_ended(task_id) is not None
+
+
+def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Existing, int] | None:
+    """The task that this spec is already, with its state."""
+    found = _look_up(state, spec.task_id, position)
+    if found is not None or not spec.unique_key:
+        return found
+    held = state.unique.get(spec.unique_key)
+    if held is None or (held.until_ms <= state.clock_ms and held.task_id not in state.live_tasks):
+        return None
+    return _look_up(state, held.task_id, position)
+
+
+def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existing, int] | None:
+    head = state.live_tasks.get(task_id)
+    if head is not None:
+        return Existing(position, task_id, head.created_ms), head.state
+    record = state.find_ended(task_id)
+    if record is not None:
+        return Existing(position, task_id, record.created_ms), record.state
+    return None
+
+
+def _add(state: MachineState, spec: TaskSpec) -> int:
+    # Taken apart at once: a look at a field by its name costs as much as all of this.
+    (
+        task_id, task_type, payload, queue, priority, schedule_at_ms, delay_ms, timeout_ms, max_retries, retry,
+        dependencies, expires_at_ms, unique_key, _, metadata,
+    ) = spec  # fmt: skip
+    kind = state.kinds.get((queue, task_type)) or state.new_kind(queue, task_type)
+    terms = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
+    seq = state.next_sequence()
+    now_ms = state.clock_ms
+    due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
+    extras = None
+    if due_ms or dependencies or expires_at_ms or unique_key or metadata:
+        extras = TaskExtras(dependencies, expires_at_ms, unique_key, due_ms, has_metadata=bool(metadata))
+    head = LiveTask(task_id, seq, terms, PENDING, now_ms, extras)
+    if extras is None:
+        state.add_task(head)
+    else:
+        _place_with_extras(state, head, extras, spec)
+    state.payloads[seq] = payload
+    state.writes.append((_PAYLOAD, seq, payload))
+    if metadata:
+        state.metadata[seq] = metadata
+        state.writes.append((Table.EXTRA, seq, metadata))
+    return head.state
+
+
+def _place_with_extras(state: MachineState, head: LiveTask, extras: TaskExtras, spec: TaskSpec) -> None:
+    if extras.unique_key:
+        until_ms = state.clock_ms + spec.unique_ttl_ms if spec.unique_ttl_ms else 0
+        state.unique[extras.unique_key] = UniqueKeyOwner(head.task_id, until_ms)
+        state.write(Table.UNIQUE, extras.unique_key, (head.task_id, until_ms))
+    never = find_failed_dependency(state, head, extras)
+    link_dependencies(state, head, extras)
+    if extras.missing or never:
+        head.state = BLOCKED
+    elif extras.schedule_at_ms > state.clock_ms:
+        head.state = SCHEDULED
+        head.due_ms = extras.schedule_at_ms
+    state.add_task(head)
+    if head.state == SCHEDULED:
+        state.timers.add(head.due_ms, head.seq, DUE, head)
+    if never:
+        finish_task(state, head, DEAD_LETTER, reason=never)
+    elif extras.expires_at_ms:
+        if extras.expires_at_ms <= state.clock_ms:
+            finish_task(state, head, EXPIRED, reason=expired_reason())
+        else:
+            state.timers.add(extras.expires_at_ms, head.seq, EXPIRY, head)
+
+
+def find_failed_dependency(state: MachineState, head: LiveTask, extras: TaskExtras) -> str:
+    """Why the task never can run: what it depends on has ended otherwise than completed. Empty when nothing has."""
+    for dependency in extras.dependencies:
+        if dependency in state.live_tasks:
+            continue
+        record = state.find_ended(dependency)
+        # A dependency that was purged since had ended, and what it ended as was acted on then. If its id was given
+        # to a new task, that one came later and is none of this task's business.
+        if record is not None and record.state != COMPLETED and record.seq < head.seq:
+            return failed_dependency_reason(dependency, record.state)
+    return ""
+
+
+def link_dependencies(state: MachineState, head: LiveTask, extras: TaskExtras) -> None:
+    """Hang the task on those of its dependencies that still live."""
+    extras.missing = 0
+    for dependency in dict.fromkeys(extras.dependencies):
+        found = state.live_tasks.get(dependency)
+        if found is not None and found.seq < head.seq:
+            extras.missing += 1
+            state.dependents.setdefault(dependency, {})[head.task_id] = head
+
+
+_NO_REASON = "it had ended before it came here"
+
+
+def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequest:
+    """File those that are not known; the others stay as they are, whatever they are."""
+    refusal = check_kind_limit(state, command.tasks)
+    if refusal is not None:
+        return refusal
+    done = 0
+    for task in command.tasks:
+        if not exists(state, task.task_id):
+            _file(state, task)
+            done += 1
+    return Changed(done, len(command.tasks) - done, 0)
+
+
+def _file(state: MachineState, task: EndedTask) -> None:
+    kind = state.kinds.get((task.queue, task.task_type)) or state.new_kind(task.queue, task.task_type)
+    seq = state.imported_seq = state.next_sequence()
+    ended_ms = min(task.ended_ms or state.clock_ms, state.clock_ms)
+    created_ms = min(task.created_ms or ended_ms, ended_ms)
+    # A completed one ran once more than it failed.
+    attempts = task.failures + (task.state == COMPLETED)
+    state.ended_records[task.task_id] = EndedRecord(
+        seq,
+        kind.number,
+        task.priority,
+        task.timeout_ms,
+        task.max_retries,
+        task.retry,
+        task.state,
+        created_ms,
+        ended_ms,
+        attempts,
+        Counters(errors=task.failures) if task.failures else None,
+        ((), 0, "", 0, True) if task.metadata else None,
+        "" if task.state == COMPLETED else error_summary(task.error) if task.error else _NO_REASON,
+        task.worker_id if attempts else "",
+        0,
+        min(task.started_ms, ended_ms) if attempts else 0,
+    )
+    kind.counts[task.state] += 1
+    state.totals[task.state] += 1
+    state.changed_counts[kind.number] = kind
+    _write_body(state, seq, task, ended_ms)
+
+
+def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -> None:
+    state.write(Table.PAYLOAD, seq, task.payload)
+    if task.result and task.state == COMPLETED:
+        state.write(Table.RESULT, seq, task.result)
+    if task.metadata:
+        state.write(Table.EXTRA, seq, task.metadata)
+    if task.failures and task.state != COMPLETED:
+        # Of those that failed only the last one is known, and of a completed task not even when that was.
+        started_ms = min(task.started_ms or ended_ms, ended_ms)
+        cause = int(Cause.ERROR)
+        attempt = Attempt(task.failures, task.worker_id, 0, started_ms, ended_ms, cause, task.error)
+        state.write(Table.ATTEMPT, (seq, task.failures), attempt)

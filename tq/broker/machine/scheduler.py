@@ -1,0 +1,114 @@
+"""Matching ready tasks to free slots, once at the end of every entry."""
+
+from __future__ import annotations
+
+from tq.broker.machine.commands import TICK_TASKS_MAX
+from tq.broker.machine.effects import DeliverTasks
+from tq.broker.machine.finalize import expired_reason, finish_task
+from tq.broker.machine.records import Lease, LiveTask
+from tq.broker.machine.sessions import ConsumerGroup, Session
+from tq.broker.machine.state import MachineState
+from tq.task import EXPIRED, IN_PROGRESS, lease_ms
+
+
+def assign_tasks(state: MachineState) -> None:
+    """Lease the best ready task to the next free session of each group, until one of the two runs out.
+
+    Between entries no group has both, so only those are looked at that gained one in this entry. Groups whose kinds
+    overlap take turns at going first, and sessions of one group take turns at every task, so work spreads over
+    idle workers.
+    """
+    leased: dict[bytes, list[LiveTask]] = {}
+    if state.undelivered:
+        _deliver_again(state, leased)
+    if state.woken:
+        _serve_all(state, leased)
+    for session_id, heads in leased.items():
+        state.effects.append(DeliverTasks(session_id, tuple(heads)))
+
+
+def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
+    """What a session held without knowing, and holds still at the end of the entry."""
+    for session_id, task_ids in state.undelivered.items():
+        session = state.sessions.get(session_id)
+        heads = [state.live_tasks[task_id] for task_id in task_ids if session and task_id in session.held]
+        if heads:
+            leased[session_id] = sorted(heads, key=_order)
+
+
+def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
+    groups = [group for group in state.woken if group.ready and group.free]
+    for group in state.woken:
+        group.is_awake = False
+    state.woken.clear()
+    if len(groups) > 1:
+        groups.sort(key=_key)
+        turn = _spread(state.index, len(groups))
+        groups = groups[turn:] + groups[:turn]
+    overdue_max = TICK_TASKS_MAX
+    for group in groups:
+        overdue_max -= _serve(state, group, leased, overdue_max)
+
+
+def _serve(
+    state: MachineState, group: ConsumerGroup, leased: dict[bytes, list[LiveTask]], overdue_max: int
+) -> int:
+    """Serve one group; how many tasks were found expired instead. Above overdue_max the next entry goes on."""
+    overdue = 0
+    place = _spread(state.index, group.occupied.bit_length()) - 1
+    while group.ready and group.free:
+        kind = group.best()
+        head = kind.pop()
+        if head.extras is not None and _is_overdue(state, head):
+            kind.requeue(head, head.policy.priority)
+            if overdue == overdue_max:
+                group.wake()
+                break
+            overdue += 1
+            finish_task(state, head, EXPIRED, reason=expired_reason())
+            continue
+        session = group.next_free(place)
+        place = session.position
+        _lease(state, head, session)
+        if session.session_id in leased:
+            leased[session.session_id].append(head)
+        else:
+            leased[session.session_id] = [head]
+        if not session.can_lease():
+            group.free &= ~(1 << place)
+    return overdue
+
+
+def _lease(state: MachineState, head: LiveTask, session: Session) -> None:
+    now_ms = state.clock_ms
+    deadline_ms = now_ms + lease_ms(head.policy.timeout_ms)
+    head.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms)
+    head.attempts += 1
+    state.leased.append((head.policy.kind, now_ms - head.updated_ms))
+    state.transition(head, IN_PROGRESS)
+    state.deadlines.add(head, deadline_ms)
+    if not session.has_free_slot():
+        session.credit -= 1
+        state.changed_sessions[session.session_id] = session
+    session.held[head.task_id] = state.index
+    if head.extras is not None and head.extras.expires_at_ms:
+        state.timers.mark_stale()
+
+
+def _is_overdue(state: MachineState, head: LiveTask) -> bool:
+    """Whether it expired before its first start and no tick has come by yet."""
+    assert head.extras is not None
+    return 0 < head.extras.expires_at_ms <= state.clock_ms and head.attempts == 0
+
+
+def _spread(index: int, count: int) -> int:
+    """Where to start in this entry, 0 to count - 1: every place as often, in no rhythm that a workload could fall into."""
+    return (index * 0x9E3779B1 >> 15) % count
+
+
+def _key(group: ConsumerGroup) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    return group.key
+
+
+def _order(head: LiveTask) -> int:
+    return head.order

@@ -1,0 +1,67 @@
+"""May it run now, and if not, why: one sentence for every live task."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.state import MachineState
+from tq.ids import to_text
+from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+DEPENDENCIES_SHOWN_MAX = 3
+"""Dependencies named in a reason; the rest are counted."""
+
+
+def wait_reason(state: MachineState, head: LiveTask) -> str:
+    """For all pending tasks of one kind it is the same."""
+    if head.state == PENDING:
+        return _why_pending(state, head)
+    if head.state == SCHEDULED:
+        return f"scheduled: due at {_moment(head.due_ms)}"
+    if head.state == RETRYING:
+        failures = head.counters.errors + head.counters.timeouts
+        return f"failed {failures} of {head.policy.max_retries + 1} times; next attempt at {_moment(head.due_ms)}"
+    if head.state == BLOCKED:
+        return _why_blocked(state, head)
+    hold = head.lease
+    assert hold is not None, f"task {head.task_id.hex()} is running without a lease"
+    return f"running on worker {hold.worker_id}, attempt {head.attempts}"
+
+
+def _why_pending(state: MachineState, head: LiveTask) -> str:
+    kind = head.policy.kind
+    pause = state.pauses.get(kind.queue)
+    if pause is not None:
+        return f"queue {kind.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
+    workers = sum(len(group.members) for group in kind.groups)
+    if not workers:
+        return f"no connected worker serves type {kind.task_type!r} on queue {kind.queue!r}"
+    slots = sum(group.slots for group in kind.groups)
+    if not slots:
+        return f"every worker that serves type {kind.task_type!r} is draining"
+    return (
+        f"waiting for a free slot; in use: {_counted(slots, 'slot')} of {_counted(workers, 'worker')} that can run it;"
+        f" pending: {_counted(kind.counts[PENDING], 'task')} of this type"
+    )
+
+
+def _why_blocked(state: MachineState, head: LiveTask) -> str:
+    assert head.extras is not None, "a blocked task has extras"
+    dependencies = dict.fromkeys(head.extras.dependencies)
+    missing = [one for one in dependencies if head.task_id in state.dependents.get(one, ())]
+    shown = ", ".join(to_text(dependency) for dependency in missing[:DEPENDENCIES_SHOWN_MAX])
+    rest = (
+        f" and {len(missing) - DEPENDENCIES_SHOWN_MAX} more" if len(missing) > DEPENDENCIES_SHOWN_MAX else ""
+    )
+    return f"waiting for {shown}{rest} to complete"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def _moment(ms: int) -> str:
+    """Not how long it is until then: whoever reads this may do so later, and no entry need have moved the clock since."""
+    return f"{_EPOCH + timedelta(milliseconds=ms):%Y-%m-%d %H:%M:%S} UTC"

@@ -1,0 +1,422 @@
+"""This node's part in its cluster, put together: log, links, snapshots, and who may be believed.
+
+Where the configuration file says that nodes are, beside what the cluster has agreed on.
+
+The log's word counts, for files are changed one by one. But when nodes have moved, the log's addresses lead nowhere, and
+only the files know better: they are dialled, too (who answers proves who it is), and people are told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from random import SystemRandom
+from typing import NamedTuple
+
+from tq.broker.replication.cluster.clock import REPORT_SECONDS, ClusterClock
+from tq.broker.replication.cluster.diagnostics import diagnose_no_leader
+from tq.broker.replication.cluster.peer_disks import PeerDisks, disk_mismatch_error
+from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
+from tq.broker.replication.cluster.reconfiguration import Reconfigurator
+from tq.broker.replication.cluster.snapshots import Checkpointed, StoreSnapshots
+from tq.broker.replication.disk import Disk
+from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.log import OnFatal
+from tq.broker.replication.raft.interfaces import RaftStatus, RaftTimeouts
+from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import Message, Refusal, SnapshotChunk, WallTime
+from tq.broker.replication.raft.voter_identity import PeerIdentity
+from tq.broker.replication.transport.peers import PeerTransport
+from tq.broker.replication.transport.security import load_peer_security, reload_peer_certificates
+from tq.clock import Clock
+from tq.config.models import RaftSection
+from tq.errors import AuthenticationFailed, NotLeader, TqError
+from tq.messages import Cluster, Member
+from tq.telemetry.logs import get_logger
+from tq.version import VERSION
+
+_log = get_logger("raft")
+
+
+class ConfiguredAddresses:
+    def __init__(self, file: Configuration) -> None:
+        self.by_file = {node: file.address(node) for node in file.nodes}
+        """Node id -> host:port; this node's own, too."""
+        self._told: set[tuple[str, str]] = set()
+
+    def compare(self, agreed: Configuration) -> None:
+        """Tell of every node that is elsewhere by the file; of each difference once, as long as it lasts."""
+        differing = {
+            (node, agreed.address(node))
+            for node, address in self.by_file.items()
+            if agreed.address(node) not in ("", address)
+        }
+        for node, address in sorted(differing - self._told):
+            own = self.by_file[node]
+            stays = " --observer" if node in agreed.observers and node not in agreed.joining else ""
+            _log.warning(
+                "address_differs",
+                f"{node} is at {own} by this node's configuration file, and at {address} by what the cluster has agreed on: "
+                f"`tq-admin add-node {node} {own}{stays}` tells the cluster, if the file is right",
+                peer=node,
+            )
+        self._told = differing
+
+
+ELECTION_SPREAD = (0.6, 1.2)
+"""A node stands after this part of `raft.election_timeout_ms`, drawn anew each time."""
+PROPOSAL_ELECTIONS = 5
+"""A proposal may wait for so many election time-outs before its outcome is called unknown."""
+
+
+class NodeStorage(NamedTuple):
+    """Where this node keeps what is its own. disk: the data directory's uuid and generation.
+
+    begins_as_observer: while the journal knows no configuration this node is none that votes.
+    """
+
+    directory: Path
+    disk: tuple[str, int]
+    installed: tuple[EntryId, bytes] | None
+    begins_as_observer: bool
+
+
+class MemberHooks(NamedTuple):
+    """What the cluster asks of the broker around it.
+
+    checkpoint(directory, done): copy the store; done gets the entry the copy ends with. on_lead: this node leads, or
+    leads no more. on_leader: who leads has changed, empty = nobody is known to. client_address: where this node's own clients go. restart: end the process and start it again.
+    """
+
+    checkpoint: Callable[[str, Checkpointed], None]
+    on_lead: Callable[[bool], None]
+    on_leader: Callable[[str], None]
+    client_address: Callable[[], str]
+    restart: Callable[[], None]
+    on_fatal: OnFatal
+
+
+class ClusterMember:
+    """`log` serves the port. `open` once the log has been started and clients are served; `close` before the log."""
+
+    def __init__(
+        self,
+        raft: RaftSection,
+        place: NodeStorage,
+        journal: Journal,
+        disk: Disk,
+        loop: AbstractEventLoop,
+        clock: Clock,
+        hooks: MemberHooks,
+    ) -> None:
+        """Raises Unsupported for nodes that could not tell each other from strangers, OSError."""
+        self._raft = raft
+        self.node_id = configured_node_id(raft)
+        self._on_leader = hooks.on_leader
+        self._on_lead = hooks.on_lead
+        self._is_open = False
+        self._loop = loop
+        self._own_clock = clock
+        self.clock = ClusterClock(clock)
+        """For whatever stamps entries."""
+        self._telling: asyncio.TimerHandle | None = None
+        self._directory = place.directory
+        self._book: PeerDisks
+        self._whereabouts = ConfiguredAddresses(initial_configuration(raft))
+        self.transport = PeerTransport(
+            self.node_id,
+            place.disk,
+            self,
+            load_peer_security(raft),
+            check_disk=self._check_disk,
+            client_address=hooks.client_address,
+            by_file=self._whereabouts.by_file,
+        )
+        self.snapshots = StoreSnapshots(
+            place.directory,
+            loop,
+            checkpoint=hooks.checkpoint,
+            link=journal.entry_id,
+            members=lambda index: self.log.members_as_of(index),
+            restart=hooks.restart,
+            on_fatal=hooks.on_fatal,
+            wake_up=lambda: self.log.wake_up(),
+            elapsed_ns=clock.monotonic_ns,
+        )
+        begins_as_observer = place.begins_as_observer or raft.join
+        self.log = RaftLog(
+            NodeIdentity(
+                self.node_id,
+                initial_configuration(raft, begins_as_observer=begins_as_observer),
+                self.transport.disk_of(self.node_id),
+            ),
+            journal,
+            disk,
+            self,
+            self.snapshots,
+            hooks.on_fatal,
+            clock=lambda: clock.monotonic_ns() / 1e9,
+            chance=SystemRandom().random,
+            times=raft_timeouts(raft),
+            address_of=self.transport.client_address,
+            on_role=self._role_changed,
+            on_lead=self._lead_changed,
+            on_installed=_never_in_place,
+            on_members=self._members_changed,
+            installed=place.installed,
+        )
+        self.reconfigurator = Reconfigurator(
+            self.node_id,
+            self.log,
+            loop,
+            is_connected=self.transport.is_connected,
+            disk_of=self.transport.disk_of,
+            missing_at=self._missing_at,
+        )
+
+    def load_peer_disks(self) -> None:
+        """Read who the peers are, to be called before `open`, once the log has been started. Raises StoreDamaged, OSError."""
+        configuration = self.log.configuration
+        is_spare = self.log.knows_members and all(map(configuration.disk, configuration.voters))
+        self._book = PeerDisks(self._directory, is_spare=is_spare)
+
+    async def open(self) -> tuple[str, int]:
+        """Listen for peers and dial them; the bound address. Raises OSError."""
+        host, _, port = self._raft.bind.rpartition(":")
+        address = await self.transport.open(host.strip("[]"), int(port))
+        self._is_open = True
+        self._members_changed(self.log.configuration)
+        self.reconfigurator.start()
+        self._tell_time()
+        return address
+
+    async def close(self) -> None:
+        """Hang up. Calling it twice is allowed."""
+        self.reconfigurator.stop()
+        if self._telling is not None:
+            self._telling.cancel()
+        await self.transport.close()
+        self.snapshots.close()
+
+    def renew_certificates(self) -> None:
+        """See `peer_security.renew`."""
+        reload_peer_certificates(self.transport.security, self._raft)
+
+    async def resign_leadership(self) -> None:
+        """Before a planned stop: let the node that is nearest to this one lead, if this one does. Never raises; it
+        takes one longest election time-out at most."""
+        if not self.log.is_leader:
+            return
+        try:
+            await self.reconfigurator.transfer()
+        except TqError as error:
+            _log.warning("transfer_failed", f"nobody took over: {error.text}")
+
+    # ------------------------------------------------------------ the seat: see `clustering.seat`
+
+    @property
+    def is_leader(self) -> bool:
+        return self.log.is_leader
+
+    @property
+    def leader(self) -> str:
+        return self.log.leader
+
+    @property
+    def peers(self) -> list[str]:
+        return self.log.configuration.nodes_except(self.node_id)
+
+    @property
+    def no_leader_reasons(self) -> tuple[str, ...]:
+        """What keeps this node without a leader, as far as it can tell; empty while it knows one."""
+        if self.log.leader:
+            return ()
+        return diagnose_no_leader(
+            self.log.configuration,
+            self.node_id,
+            connected=self.transport.connected,
+            refusals=self.transport.refusals,
+            holds_nothing=not self.log.last_index,
+            disk=self.transport.disk_of(self.node_id),
+        )
+
+    def not_leader(self) -> NotLeader:
+        known, why = self.log.not_leader(), self.no_leader_reasons
+        if not why:
+            return known
+        text = f"{known.text}: {'; '.join(why)}. Ask `tq-admin cluster-status`"
+        return NotLeader(text, retry_after_ms=known.retry_after_ms)
+
+    async def read_index(self) -> int:
+        return await self.log.read_index()
+
+    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
+        await self.transport.open_tunnel(node, visitor)
+
+    async def add_node(self, node: str, address: str, *, votes: bool) -> None:
+        await self.reconfigurator.add_node(node, address, votes=votes)
+
+    async def remove_node(self, node: str) -> None:
+        await self.reconfigurator.remove_node(node)
+
+    async def transfer(self, target: str = "") -> None:
+        await self.reconfigurator.transfer(target)
+
+    def view(self) -> Cluster:
+        """The nodes as this one knows them by itself: of the others only their lags, and only while it leads."""
+        status, configuration = self.log.status, self.log.configuration
+        return Cluster(
+            tuple(self._member(node, status, configuration) for node in configuration.nodes), status.leader
+        )
+
+    def _member(self, node: str, status: RaftStatus, configuration: Configuration) -> Member:
+        shown = Member(
+            node,
+            configuration.address(node),
+            "observer" if node in configuration.observers else "follower",
+            status.term,
+            0,
+            0,
+            is_joining=node in configuration.joining,
+            client_address=self.transport.client_address(node),
+        )
+        if node == self.node_id:
+            return shown._replace(
+                role=status.role,
+                commit_index=status.commit_index,
+                applied_index=status.applied,
+                is_self=True,
+                first_index=status.first_index,
+                last_index=status.last_index,
+                snapshot_age_ms=self.snapshots.age_ms,
+                version=VERSION,
+            )
+        held = status.match.get(node, 0)
+        commit = min(held, status.commit_index)
+        return shown._replace(
+            role="leader" if node == status.leader else shown.role,
+            commit_index=commit,
+            applied_index=commit,
+            lag=status.last_index - held if status.match else 0,
+            last_index=held,
+        )
+
+    # ------------------------------------------------------------ links and ears
+
+    def send(self, peer: str, message: Message) -> None:
+        self.transport.send(peer, message)
+
+    def connected(self, peer: str, epoch: int, disk: str) -> None:
+        # First of all: whoever leads next must know what time it is.
+        self.transport.send(peer, self._wall_time())
+        self.log.connected(peer, epoch, PeerIdentity(disk, self._book.knows(peer, disk)))
+        self._tell_strangers([peer])
+
+    def disconnected(self, peer: str, epoch: int) -> None:
+        self.log.disconnected(peer, epoch)
+
+    def receive(self, peer: str, epoch: int, message: Message) -> None:
+        if type(message) is WallTime:
+            self.clock.on_peer_time(peer, message.now_ms)
+            return
+        if type(message) is SnapshotChunk and self.snapshots.is_backing_off:
+            # Without an answer the leader asks again with its next heartbeat, and sends nothing of it.
+            return
+        self.log.receive(peer, epoch, message)
+
+    def _tell_time(self) -> None:
+        self._telling = self._loop.call_later(REPORT_SECONDS, self._tell_time)
+        for peer in self.transport.connected:
+            self.transport.send(peer, self._wall_time())
+
+    def _wall_time(self) -> WallTime:
+        return WallTime(0, self._own_clock.now_ms())
+
+    def _tell_strangers(self, peers: Iterable[str]) -> None:
+        """A node that is none of the cluster's waits for a word from it. Only a leader knows that it will not come:
+        others may not have read yet who has joined."""
+        if not self.log.is_leader:
+            return
+        for peer in set(peers) - set(self.log.configuration.nodes):
+            text = f"{peer} is no node of this cluster: `tq-admin add-node {peer} HOST:PORT` takes it in"
+            self.transport.send(peer, Refusal(0, text))
+
+    def _members_changed(self, configuration: Configuration) -> None:
+        if not self._is_open:
+            return
+        for node in self._book.nodes - set(configuration.nodes):
+            # It left: whoever comes under its name next is new.
+            self._book.forget(node)
+        self.transport.recheck()
+        if self.log.knows_members:
+            self._whereabouts.compare(configuration)
+        others = configuration.nodes_except(self.node_id)
+        self.transport.set_peers((node, configuration.address(node)) for node in others)
+
+    async def _missing_at(self, node: str, address: str) -> str:
+        """See `transport.PeerTransport.missing_at`; nobody dials himself."""
+        if node != self.node_id:
+            return await self.transport.missing_at(node, address)
+        own = self._whereabouts.by_file[node]
+        return "" if address == own else f"by its own configuration file it is at {own}"
+
+    def _check_disk(self, node: str, disk: str) -> bool:
+        """ID1: the configuration says which disk is the node's, or, where it says nothing, the first one seen.
+
+        A leader lets in nobody else, and whoever the log says votes with the disk it has only those for whom was
+        vouched: see `trust`.
+        """
+        known = self.log.configuration.disk(node)
+        try:
+            if not known:
+                self._book.check(node, disk)
+            elif known != disk:
+                raise disk_mismatch_error(node)
+        except AuthenticationFailed:
+            self.reconfigurator.on_disk_replaced(node, disk)
+            if self.log.is_leader or not self.log.lets_in(node, disk):
+                raise
+            return False
+        return True
+
+    def _lead_changed(self, leads: bool) -> None:
+        # A leader lets in only whom it believes, and must learn who is there with another disk.
+        self.transport.recheck()
+        self._tell_strangers(self.transport.connected)
+        self._on_lead(leads)
+
+    def _role_changed(self, role: str, leader: str, term: int) -> None:
+        _log.info("raft_role", f"{role} in term {term}", role=role, leader=leader, term=term)
+        self._on_leader(leader)
+
+
+def configured_node_id(raft: RaftSection) -> str:
+    """This node's name in the cluster: its id, or, where peers are a plain list of addresses, its own address."""
+    is_list = bool(raft.peers) and all(peer.node_id == peer.address for peer in raft.peers)
+    return (raft.advertise or raft.bind) if is_list else raft.node_id
+
+
+def initial_configuration(raft: RaftSection, *, begins_as_observer: bool = False) -> Configuration:
+    """What the configuration file says: this node and its peers, all of them voting; or this one not (yet)."""
+    own_id, own_address = configured_node_id(raft), raft.advertise or raft.bind
+    others = {peer.node_id: peer.address for peer in raft.peers if peer.node_id != own_id}
+    if begins_as_observer:
+        return Configuration.of(others, {own_id: own_address})
+    return Configuration.of(others | {own_id: own_address}, {})
+
+
+def raft_timeouts(raft: RaftSection) -> RaftTimeouts:
+    election = raft.election_timeout_ms / 1000
+    return RaftTimeouts(
+        election_min=ELECTION_SPREAD[0] * election,
+        election_max=ELECTION_SPREAD[1] * election,
+        heartbeat=raft.heartbeat_interval_ms / 1000,
+        proposal=PROPOSAL_ELECTIONS * election,
+    )
+
+
+def _never_in_place(link: EntryId) -> None:
+    raise AssertionError("a snapshot of the store is installed by starting again")

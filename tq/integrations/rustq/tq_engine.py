@@ -1,0 +1,248 @@
+"""The engine behind `tq.integrations.rustq` for tq:// addresses: rustq's jobs as tasks of a broker.
+
+It stands here and not beside the other engine because it runs a `Worker`, which the client layer does not know; the
+entry point `tq.rustq.engines` leads here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, cast
+
+from tq import ids
+from tq.app.app import App
+from tq.app.control import Fatal
+from tq.client.aio import AsyncClient
+from tq.client.durations import duration_s
+from tq.client.info import TaskInfo
+from tq.client.routing import parse_addresses
+from tq.client.task import Task
+from tq.errors import BadRequest, BrokerUnavailable, TaskNotFound, Unsupported
+from tq.integrations.rustq.backoff import BackoffStrategy
+from tq.integrations.rustq.engine import EngineOptions, NewJob, WorkerMetrics
+from tq.integrations.rustq.handlers import AsyncHandler, Handler, Handlers, Unfit, call_plain, decoded
+from tq.integrations.rustq.job import Additions, Job, JobStatus
+from tq.integrations.rustq.names import names_of
+from tq.integrations.rustq.options import JobOptions, WorkerOptions
+from tq.integrations.rustq.storage import JobStorage
+from tq.task import TIMEOUT_MS_MAX, State
+from tq.worker.connection import ConnectOptions
+from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker
+from tq.worker.runtime import WorkerOptions as RuntimeOptions
+
+STATUSES = {
+    State.SCHEDULED: JobStatus.PENDING,
+    State.BLOCKED: JobStatus.PENDING,
+    State.PENDING: JobStatus.PENDING,
+    State.RETRYING: JobStatus.PENDING,
+    State.IN_PROGRESS: JobStatus.PROCESSING,
+    State.COMPLETED: JobStatus.COMPLETED,
+    State.DEAD_LETTER: JobStatus.FAILED,
+    State.EXPIRED: JobStatus.FAILED,
+    State.CANCELLED: JobStatus.CANCELLED,
+}
+"""A job that waits for a retry is Pending, as rustq has it."""
+ERROR_KINDS = tuple(
+    f"{kind}: "
+    for kind in ("Serialization error", "Deserialization error", "Storage error", "Queue error", "Handler error",
+                 "Job not found", "Invalid job state", "Worker error")
+)  # fmt: skip
+"""How rustq begins what it keeps of an error."""
+
+
+class BrokerEngine:
+    """See `tq.integrations.rustq.engine.Engine`."""
+
+    def __init__(self, options: EngineOptions) -> None:
+        """Connects to nothing. Raises BadRequest for addresses or a name that cannot be."""
+        if options.storage is not None:
+            raise BadRequest("a tq broker keeps its jobs itself; it takes no storage")
+        if options.amqp_url not in ("", options.redis_url) and options.redis_url:
+            raise BadRequest("the two addresses name different brokers; one tq:// address is enough")
+        self._queue = names_of(options.name).main
+        self._address = options.redis_url or options.amqp_url
+        self._api_key = options.api_key
+        self._tls = options.tls
+        self._client = AsyncClient(
+            self._address,
+            api_key=options.api_key,
+            timeout=options.timeout_s,
+            tls=options.tls or False,
+            name="rustq",
+        )
+
+    @property
+    def storage(self) -> JobStorage:
+        raise Unsupported("a tq broker keeps its jobs itself; `get_job` and `tq-admin` show them")
+
+    async def add(self, jobs: Sequence[NewJob]) -> None:
+        await self._client.submit_tasks([task_of(new, self._queue) for new in jobs])
+
+    async def get_job(self, job_id: str) -> Job | None:
+        task = await self._task(job_id, with_payload=True)
+        return None if task is None else job_of(task)
+
+    async def get_job_status(self, job_id: str) -> JobStatus | None:
+        task = await self._task(job_id, with_payload=False)
+        return None if task is None else status_of(task)
+
+    async def _task(self, job_id: str, *, with_payload: bool) -> TaskInfo | None:
+        try:
+            ids.from_text(job_id)
+        except BadRequest:
+            return None  # no task has such an id
+        try:
+            return await self._client.get_task(job_id, with_payload=with_payload)
+        except TaskNotFound:
+            return None
+
+    def worker(self, handlers: Handlers, options: WorkerOptions) -> BrokerWorker:
+        dialing = ConnectOptions(parse_addresses(self._address), self._api_key or "", self._tls)
+        return BrokerWorker(handlers, options, dialing, self._queue)
+
+    async def close(self) -> None:
+        await self._client.close()
+
+
+class BrokerWorker:
+    """See `tq.integrations.rustq.engine.WorkerEngine`. A `Worker` does the work; async handlers run on the caller's loop."""
+
+    def __init__(
+        self, handlers: Handlers, options: WorkerOptions, dialing: ConnectOptions, queue: str
+    ) -> None:
+        self._handlers = handlers
+        self._dialing = dialing
+        self._options = RuntimeOptions(
+            concurrency=options.concurrency, queues=(queue,), grace_s=duration_s(options.grace, "grace")
+        )
+        self._worker: Worker | None = None
+        self._is_stopped = False
+        self._counts = WorkerMetrics(max_concurrency=options.concurrency)
+
+    async def run(self) -> None:
+        if self._is_stopped:
+            return
+        app = self._app(asyncio.get_running_loop())
+        self._worker = worker = Worker(app, self._options, self._dialing)
+        running = asyncio.create_task(worker.run())
+        try:
+            exit_code = await asyncio.shield(running)
+        except asyncio.CancelledError:
+            worker.stop_now()
+            await running
+            raise
+        if exit_code == EXIT_REFUSED:
+            raise BadRequest("the broker does not take this worker; the log says why")
+        if exit_code != EXIT_OK:
+            raise BrokerUnavailable(f"the worker ended with code {exit_code}; the log says why")
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        if self._worker is not None:
+            self._worker.drain()
+
+    def metrics(self) -> WorkerMetrics:
+        counts = self._counts
+        if self._worker is not None:
+            now = self._worker.counts
+            counts.active_tasks, counts.reconnects = now.running, now.reconnects
+            counts.completed, counts.handed_back = now.completed, now.requeued
+            counts.retried, counts.set_aside = now.retried, now.dead_lettered
+        counts.available_slots = counts.max_concurrency - counts.active_tasks
+        return counts
+
+    def _app(self, home: asyncio.AbstractEventLoop) -> App:
+        app = App()
+        for job_type, handler in self._handlers.registered.items():
+            run = self._async_run(handler, home) if handler.is_async else self._sync_run(handler)
+            app.handler(job_type)(run)
+        return app
+
+    def _async_run(
+        self, handler: Handler, home: asyncio.AbstractEventLoop
+    ) -> Callable[[bytes], Coroutine[Any, Any, bytes]]:
+        async def run(payload: bytes) -> bytes:
+            data = self._decoded(handler, payload)
+            call = cast("AsyncHandler", handler.function)
+            # What handlers share with the rest of the program belongs to the loop the worker was run on.
+            running = asyncio.run_coroutine_threadsafe(_exit_of(call, data), home)
+            if (error := await asyncio.wrap_future(running)) is not None:
+                raise error
+            return b""
+
+        return run
+
+    def _sync_run(self, handler: Handler) -> Callable[[bytes], bytes]:
+        def run(payload: bytes) -> bytes:
+            data = self._decoded(handler, payload)
+            call_plain(handler.function, data)
+            return b""
+
+        return run
+
+    def _decoded(self, handler: Handler, payload: bytes) -> object:
+        try:
+            return decoded(handler, payload)
+        except Unfit as unfit:
+            raise Fatal(str(unfit)) from unfit
+
+
+async def _exit_of(function: AsyncHandler, data: object) -> BaseException | None:
+    """Run it. An exit comes back as a value: raised out of a task it would stop the loop, and the worker with it."""
+    try:
+        await function(data)
+    except (SystemExit, KeyboardInterrupt) as error:
+        return error
+    return None
+
+
+def task_of(new: NewJob, queue: str) -> Task:
+    """The job as a task. Raises BadRequest, PayloadTooLarge."""
+    options: JobOptions = new.options
+    return Task(
+        new.job_type,
+        new.payload,
+        options.priority_number,
+        task_id=new.job_id,
+        queue=queue,
+        delay=options.delay_ms / 1000 if options.delay_ms else None,
+        timeout=(options.timeout_ms or TIMEOUT_MS_MAX) / 1000,
+        max_retries=options.retries,
+        retry=options.backoff.policy(),
+    )
+
+
+def status_of(task: TaskInfo) -> JobStatus:
+    """In rustq's words."""
+    return STATUSES[task.state]
+
+
+def job_of(task: TaskInfo) -> Job:
+    """The task as a job."""
+    view = task.view
+    return Job(
+        task.task_id,
+        task.task_type,
+        view.payload or b"",
+        status_of(task),
+        view.created_ms // 1000,
+        view.updated_ms // 1000,
+        view.retry_count,
+        view.max_retries,
+        _error_of(task),
+        BackoffStrategy.of_policy(view.retry),
+        Additions(
+            task.queue,
+            view.priority,
+            view.timeout_ms if view.timeout_ms < TIMEOUT_MS_MAX else 0,
+            view.schedule_at_ms,
+        ),
+    )
+
+
+def _error_of(task: TaskInfo) -> str | None:
+    # That of a job that was adopted says already what kind it is.
+    if not task.error or task.error.startswith(ERROR_KINDS):
+        return task.error or None
+    return f"Handler error: {task.error}"

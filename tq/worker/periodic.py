@@ -1,0 +1,106 @@
+"""Keeps the next run of every periodic task with the broker.
+
+Rules of the file:
+- Every worker of the App submits that run, and it is one task: its id follows from its type, queue and moment. So no scheduler has to be
+  kept alive, and there is never one too many.
+- The run waits at the broker. If no worker is up at its moment, it happens when one is; what would have come after it until then is
+  left out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import uuid
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from tq import ids
+from tq.app.definition import Definition
+from tq.app.serialization import pack_arguments
+from tq.client.task import Task
+from tq.clock import Clock
+from tq.errors import TqError
+from tq.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from tq.app.cron import Cron
+    from tq.client.aio import AsyncClient
+
+log = get_logger("worker")
+
+LEAD_MS = 15_000
+"""So long before a moment the run after it is submitted: whoever stops right at the moment leaves no gap."""
+SLEEP_S_MAX = 30.0
+"""Longest time without a look at the clock, which may be set meanwhile."""
+JITTER_S = 5.0
+"""Workers do not all come at once."""
+RETRY_S = 5.0
+_NO_ARGUMENTS = pack_arguments((), {}, of="a periodic task")
+_RUNS = uuid.UUID("6f1d9a3e-6c0b-5d0e-9a53-3f5a5b1c7e42")
+
+
+class PeriodicTask:
+    """One periodic task. kept_ms: the moment of the last run that the broker has; 0 = it is not known."""
+
+    def __init__(self, definition: Definition, cron: Cron) -> None:
+        self.definition = definition
+        self.cron = cron
+        self.submitted_until_ms = 0
+
+    def missing(self, now_ms: int) -> list[int]:
+        """The moments whose runs the broker has to get now."""
+        found = [self.submitted_until_ms or now_ms]
+        while found[-1] <= now_ms + LEAD_MS:
+            due_ms = self.cron.after(found[-1])
+            # Of those that were missed the last one is made up for.
+            found.append(max(due_ms, self.cron.latest(now_ms)) if due_ms <= now_ms else due_ms)
+        return found[1:]
+
+
+class PeriodicSubmitter:
+    def __init__(
+        self, definitions: Iterable[Definition], connect: Callable[[], AsyncClient], clock: Clock
+    ) -> None:
+        """definitions: those with a `cron` are kept. connect: makes a client, which is closed after each use."""
+        self._entries = [PeriodicTask(each, each.cron) for each in definitions if each.cron is not None]
+        self._connect = connect
+        self._clock = clock
+        self._looked_ms = 0
+        self._said = ""
+
+    async def run(self, rng: random.Random) -> None:
+        """Until cancelled."""
+        while True:
+            wait_s = await self.submit_due()
+            await asyncio.sleep(min(wait_s, SLEEP_S_MAX) + rng.uniform(0, JITTER_S))
+
+    async def submit_due(self) -> float:
+        """Submit what the broker has not got yet; in how many seconds there is more to do."""
+        now_ms = self._clock.now_ms()
+        if now_ms < self._looked_ms:
+            for entry in self._entries:  # the clock was set back
+                entry.submitted_until_ms = 0
+        self._looked_ms = now_ms
+        missing = [(entry, due_ms) for entry in self._entries for due_ms in entry.missing(now_ms)]
+        if missing:
+            try:
+                async with self._connect() as client:
+                    tasks = [self._task(entry, due_ms) for entry, due_ms in missing]
+                    await client.submit_tasks(tasks, call_timeout=RETRY_S)
+            except TqError as error:
+                if error.code != self._said:
+                    self._said = error.code
+                    text = f"periodic tasks are not submitted: {error.text}"
+                    log.warning("timetable", text, code=error.code)
+                return RETRY_S
+            for entry, due_ms in missing:
+                entry.submitted_until_ms = due_ms
+        self._said = ""
+        return max((min(entry.submitted_until_ms for entry in self._entries) - LEAD_MS - now_ms) / 1000, 0)
+
+    def _task(self, entry: PeriodicTask, due_ms: int) -> Task:
+        definition = entry.definition
+        options = definition.options.at(due_ms).merged({"metadata": {"cron": str(entry.cron)}})
+        run_id = ids.to_text(uuid.uuid5(_RUNS, f"{definition.name} {options.queue} {due_ms}").bytes)
+        return options.task(definition.name, _NO_ARGUMENTS, new_id=run_id, clock=self._clock)
