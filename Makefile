@@ -16,7 +16,7 @@ TESTERS ?= 3
 MINUTES ?= 5
 NODES ?= 3
 NODE_STAMP := examples/node/node_modules/.installed
-TOOLS_STAMP := tests/browser/node_modules/.installed
+TOOLS_STAMP := tests/system/broker/api/dashboard/node_modules/.installed
 DASHBOARD := tq/broker/api/dashboard
 # How what Debian packages is installed where it is missing.
 AS_ROOT := $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -27,7 +27,7 @@ debian = command -v $(1) >/dev/null || { $(AS_ROOT) apt-get update -qq && $(AS_R
 # Python only: examples in documents are laid out for readers.
 SOURCES := tq lab benchmarks examples scripts tests
 # Code beside the package that is held to the same types.
-TYPED := lab benchmarks examples tests/crash tests/checks tests/sim tests/cluster tests/rustq
+TYPED := lab benchmarks examples tests/faults/crash tests/static tests/sim tests/faults/cluster tests/system/integrations/rustq
 
 # Programs started by the tests are measured too: coverage starts in every Python process that sees these two.
 COVERAGE := COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml COVERAGE_FILE=$(CURDIR)/build/coverage/data
@@ -61,9 +61,9 @@ $(NODE_STAMP): examples/node/package.json
 
 tools: $(TOOLS_STAMP)  ## install what checks the dashboard, with npm
 
-$(TOOLS_STAMP): tests/browser/package.json
+$(TOOLS_STAMP): tests/system/broker/api/dashboard/package.json
 	@$(call debian,npm,nodejs npm,checking the dashboard needs Node 18 or newer with npm)
-	@cd tests/browser && npm install --silent --no-audit --no-fund --no-package-lock </dev/null
+	@cd tests/system/broker/api/dashboard && npm install --silent --no-audit --no-fund --no-package-lock </dev/null
 	@touch $(TOOLS_STAMP)
 
 tracers:  ## install what the cluster's tests watch brokers with
@@ -79,7 +79,7 @@ servers:  ## install Redis, RabbitMQ and PostgreSQL, which the tests start for t
 	@sh scripts/servers.sh
 
 pictures: setup chromium  ## take the pictures of docs/dashboard.md anew
-	@$(BIN)/python -m tests.browser.pictures docs/images
+	@$(BIN)/python -m tests.system.broker.api.dashboard.pictures docs/images
 
 demo: setup  ## a broker and two workers do a real job, one is killed on the way, every result is checked
 	@$(BIN)/python -m examples.demo
@@ -111,8 +111,8 @@ types-beside: setup
 	@$(BIN)/mypy --strict --no-error-summary --cache-dir .mypy_cache/beside $(TYPED)
 
 dashboard: tools
-	@tests/browser/node_modules/.bin/tsc --project $(DASHBOARD)
-	@tests/browser/node_modules/.bin/prettier --log-level warn --check $(DASHBOARD)/app $(DASHBOARD)/components $(DASHBOARD)/pages
+	@tests/system/broker/api/dashboard/node_modules/.bin/tsc --project $(DASHBOARD)
+	@tests/system/broker/api/dashboard/node_modules/.bin/prettier --log-level warn --check $(DASHBOARD)/app $(DASHBOARD)/components $(DASHBOARD)/pages
 
 layers: setup
 	@mkdir -p build && $(BIN)/lint-imports --no-cache >build/imports.txt 2>&1 || { cat build/imports.txt; exit 1; }
@@ -129,19 +129,19 @@ peers: setup servers  ## measure tq beside Celery, Dramatiq and RQ
 	@$(BIN)/python -m benchmarks.peers
 
 crash: setup  ## kill -9 the broker KILLS times (300) under load and check what it had acknowledged
-	@$(BIN)/python -m tests.crash --kills $(KILLS)
+	@$(BIN)/python -m tests.faults.crash --kills $(KILLS)
 
 faults: setup servers  ## kill and stop Redis, RabbitMQ and the broker ROUNDS (50) times each under rustq's load
-	@$(BIN)/python -m tests.rustq --rounds $(ROUNDS)
+	@$(BIN)/python -m tests.system.integrations.rustq --rounds $(ROUNDS)
 
 duckfaults: setup servers  ## kill and stop Redis, PostgreSQL and the broker ROUNDS (50) times each under StackDuck's load
-	@$(BIN)/python -m tests.stackduck --rounds $(ROUNDS)
+	@$(BIN)/python -m tests.system.broker.stackduck --rounds $(ROUNDS)
 
 sim: setup  ## simulate a cluster under SEEDS (100) random schedules of faults, from seed FIRST (1) on; SHORT=1: short ones
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --first $(FIRST) --processes $(JOBS) $(if $(SHORT),--short)
 
 chaos: setup tracers  ## break a cluster of NODES (3) real brokers for MINUTES (5) in every way and check what it had acknowledged
-	@$(BIN)/python -m tests.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)
+	@$(BIN)/python -m tests.faults.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)
 
 fuzz: setup  ## run every fuzz target for SECONDS (60) each
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[dev,fuzz]' </dev/null
@@ -151,5 +151,5 @@ fuzz: setup  ## run every fuzz target for SECONDS (60) each
 	done
 
 clean:  ## remove what the other targets made, the virtual environment too
-	@rm -rf $(VENV) build examples/node/node_modules tests/browser/node_modules *.egg-info .coverage .coverage.* .hypothesis .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
+	@rm -rf $(VENV) build examples/node/node_modules tests/system/broker/api/dashboard/node_modules *.egg-info .coverage .coverage.* .hypothesis .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from benchmarks.cluster_lab import NODES, PAYLOAD, WARM_UP, cluster_lab, spread, submit_one_by_one
 from benchmarks.harness import Row, Target, percentile
-from lab.gates import ProxyNetwork
+from lab.proxy_network import ProxyNetwork
 from tq import AsyncClient
 from tq.errors import TaskNotFound
 from tq.messages import Cluster, GetCluster, TransferLeadership

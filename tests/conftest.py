@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 
 import tq.broker.api.grpc  # noqa: F401  before a test imports grpc itself, which looks at its environment only then
 
-pytest_plugins = ["tests.watchdog"]
+pytest_plugins = ["tests.support.watchdog"]
 
 # Test machines are slow and shared: how long an example took says nothing about the code.
 settings.register_profile("tq", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])

@@ -12,7 +12,7 @@ with atheris.instrument_imports(include=["tq.protocol"]):
     from tq.protocol.frames import frame
     from tq.protocol.validate import check_request
 
-from tests.protocol.cases import CASES
+from tests.unit.protocol.cases import CASES
 
 encoder = Encoder()
 HELLO = encoder.hello(HelloReceived(1, "client", "", ""))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.replication import test_core, test_guard, test_library, test_members
 from tests.sim.ablations import disk_scenes, scenes
 from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds, edited
 from tests.sim.ablations.messages import BUSY
 from tests.sim.broker import Broker
-from tests.sim.reproductions import test_tq_durability, test_tq_elections, test_tq_replication
+from tests.unit.broker.replication import test_core, test_inbound, test_membership, test_pysyncobj_adapter
+from tests.unit.sim.reproductions import test_tq_durability, test_tq_elections, test_tq_replication
 from tq.broker.replication.cluster.raft_log import RaftLog
 from tq.broker.replication.raft import pysyncobj_adapter
 from tq.broker.replication.raft.core import RaftCore
@@ -208,13 +208,15 @@ DRIVING = (
                 Replica, "_rebase", ("self._journal.set_members(pack_configuration(configuration))", "pass")
             ),
         ),
-        Scene(test_members.test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_entry),
+        Scene(
+            test_membership.test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_entry
+        ),
     ),
     Ablation(
         "O6",
         "a configuration that was cut off counts no more",
         (Change(Membership, "truncated", lambda self, index: False),),
-        Scene(test_members.test_change_that_gives_way_to_another_leader_is_undone, {"seed": 0}),
+        Scene(test_membership.test_change_that_gives_way_to_another_leader_is_undone, {"seed": 0}),
     ),
     Ablation(
         "O6",
@@ -227,7 +229,7 @@ DRIVING = (
                 ("if not self.has_caught_up(node):", "if False:"),
             ),
         ),
-        Scene(test_members.test_node_votes_only_after_it_was_an_observer_that_caught_up, by=IndexError),
+        Scene(test_membership.test_node_votes_only_after_it_was_an_observer_that_caught_up, by=IndexError),
     ),
     Ablation(
         "O7",
@@ -251,19 +253,21 @@ DRIVING = (
                 ('"monotonicTime": clock,', '"monotonicTime": lambda: 0.0,'),
             ),
         ),
-        Scene(test_library.test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone),
+        Scene(
+            test_pysyncobj_adapter.test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone
+        ),
     ),
     Ablation(
         "O1 Z3",
         "pickle, dumps and forks are closed",
         (Change(pysyncobj_adapter, "_refuse", _nothing),),
-        Scene(test_library.test_pickle_is_closed),
+        Scene(test_pysyncobj_adapter.test_pickle_is_closed),
     ),
     Ablation(
         "O",
         "only the audited library runs",
         (edited(pysyncobj_adapter, "_code", ("if found != expected:", "if False:")),),
-        Scene(test_library.test_changed_source_is_refused),
+        Scene(test_pysyncobj_adapter.test_changed_source_is_refused),
     ),
     Ablation(
         "ID3",
@@ -276,7 +280,7 @@ DRIVING = (
             ),
         ),
         Scene(
-            test_guard.test_follower_that_lost_what_it_acknowledged_is_sent_no_more_and_still_counts_as_it_did
+            test_inbound.test_follower_that_lost_what_it_acknowledged_is_sent_no_more_and_still_counts_as_it_did
         ),
     ),
 )

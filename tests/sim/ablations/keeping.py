@@ -7,11 +7,12 @@ from typing import Any
 
 from rocksdict import DBRecoveryMode, Options
 
-from tests.replication import test_core, test_snapshots, test_store_snapshots
+from tests.integration.broker.replication import test_store_snapshots
 from tests.sim.ablations import disk_scenes, scenes
 from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds, edited
 from tests.sim.hardened import HardNode
-from tests.sim.reproductions import test_tq_durability, test_tq_replication
+from tests.unit.broker.replication import test_core, test_snapshot_transfer
+from tests.unit.sim.reproductions import test_tq_durability, test_tq_replication
 from tq.broker.replication.cluster import snapshots
 from tq.broker.replication.cluster.raft_log import RaftLog
 from tq.broker.replication.journal import cache, records, rocks
@@ -255,7 +256,7 @@ KEEPING = (
         "Z5",
         "the log is kept behind a snapshot that is on its way",
         (Change(SnapshotSender, "lowest_index", lambda self, behind: None),),
-        Scene(test_snapshots.test_log_is_not_trimmed_behind_a_snapshot_that_is_on_its_way),
+        Scene(test_snapshot_transfer.test_log_is_not_trimmed_behind_a_snapshot_that_is_on_its_way),
     ),
     Ablation(
         "Z6 M8",

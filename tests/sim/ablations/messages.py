@@ -6,12 +6,13 @@ import hmac
 from types import SimpleNamespace
 from typing import Any
 
-from tests.replication import test_core, test_elections, test_guard, test_wire
+from tests.integration.broker.replication import test_transport
 from tests.sim import members
 from tests.sim.ablations import scenes
 from tests.sim.ablations.ablation import Ablation, Change, Scene, Seeds, edited
-from tests.sim.reproductions import test_tq_elections, test_tq_replication
 from tests.sim.schedule import LEADER, Fault
+from tests.unit.broker.replication import test_core, test_elections, test_inbound
+from tests.unit.sim.reproductions import test_tq_elections, test_tq_replication
 from tq.broker.replication.cluster.peer_disks import PeerDisks
 from tq.broker.replication.raft.core import RaftCore
 from tq.broker.replication.raft.elections import Elections
@@ -60,31 +61,31 @@ MESSAGES = (
         "M1",
         "a stream begins with a proof",
         (Change(handshake, "hmac", SimpleNamespace(compare_digest=lambda *_: True, digest=hmac.digest)),),
-        Scene(test_wire.test_proof_is_of_one_secret_one_side_and_these_hellos),
+        Scene(test_transport.test_proof_is_of_one_secret_one_side_and_these_hellos),
     ),
     Ablation(
         "M1 ID1 ID2",
         "a node is its name and its disk",
         (Change(PeerDisks, "check", _nothing),),
-        Scene(test_wire.test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart),
+        Scene(test_transport.test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart),
     ),
     Ablation(
         "ID1",
         "votes and answers of an unbelieved peer do not count",
         (_ANYBODY,),
-        Scene(test_guard.test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_count),
+        Scene(test_inbound.test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_count),
     ),
     Ablation(
         "ID2",
         "what a disk said does not count for the next one",
         (_ANYBODY,),
-        Scene(test_guard.test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another),
+        Scene(test_inbound.test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another),
     ),
     Ablation(
         "ID1",
         "only voters that are believed vouch for a leader",
         (_ANYBODY,),
-        Scene(test_guard.test_voucher_of_a_peer_that_is_not_believed_lets_nobody_in),
+        Scene(test_inbound.test_voucher_of_a_peer_that_is_not_believed_lets_nobody_in),
     ),
     Ablation(
         "M1 ID1 ID2",
@@ -110,7 +111,7 @@ MESSAGES = (
         "M2",
         "frames of a replaced stream are dropped",
         (_ANY_EPOCH,),
-        Scene(test_guard.test_answer_from_another_term_or_connection_commits_nothing),
+        Scene(test_inbound.test_answer_from_another_term_or_connection_commits_nothing),
     ),
     Ablation(
         "M5",
@@ -122,31 +123,31 @@ MESSAGES = (
         "M3",
         "an observer deposes no leader",
         (Change(MessageHandler, "_follows_another", lambda self, peer: False),),
-        Scene(test_guard.test_observer_neither_deposes_a_leader_nor_is_voted_for),
+        Scene(test_inbound.test_observer_neither_deposes_a_leader_nor_is_voted_for),
     ),
     Ablation(
         "M3",
         "votes come from voters",
         (Change(MessageHandler, "_is_voter", lambda self, peer: True),),
-        Scene(test_guard.test_vote_of_one_node_counts_once_and_that_of_an_observer_never),
+        Scene(test_inbound.test_vote_of_one_node_counts_once_and_that_of_an_observer_never),
     ),
     Ablation(
         "M4",
         "a leader of an earlier term is not heard",
         (edited(MessageHandler, "_is_heard", ("if term < self._raft.term:", "if False:")),),
-        Scene(test_guard.test_older_term_is_told_so_and_changes_nothing),
+        Scene(test_inbound.test_older_term_is_told_so_and_changes_nothing),
     ),
     Ablation(
         "M4",
         "two leaders of one term stop the node",
         (edited(MessageHandler, "_is_heard", ("if term == self._raft.term:", "if False:")),),
-        Scene(test_guard.test_two_leaders_of_one_term_stop_the_node),
+        Scene(test_inbound.test_two_leaders_of_one_term_stop_the_node),
     ),
     Ablation(
         "M4",
         "terms within a message do not go back",
         (edited(MessageHandler, "_keep", ("if not term <= entry_term <= append.term:", "if False:")),),
-        Scene(test_guard.test_entries_whose_terms_go_back_or_ahead_of_the_leaders_stop_the_node),
+        Scene(test_inbound.test_entries_whose_terms_go_back_or_ahead_of_the_leaders_stop_the_node),
     ),
     Ablation(
         "M4",
@@ -158,14 +159,14 @@ MESSAGES = (
         "M4",
         "a conflict is answered with the first entry of its term",
         (edited(MessageHandler, "_mismatch", ("while previous - 1 > commit and", "while False and")),),
-        Scene(test_guard.test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round),
+        Scene(test_inbound.test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round),
     ),
     Ablation(
         "M4",
         "a leader that names a committed entry with another term stops the node",
         (edited(MessageHandler, "_mismatch", ("if previous <= commit:", "if False:")),),
         Scene(
-            test_guard.test_leader_that_contradicts_a_committed_entry_stops_the_node,
+            test_inbound.test_leader_that_contradicts_a_committed_entry_stops_the_node,
             {"previous": 3, "entries": [], "prev_term": 2},
         ),
     ),
@@ -174,7 +175,7 @@ MESSAGES = (
         "a committed entry is never cut",
         (edited(MessageHandler, "_keep", ("if index <= self._raft.commit_index:", "if False:")),),
         Scene(
-            test_guard.test_leader_that_contradicts_a_committed_entry_stops_the_node,
+            test_inbound.test_leader_that_contradicts_a_committed_entry_stops_the_node,
             {"previous": 2, "entries": [(2, b"other")], "prev_term": None},
         ),
     ),
@@ -182,7 +183,7 @@ MESSAGES = (
         "M4",
         "equal index and term with another content stop the node",
         (edited(MessageHandler, "_mismatch", ("if held.crc != append.prev_crc:", "if False:")),),
-        Scene(test_guard.test_same_term_and_another_content_stops_the_node),
+        Scene(test_inbound.test_same_term_and_another_content_stops_the_node),
     ),
     Ablation(
         "M4",
@@ -216,7 +217,7 @@ MESSAGES = (
         "M5",
         "a follower that claims more than there is stops the leader",
         (edited(Replicator, "on_ack", ("if match > self._journal.last.index:", "if False:")),),
-        Scene(test_guard.test_answer_that_claims_more_than_the_log_holds_stops_the_node),
+        Scene(test_inbound.test_answer_that_claims_more_than_the_log_holds_stops_the_node),
     ),
     Ablation(
         "M6",
@@ -228,7 +229,7 @@ MESSAGES = (
         "M6",
         "no vote while a leader is heard",
         (edited(Elections, "on_vote_request", ("and self.hears_leader and", "and False and")),),
-        Scene(test_guard.test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_over),
+        Scene(test_inbound.test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_over),
     ),
     Ablation(
         "M6 O3",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.reproductions.lone import Lone, ack, append, chain, chunk
+from tests.unit.sim.reproductions.lone import Lone, ack, append, chain, chunk
 from tq.broker.replication.journal.memory import MemoryJournal
 from tq.broker.replication.raft.leader import PROPOSALS_MAX
 from tq.broker.replication.raft.membership import Configuration

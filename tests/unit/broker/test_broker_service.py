@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.doors.double import MemoryBackend
+from tests.integration.broker.api.double import MemoryBackend
 from tq.broker.admission import Admission, Limits
 from tq.broker.auth.permissions import OpenAccess, Permission, principal
 from tq.broker.backend import Answer, Peer

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.doors.serving import WAIT_S, run
+from tests.integration.broker.api.serving import WAIT_S, run
 from tq.broker.parser_process import Offload
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.ids import from_text

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.paths import ROOT
 from tq.config import BrokerConfig, ConfigProblems, Peer, WorkerConfig, flags_of, load_broker, load_worker
 from tq.config.models import PERMISSIONS, File
 from tq.config.reference import reference
 from tq.config.settings import differences, settings_of
 
-ROOT = Path(__file__).resolve().parents[3]
 HASH = "$2b$12$" + "a" * 53
 CONTRACT = f"""
 broker:      {{host: 0.0.0.0, port: 6379, max_connections: 1000, queue_depth_threshold: 100000}}

@@ -1,6 +1,6 @@
 """The port that orders entries and keeps them: `LocalLog` on one node, `RaftLog` in a cluster.
 
-Rules, kept by every driver and checked by `tests/conformance`:
+Rules, kept by every driver and checked by `tests/integration/conformance`:
 - Entries are numbered in order; a number is left out only for what a cluster's log keeps for itself.
   `on_commit(index, data)` is called on the event loop, in order, once per entry per start: first for what the log
   still holds after `after`, then for each new entry as it commits.

@@ -1,6 +1,6 @@
 """The port under the engine: ordered byte keys in named tables, written in atomic batches.
 
-Rules of the port, kept by every driver and checked by `tests/conformance`:
+Rules of the port, kept by every driver and checked by `tests/integration/conformance`:
 - `write` is atomic over all tables and visible to the next read; it is *not* durable until `sync` returns.
 - Batches become durable in the order they were written: after a crash the store holds a prefix of them.
 - `write`, `sync` and `checkpoint` are called from one thread (the disk thread); reads from any.

@@ -1,0 +1,77 @@
+"""The end of a job: said while nobody can take it, and by whoever may say it."""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+
+from tests.integration.broker.api.grpc.serving import Client, run, serving
+from tests.integration.broker.api.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
+from tests.integration.broker.auth.keyring import key, keyring
+from tq.broker.api.grpc import server
+from tq.broker.auth.permissions import Permission
+from tq.broker.backend import Answer
+from tq.broker.service import Caller, Service
+from tq.errors import BrokerUnavailable
+from tq.messages import Request, Settle
+from tq.proto import stackduck_pb2 as duck
+from tq.proto import taskqueue_pb2 as pb
+
+
+def test_job_completed_while_another_node_becomes_leader_is_completed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    handle, refusals = Service.handle, [BrokerUnavailable("no leader")] * 2
+
+    def without_leader(service: Service, caller: Caller, request: Request, answer: Answer) -> None:
+        if isinstance(request, Settle) and refusals:
+            answer(refusals.pop())
+        else:
+            handle(service, caller, request, answer)
+
+    async def scenario() -> None:
+        async with serving() as here:
+            job_id = await enqueue(here)
+            assert await dequeue(here) is not None
+            monkeypatch.setattr(Service, "handle", without_leader)
+            assert await complete(here, job_id)
+            assert (refusals, await status_of(here, job_id)) == ([], "completed")
+
+    run(scenario())
+
+
+def test_worker_on_stackducks_jobs_ends_no_other_task() -> None:
+    async def scenario() -> None:
+        keys = keyring(
+            key("worker", "worker", [Permission.WORK_TASKS]),
+            key("shop", "shop", [Permission.SUBMIT_TASKS, Permission.READ_TASKS]),
+        )
+        async with serving(access=keys) as here:
+            shop = Client(here.client.channel, "shop")
+            task_id = await shop.submit(task_type="t")
+            worker = Client(here.client.channel, "worker")
+            for request in (duck.CompleteJobRequest(job_id=task_id), duck.RetryJobRequest(job_id=task_id)):
+                assert not (await worker.duck(request)).success
+            assert (await shop.status(task_id)).status == pb.TASK_STATUS_PENDING
+
+    run(scenario())
+
+
+def test_call_that_was_answered_is_gone_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that waited for the garbage collector would count as a stream of its connection, of which there may be so many."""
+    monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
+
+    async def scenario() -> None:
+        async with serving() as here:
+            for _ in range(12):
+                job_id = await enqueue(here)
+                assert await dequeue(here) is not None
+                assert await complete(here, job_id)
+                assert await complete(here, job_id), "once more, by its id"
+
+    gc.disable()
+    try:
+        run(scenario())
+    finally:
+        gc.enable()

@@ -1,0 +1,53 @@
+"""Bodies with faults by the thousand cost no more than others: what is not told is not looked for."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.integration.broker.api.rest.serving import TASKS, run, scripted
+
+MANY = 11_000
+ID = "018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10"
+FULL_OF_FAULTS: dict[str, tuple[dict[str, object], str]] = {
+    "unknown fields": ({f"f{number}": 0 for number in range(MANY)}, "f0: "),
+    "of a policy": ({"retry": {f"f{number}": 0 for number in range(MANY)}}, "retry.f0: "),
+    "numbers as metadata": ({"metadata": dict.fromkeys(map(str, range(1_000)), 0)}, "metadata.0: "),
+    "metadata": ({"metadata": dict.fromkeys(map(str, range(MANY)), "")}, "metadata: "),
+    "dependencies": ({"dependencies": [ID] * MANY}, "dependencies: "),
+    "wrong dependencies": ({"dependencies": ["x"] * 1_000}, "dependencies[0]: "),
+}
+
+
+@pytest.mark.parametrize("name", FULL_OF_FAULTS)
+def test_of_faults_by_the_thousand_the_first_are_told_and_the_others_not_looked_for(name: str) -> None:
+    fields, first = FULL_OF_FAULTS[name]
+    task = {"task_type": "t", **fields}
+
+    async def scenario() -> None:
+        async with scripted() as door:
+            alone = await door.http.post(TASKS, json=task)
+            batch = await door.http.post(f"{TASKS}/batch", json={"tasks": [task] * 20})
+
+        assert (alone.status_code, batch.status_code) == (400, 400)
+        assert alone.json()["error"].startswith(first)
+        assert batch.json()["error"].startswith(f"tasks[0].{first}")
+        # What was not looked for was not counted.
+        assert not re.search(r"and \d{4,} more", alone.text + batch.text)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("item", [0, {}, {"task_type": "t"}])
+def test_tasks_beyond_the_most_of_a_batch_are_not_looked_at(item: object) -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            answer = await door.http.post(f"{TASKS}/batch", json={"tasks": [item] * 12_000})
+
+        assert (answer.status_code, answer.json()["error"]) == (
+            400,
+            "tasks: should hold at most 1000, not 12000",
+        )
+
+    run(scenario())

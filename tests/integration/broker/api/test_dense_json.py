@@ -1,0 +1,149 @@
+"""JSON that takes long to read: everybody else is answered meanwhile, and it is read as any other."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+from collections.abc import Callable
+from typing import Any
+
+import grpc
+import pytest
+
+from tests.integration.broker.api.grpc import serving as grpc_serving
+from tests.integration.broker.api.grpc.stackduck_calls import dequeue, enqueue
+from tests.integration.broker.api.rest.serving import JSON, TASKS, run, scripted
+from tq.broker.api.grpc import server
+from tq.broker.auth.rate_limit import Rates
+from tq.broker.parser_process import PARTS_MAX, Offload
+from tq.errors import BrokerUnavailable
+from tq.messages import Submit
+from tq.proto import stackduck_pb2 as duck
+
+DENSE = [{"b": 1, "a": 2}] * PARTS_MAX
+
+
+class Gate:
+    """Holds back what is done in the process beside the broker until it is opened."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.reached, self.open = asyncio.Event(), asyncio.Event()
+        run_at_once = Offload.run
+
+        async def held(offload: Offload, function: Callable[[], Any]) -> Any:
+            self.reached.set()
+            await self.open.wait()
+            return await run_at_once(offload, function)
+
+        monkeypatch.setattr(Offload, "run", held)
+
+
+def test_rest_answers_others_while_a_submit_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        gate = Gate(monkeypatch)
+        async with scripted() as rest:
+            body = json.dumps({"task_type": "t", "payload_json": DENSE})
+            submitting = asyncio.create_task(rest.http.post(TASKS, content=body, headers=JSON))
+            await gate.reached.wait()
+            assert (await rest.http.get("/api/v1/stats")).status_code == 200
+            gate.open.set()
+
+            assert (await submitting).status_code == 201
+            submits = [verb for verb in rest.backend.seen if isinstance(verb, Submit)]
+            assert json.loads(submits[0].tasks[0].payload) == DENSE
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("path", ["", "/batch"])
+def test_rest_names_what_is_wrong_in_it(path: str) -> None:
+    async def scenario() -> None:
+        async with scripted() as rest:
+            task = {"task_type": "t", "payload_json": DENSE, "priority": 256}
+            answer = await rest.http.post(TASKS + path, json={"tasks": [task]} if path else task)
+
+            assert answer.status_code == 400
+            assert ("tasks[0].priority: " if path else "priority: ") in answer.json()["error"]
+
+    run(scenario())
+
+
+def test_stackduck_answers_others_while_a_job_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        gate = Gate(monkeypatch)
+        async with grpc_serving.serving() as here:
+            enqueuing = asyncio.create_task(enqueue(here, job_type="dense", payload=json.dumps(DENSE)))
+            await gate.reached.wait()
+            await enqueue(here)
+            gate.open.set()
+            await enqueuing
+
+            gate.open.clear()
+            gate.reached.clear()
+            dequeuing = asyncio.create_task(dequeue(here, "dense"))
+            await gate.reached.wait()
+            assert await dequeue(here) is not None
+            gate.open.set()
+            job = await dequeuing
+            assert job is not None
+            assert job.payload == json.dumps(DENSE, sort_keys=True, separators=(",", ":"))
+
+    grpc_serving.run(scenario())
+
+
+def test_job_that_could_not_be_read_goes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        run_as_usual = Offload.run
+
+        async def died(offload: Offload, function: Callable[[], Any]) -> Any:
+            monkeypatch.setattr(Offload, "run", run_as_usual)
+            raise BrokerUnavailable("it died")
+
+        async with grpc_serving.serving() as here:
+            job_id = await enqueue(here, payload=json.dumps(DENSE))
+            monkeypatch.setattr(Offload, "run", died)
+            answer = await here.client.duck(duck.DequeueJobRequest(queue_name="mail", worker_id="w"))
+            assert (answer.success, answer.error_message) == (False, "it died")
+            job = await dequeue(here)
+            assert job is not None and job.id == job_id
+
+    grpc_serving.run(scenario())
+
+
+def test_who_is_in_debt_has_nothing_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with scripted(rates=Rates(lambda: 0, per_address=1)) as rest:
+            assert (await rest.http.get("/api/v1/stats")).status_code == 200
+            monkeypatch.setattr(Offload, "run", None)
+            answer = await rest.http.post(TASKS, json={"task_type": "t", "payload_json": DENSE})
+            assert answer.status_code == 429
+
+    run(scenario())
+
+
+def test_stackduck_refuses_what_is_no_json() -> None:
+    async def scenario() -> None:
+        async with grpc_serving.serving() as here:
+            refusal = await grpc_serving.refused(enqueue(here, payload=json.dumps(DENSE)[:-1]))
+            assert refusal.code() is grpc.StatusCode.INVALID_ARGUMENT
+            assert str(refusal.details()).startswith("Invalid JSON payload: ")
+
+    grpc_serving.run(scenario())
+
+
+def test_refusals_of_it_keep_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each would count as a stream of its connection until it is collected, and hold what it was about."""
+    monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
+
+    async def scenario() -> None:
+        async with grpc_serving.serving() as here:
+            for _ in range(12):
+                refusal = await grpc_serving.refused(enqueue(here, payload=json.dumps(DENSE)[:-1]))
+                assert refusal.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+    gc.disable()
+    try:
+        grpc_serving.run(scenario())
+    finally:
+        gc.enable()

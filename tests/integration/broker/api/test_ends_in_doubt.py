@@ -1,0 +1,54 @@
+"""The end of a job that another node handed out is on its way when the leader is lost."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.engine.harness import Engine, FakePeer, with_engine
+from tq.broker.admission import Admission, Limits
+from tq.broker.auth.permissions import OpenAccess, Principal
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.service import Caller, Service
+from tq.broker.stackduck.grpc.completion import Endings
+from tq.broker.stackduck.grpc.leases import Holdings
+from tq.errors import OutcomeUnknown, TqError
+from tq.ids import new_id
+from tq.messages import Claim, GetTask, Register, Reply, Request, Settle
+from tq.task import Cause, TaskSpec, TaskView
+
+
+@pytest.mark.parametrize(("runs_anew", "status"), [(False, "failed"), (True, "in_progress")])
+def test_failure_is_said_again_but_not_of_the_next_run(runs_anew: bool, status: str) -> None:
+    async def run(engine: Engine) -> None:
+        holder, losses = FakePeer(), [OutcomeUnknown("the leader is gone")]
+
+        class Lossy(Service):
+            async def call(self, caller: Caller, request: Request) -> Reply:
+                if not (isinstance(request, Settle) and losses):
+                    return await super().call(caller, request)
+                if runs_anew:
+                    handed_back = request.items[0]._replace(cause=Cause.RELEASED, delay_ms=0)
+                    await engine.call(Settle((handed_back,)))
+                    await engine.call(Claim(1), holder)
+                raise losses.pop()
+
+        [job_id] = await engine.submit(TaskSpec(new_id(), "echo", b"{}", queue="stackduck"))
+        await engine.call(Register(new_id(), "w", ("stackduck",), ("echo",), 0), holder)
+        await engine.call(Claim(1), holder)
+        service = Lossy(engine.backend, OpenAccess(), Admission(Limits()), Observer(), engine.fatal.append)
+        verdict: asyncio.Future[Principal | TqError] = asyncio.Future()
+        service.authenticate("", verdict.set_result, "")
+        principal = await verdict
+        assert isinstance(principal, Principal)
+        done: asyncio.Future[bool | Exception] = asyncio.Future()
+
+        Endings(service, Holdings()).fail(Caller(FakePeer(), principal, ""), job_id, "no", done.set_result)
+
+        assert await done is True
+        view = await engine.call(GetTask(job_id))
+        assert isinstance(view, TaskView)
+        assert view.status == status
+
+    with_engine(run)

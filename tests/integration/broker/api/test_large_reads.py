@@ -1,0 +1,48 @@
+"""Many large answers over one connection, as a follower asks for its clients: they are read as fast as they are taken."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.integration.broker.api.serving import Dialler
+from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tq.broker.admission import MIB, Admission, Limits
+from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.permissions import OpenAccess
+from tq.broker.metrics.request_counters import Observer
+from tq.broker.service import Service
+from tq.messages import GetTask, Submit, Submitted
+from tq.protocol.events import Welcomed
+from tq.task import TaskView
+
+READS = 20
+
+
+def test_peer_that_asks_for_more_than_may_lie_unread_gets_all_and_keeps_its_connection() -> None:
+    async def run(engine: Engine) -> None:
+        [task_id] = await engine.submit(spec(payload=bytes(2 * MIB)))
+        admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), Observer()
+        service = Service(engine.backend, OpenAccess(), admission, observer, engine.fatal.append)
+        door = TcpServer(service, admission, observer, engine.clock, node_id="node1")
+        peer = Dialler(*await asyncio.open_connection(*await door.open("127.0.0.1", 0)))
+        try:
+            peer.core.start_hello("client")
+            peer.flush()
+            await peer.next(Welcomed)
+            reads = []
+            engine.log.holds = True
+            for _ in range(READS):
+                reads.append(peer.core.send_request(GetTask(task_id, with_payload=True)))
+            write = peer.send(Submit((spec(),)))
+            for _ in range(2 * READS):  # others are served meanwhile, and each gives the peer a turn
+                await engine.call(GetTask(task_id))
+            engine.log.commit_held()
+
+            assert isinstance(await peer.reply_to(write), Submitted)
+            for read in reads:
+                assert isinstance(await peer.reply_to(read), TaskView)
+        finally:
+            peer.writer.transport.abort()
+            await door.cut()
+
+    with_engine(run)

@@ -1,0 +1,250 @@
+"""Leases that come to more than a worker reads at a time: they are sent in portions, and nothing of them is lost."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
+from tq.broker.engine.dispatcher import CHUNK_BYTES, RENEW_MS
+from tq.ids import new_id
+from tq.messages import (
+    Abort,
+    Cancel,
+    Claim,
+    Claimed,
+    Deliver,
+    Delivery,
+    Deregister,
+    ResumeQueue,
+    Settle,
+    SettleItem,
+)
+from tq.task import lease_ms
+
+LONG = b"p" * CHUNK_BYTES
+"""One fills a portion."""
+SESSION = new_id()
+
+
+def ids(tasks: list[Delivery]) -> list[bytes]:
+    return [task.task_id for task in tasks]
+
+
+class Reader(FakePeer):
+    """It has all to read that nobody has taken off."""
+
+    @property
+    def is_behind(self) -> bool:
+        return bool(self.pushes)
+
+
+async def turns(engine: Engine) -> None:
+    """Time enough for anything that would be sent now."""
+    for _ in range(5):
+        await engine.call(ResumeQueue("default"))
+
+
+async def leased(engine: Engine, count: int, **fields: object) -> tuple[Reader, list[bytes]]:
+    """A worker that is sent the first of so many long tasks and has not read it; and their ids."""
+    task_ids = await engine.submit(*[spec(payload=LONG, **fields) for _ in range(count)])
+    worker = Reader()
+    await engine.worker(capacity=count, peer=worker, session_id=SESSION, heartbeat_ms=3_600_000)
+    await turns(engine)
+    assert len(worker.pushes) == 1
+    return worker, task_ids
+
+
+@pytest.mark.parametrize("small", [0, 1, 40], ids=["long", "one-small", "many-small"])
+def test_a_large_lease_comes_in_portions_and_in_order(small: int) -> None:
+    async def run(engine: Engine) -> None:
+        sizes = [1] * small + [CHUNK_BYTES // 2] * 20
+        task_ids = await engine.submit(*[spec(payload=b"p" * size) for size in sizes])
+        worker = await engine.worker(capacity=len(sizes))
+        found: list[bytes] = []
+        while len(found) < len(task_ids):
+            push = await worker.next()
+            assert isinstance(push, Deliver)
+            assert sum(len(task.payload) for task in push.tasks[:-1]) < CHUNK_BYTES
+            found += ids(list(push.tasks))
+        assert found == task_ids
+
+    with_engine(run)
+
+
+def test_others_are_answered_while_a_large_lease_is_sent() -> None:
+    async def run(engine: Engine) -> None:
+        await engine.submit(*[spec(payload=LONG) for _ in range(20)])
+        worker = await engine.worker(capacity=20)
+        await engine.call(ResumeQueue("default"))
+        assert 0 < len(worker.pushes) < 20
+
+    with_engine(run)
+
+
+def test_what_is_leased_to_a_worker_that_does_not_read_waits_until_it_does() -> None:
+    async def run(engine: Engine) -> None:
+        worker = Reader()
+        await engine.worker(capacity=3, peer=worker)
+        task_ids = [(await engine.submit(spec()))[0] for _ in range(3)]
+        await turns(engine)
+        assert len(worker.pushes) == 1
+        assert ids(await worker.delivered(3)) == task_ids
+
+    with_engine(run)
+
+
+def test_a_task_that_is_cancelled_before_it_is_sent_is_not_sent_and_its_slot_is_free() -> None:
+    async def run(engine: Engine) -> None:
+        worker, task_ids = await leased(engine, 3)
+        await engine.call(Cancel(task_ids[1], force=True))
+        [other] = await engine.submit(spec())
+        await turns(engine)
+        assert ids(await worker.delivered(3)) == [task_ids[0], task_ids[2], other]
+
+    with_engine(run)
+
+
+def test_what_was_not_sent_comes_when_the_worker_comes_back() -> None:
+    async def run(engine: Engine) -> None:
+        worker, task_ids = await leased(engine, 4)
+        [first] = await worker.delivered(1)
+        engine.backend.disconnected(worker)
+        holds = ((first.task_id, first.token),)
+        again = await engine.worker(capacity=4, session_id=SESSION, holds=holds)
+        tasks = await again.delivered(3)
+        assert ids(tasks) == task_ids[1:]
+        assert {(task.token, task.attempt) for task in tasks} == {(first.token, 1)}
+        await turns(engine)
+        assert (worker.pushes, again.pushes) == ([], [])
+
+    with_engine(run)
+
+
+def test_what_was_not_sent_goes_to_others_when_the_worker_says_goodbye() -> None:
+    async def run(engine: Engine) -> None:
+        worker, task_ids = await leased(engine, 3)
+        await engine.call(Deregister(), worker)
+        other = await engine.worker(capacity=3)
+        assert ids(await other.delivered(3)) == task_ids
+        await worker.next()
+        await turns(engine)
+        assert not worker.pushes
+
+    with_engine(run)
+
+
+def test_tasks_that_wait_for_a_slow_line_keep_their_whole_time() -> None:
+    """It ran from the lease on: the last ones failed without ever having been sent."""
+
+    async def run(engine: Engine) -> None:
+        worker, task_ids = await leased(engine, 5, timeout_ms=1_000)
+        for task_id in task_ids:
+            engine.clock.advance(RENEW_MS)
+            await engine.backend.catch_up()
+            [task] = await worker.delivered(1)
+            assert (task.task_id, task.attempt) == (task_id, 1)
+            await engine.call(Settle((SettleItem(task_id, task.token),)), worker)
+
+    with_engine(run)
+
+
+def test_tasks_that_wait_behind_one_that_is_read_for_long_keep_their_leases() -> None:
+    """They ran out, and the tasks had spent an attempt without ever having been sent."""
+
+    async def run(engine: Engine) -> None:
+        worker, task_ids = await leased(engine, 3, timeout_ms=1_000)
+        for _ in range(4):
+            known = engine.log.last_index
+            engine.clock.advance(lease_ms(1_000) // 2)
+            async with asyncio.timeout(WAIT_SECONDS):
+                while engine.log.last_index == known:  # noqa: ASYNC110  the log tells nobody
+                    await asyncio.sleep(0)
+            await engine.backend.catch_up()
+        await worker.next()
+        assert isinstance(await worker.next(), Abort), "the first one had its time"
+        assert [(task.task_id, task.attempt) for task in await worker.delivered(2)] == [
+            (task_id, 1) for task_id in task_ids[1:]
+        ]
+
+    with_engine(run)
+
+
+async def claimed(engine: Engine, worker: FakePeer, limit: int) -> list[bytes]:
+    """What the answer to a claim brings."""
+    reply = await engine.call(Claim(limit), worker)
+    assert isinstance(reply, Claimed)
+    return ids(list(reply.tasks))
+
+
+def test_a_claim_brings_a_portion_and_the_rest_is_pushed() -> None:
+    """All of it was the answer, read in one step: a thousand payloads of 10 MB ended the broker."""
+
+    async def run(engine: Engine) -> None:
+        task_ids = await engine.submit(*[spec(payload=LONG) for _ in range(3)])
+        worker = await engine.worker(capacity=0)
+        assert await claimed(engine, worker, 3) == task_ids[:1]
+        assert ids(await worker.delivered(2)) == task_ids[1:]
+
+    with_engine(run)
+
+
+def test_a_claim_brings_what_was_leased_before_and_not_sent() -> None:
+    async def run(engine: Engine) -> None:
+        task_ids = await engine.submit(*[spec() for _ in range(2)], *[spec(payload=LONG) for _ in range(4)])
+        worker = Reader()
+        await engine.worker(capacity=0, peer=worker)
+        assert await claimed(engine, worker, 5) == task_ids[:3]
+        await turns(engine)
+        assert [await claimed(engine, worker, 5) for _ in range(2)] == [task_ids[4:5], task_ids[5:]]
+        assert ids(await worker.delivered(1)) == task_ids[3:4]
+        assert await claimed(engine, worker, 5) == []
+
+    with_engine(run)
+
+
+def test_what_a_claim_did_not_bring_comes_when_the_worker_comes_back() -> None:
+    async def run(engine: Engine) -> None:
+        task_ids = await engine.submit(*[spec(payload=LONG) for _ in range(3)])
+        worker = await engine.worker(capacity=0, session_id=SESSION)
+        reply = await engine.call(Claim(3), worker)
+        engine.backend.disconnected(worker)
+        assert isinstance(reply, Claimed)
+        holds = tuple((task.task_id, task.token) for task in reply.tasks)
+        again = await engine.worker(capacity=0, session_id=SESSION, holds=holds)
+        found = ids(await again.delivered(3 - len(holds)))
+        assert found == task_ids[len(holds) :]
+
+    with_engine(run)
+
+
+@pytest.mark.parametrize("capacity", [0, 1])
+def test_a_claim_ends_when_its_worker_registers_again(capacity: int) -> None:
+    """It stayed open at the connection before, and the next lease was the answer to it: nobody read that."""
+
+    async def run(engine: Engine) -> None:
+        session_id = new_id()
+        before = await engine.worker(capacity=capacity, session_id=session_id)
+        claim = engine.begin(Claim(1, wait_ms=30_000), before)
+        again = await engine.worker(capacity=capacity, session_id=session_id)
+        assert claim.done() and claim.result() == Claimed(())
+        [task_id] = await engine.submit(spec())
+        found = await again.delivered(1) if capacity else (await engine.call(Claim(1), again)).tasks
+        assert [task.task_id for task in found] == [task_id]
+
+    with_engine(run)
+
+
+def test_a_claim_that_waits_is_not_ended_by_what_the_one_before_it_left() -> None:
+    async def run(engine: Engine) -> None:
+        worker = await engine.worker(capacity=0)
+        before = engine.begin(Claim(), worker)
+        claim = engine.begin(Claim(wait_ms=10_000), worker)
+        assert await asyncio.wait_for(before, WAIT_SECONDS) == Claimed(())
+        await engine.submit(spec("other"))
+        [task_id] = await engine.submit(spec())
+        claimed = await asyncio.wait_for(claim, WAIT_SECONDS)
+        assert [task.task_id for task in claimed.tasks] == [task_id]
+
+    with_engine(run)

@@ -1,0 +1,49 @@
+"""Registrations whose fate was unknown, and that come true."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tq.broker.replication.memory import MemoryLog
+from tq.errors import OutcomeUnknown
+from tq.ids import new_id
+from tq.messages import GetTask, ListWorkers, Register, ResumeQueue
+from tq.task import PENDING
+
+
+class BelatedLog(MemoryLog):
+    """Its last entry whose fate was unknown can be committed after all."""
+
+    def propose(self, data: bytes) -> asyncio.Future[int]:
+        if self.fails_next:
+            self._belated = data
+        return super().propose(data)
+
+    def commit_belated(self) -> None:
+        self.entries.append(self._belated)
+        self._on_commit(len(self.entries), self._belated)
+
+
+def test_a_session_whose_registration_was_unknown_and_came_true_is_closed_after_the_grace() -> None:
+    """Nobody looked after it: what was leased to it failed by its time limit, for as long as the node led."""
+    log = BelatedLog()
+
+    async def run(engine: Engine) -> None:
+        log.fails_next = True
+        worker = FakePeer()
+        with pytest.raises(OutcomeUnknown):
+            await engine.call(Register(new_id(), "w1", ("default",), ("echo",), 1), worker)
+        engine.backend.disconnected(worker)
+        log.commit_belated()
+        engine.backend._sweep()
+        [task_id] = await engine.submit(spec())
+        assert (await engine.call(GetTask(task_id))).state == PENDING
+        engine.clock.advance(5_000)
+        engine.backend._sweep()
+        await engine.call(ResumeQueue("default"))  # behind the closing of the session, in the log
+        assert (await engine.call(ListWorkers())).workers == ()
+
+    with_engine(run, log=log)

@@ -1,0 +1,97 @@
+"""A node that begins to lead, and one that leads no more."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.leadership import LEASES_MAX
+from tq.clock import ManualClock
+from tq.errors import NotLeader
+from tq.ids import new_id
+from tq.messages import Claim, Deliver, GetTask, ResumeQueue, Settle, SettleItem, Watch
+from tq.task import CRASH_LIMIT, DEAD_LETTER, IN_PROGRESS, PENDING, TaskView
+
+HOUR_MS = 3_600_000
+
+
+def leads_again(engine: Engine) -> None:
+    engine.backend.on_leadership_change(False)
+    engine.backend.on_leadership_change(True)
+
+
+@pytest.mark.parametrize("ahead_ms", [HOUR_MS, -HOUR_MS])
+def test_lease_keeps_the_time_it_had_left_whatever_the_next_leaders_clock_says(ahead_ms: int) -> None:
+    async def test(engine: Engine) -> None:
+        (task_id,) = await engine.submit(spec(timeout_ms=60_000))
+        session_id = new_id()
+        worker = await engine.worker(session_id=session_id)
+        (delivery,) = await worker.delivered(1)
+        engine.clock.advance(30_000)
+        engine.clock.step_wall(ahead_ms)
+        leads_again(engine)
+        holds = ((task_id, delivery.token),)
+        again = await engine.worker(session_id=session_id, holds=holds)
+        await engine.backend.catch_up()
+        engine.clock.advance(20_000)
+        await engine.backend.catch_up()
+        task = await engine.call(GetTask(task_id))
+        assert isinstance(task, TaskView)
+        assert task.state == IN_PROGRESS
+        await engine.call(Settle((SettleItem(task_id, delivery.token),)), again)
+
+    with_engine(test, clock=ManualClock())
+
+
+def test_a_crowd_of_leases_is_given_its_time_in_several_entries() -> None:
+    """In one, a hundred thousand would hold the loop for the better part of a second."""
+
+    async def test(engine: Engine) -> None:
+        await engine.submit(*[spec() for _ in range(LEASES_MAX + 1)])
+        for _ in range(2):
+            await engine.worker(capacity=LEASES_MAX // 2 + 1)
+        engine.clock.step_wall(HOUR_MS)
+        before = engine.log.last_index
+        leads_again(engine)
+        await engine.backend.catch_up()
+        await engine.call(ResumeQueue("default"))
+        assert engine.log.last_index - before > 2
+
+    with_engine(test, clock=ManualClock())
+
+
+def test_workers_and_waiters_are_let_go_by_a_node_that_leads_no_more() -> None:
+    async def test(engine: Engine) -> None:
+        (task_id,) = await engine.submit(spec("unserved"))
+        worker, waiter = await engine.worker(), FakePeer()
+        await engine.call(Watch((task_id,)), waiter)
+        engine.backend.on_leadership_change(False)
+        for peer in (worker, waiter):
+            assert [type(error) for error in peer.dismissals] == [NotLeader]
+        assert not [push for push in worker.pushes if isinstance(push, Deliver)]
+        engine.backend.on_leadership_change(True)
+
+    with_engine(test)
+
+
+@pytest.mark.parametrize(("capacity", "state"), [(0, PENDING), (1, DEAD_LETTER)], ids=["claims", "has-slots"])
+def test_tasks_that_lost_their_broker_three_times_are_no_dead_letters_unless_a_worker_had_them(
+    capacity: int, state: int
+) -> None:
+    """A client that only claims cannot come back: what waited for it had crashed nobody."""
+
+    async def test(engine: Engine) -> None:
+        (task_id,) = await engine.submit(spec())
+        for _ in range(CRASH_LIMIT):
+            worker = await engine.worker(capacity=capacity)
+            assert await worker.delivered(1) if capacity else (await engine.call(Claim(1), worker)).tasks
+            leads_again(engine)
+            engine.clock.advance(EngineSettings().grace_ms)
+            engine.backend._sweep()
+            await engine.worker(types=("other",))  # behind the closing of the session, in the log
+        task = await engine.call(GetTask(task_id))
+        assert isinstance(task, TaskView)
+        assert task.state == state
+
+    with_engine(test, clock=ManualClock())

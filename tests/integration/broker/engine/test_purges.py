@@ -1,0 +1,135 @@
+"""Purges while tasks move: what is no longer as it was found is kept."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
+from tq.broker.engine.admin.retention import DELETE_CHUNK_TASKS, STEP_ROWS
+from tq.broker.engine.codec import unpack_entry
+from tq.broker.machine.commands import DeleteTasks
+from tq.messages import (
+    Cancel,
+    ForgetMany,
+    GetTask,
+    ListTasks,
+    Purge,
+    Purged,
+    Reply,
+    Request,
+    Retry,
+    Settle,
+    SettleItem,
+)
+from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, TaskView
+
+
+async def completed_meanwhile(
+    engine: Engine, task_id: bytes, *, worker: FakePeer, leasing: asyncio.Future[Reply], request: Request
+) -> Reply:
+    """The answer to a request that finds a task as it was before it was leased and completed.
+
+    leasing: what has the worker lease it, in an entry that the log holds.
+    """
+    await engine.call(ListTasks())  # a turn of the loop: that entry is on its way
+    token = engine.log.last_index + 1
+    completing = engine.begin(Settle((SettleItem(task_id, token, Cause.DONE, b"precious"),)), worker)
+    changing = engine.begin(request)
+    await engine.call(ListTasks())  # behind the search
+    assert not changing.done()
+    engine.log.commit_held()
+    await asyncio.wait_for(asyncio.gather(leasing, completing), WAIT_SECONDS)
+    return await asyncio.wait_for(changing, WAIT_SECONDS)
+
+
+async def assert_kept(engine: Engine, task_id: bytes) -> None:
+    view = await engine.call(GetTask(task_id))
+    assert isinstance(view, TaskView)
+    assert (view.state, view.result) == (COMPLETED, b"precious")
+
+
+def test_waiting_task_that_completes_during_a_purge_is_kept() -> None:
+    async def run(engine: Engine) -> None:
+        worker = await engine.worker()
+        first, second = await engine.submit(spec(), spec())
+        [delivery] = await worker.delivered(1)
+        engine.log.holds = True
+        leasing = engine.begin(Settle((SettleItem(first, delivery.token, Cause.DONE),)), worker)
+
+        answer = await completed_meanwhile(
+            engine, second, worker=worker, leasing=leasing, request=Purge(PENDING)
+        )
+
+        assert answer == Purged(0, False)
+        await assert_kept(engine, second)
+
+    with_engine(run)
+
+
+@pytest.mark.parametrize("request_", [Purge(CANCELLED), ForgetMany(state=CANCELLED)])
+def test_ended_task_that_is_retried_and_completes_while_others_are_forgotten_is_kept(
+    request_: Request,
+) -> None:
+    async def run(engine: Engine) -> None:
+        [task_id] = await engine.submit(spec())
+        await engine.call(Cancel(task_id))
+        worker = await engine.worker()
+        engine.log.holds = True
+        leasing = engine.begin(Retry(task_id))
+
+        await completed_meanwhile(engine, task_id, worker=worker, leasing=leasing, request=request_)
+
+        await assert_kept(engine, task_id)
+
+    with_engine(run)
+
+
+def test_tasks_that_depend_on_each_other_are_purged_together() -> None:
+    async def run(engine: Engine) -> None:
+        [first] = await engine.submit(spec())
+        [second] = await engine.submit(spec(dependencies=(first,)))
+        await engine.submit(spec(dependencies=(second,)))
+
+        assert await engine.call(Purge(BLOCKED)) == Purged(2, False)
+
+        totals = engine.backend._state.totals
+        assert (totals[PENDING], totals[DEAD_LETTER], totals[CANCELLED]) == (1, 0, 0)
+
+    with_engine(run)
+
+
+@pytest.mark.parametrize("state", [PENDING, CANCELLED])
+def test_large_purge_lets_others_have_their_turn(state: int) -> None:
+    async def run(engine: Engine) -> None:
+        task_ids = await engine.submit(*[spec() for _ in range(2 * DELETE_CHUNK_TASKS + 1)])
+        if state == CANCELLED:
+            await asyncio.gather(*[engine.begin(Cancel(task_id)) for task_id in task_ids])
+        before = engine.log.last_index
+
+        assert await engine.call(Purge(state, limit=10_000)) == Purged(len(task_ids), False)
+
+        commands = [unpack_entry(data)[1] for data in engine.log.entries[before:]]
+        forgotten = [
+            sum(len(one.task_ids) for one in entry if isinstance(one, DeleteTasks)) for entry in commands
+        ]
+        assert [count for count in forgotten if count] == [DELETE_CHUNK_TASKS, DELETE_CHUNK_TASKS, 1]
+
+    with_engine(run)
+
+
+def test_purge_that_is_cut_off_says_what_it_has_done() -> None:
+    async def run(engine: Engine) -> None:
+        await engine.submit(*[spec() for _ in range(DELETE_CHUNK_TASKS + 1)])
+        engine.log.holds = True
+        purge = engine.begin(Purge(PENDING, limit=10_000))
+        for _ in range(DELETE_CHUNK_TASKS // STEP_ROWS + 2):
+            await engine.call(ListTasks(limit=1))  # behind a step of the search
+        engine.log.commit_held()
+        engine.log.fails_next = True
+
+        assert await asyncio.wait_for(purge, WAIT_SECONDS) == Purged(DELETE_CHUNK_TASKS, True)
+        assert await engine.call(Purge(PENDING)) == Purged(1, False)
+
+    with_engine(run)

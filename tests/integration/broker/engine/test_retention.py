@@ -1,0 +1,201 @@
+"""Looking for old tasks: in steps between which the disk thread does other things, and nothing is read in vain."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tq.broker.engine.admin import retention
+from tq.broker.engine.backend import EngineSettings
+from tq.broker.replication.memory import MemoryLog
+from tq.broker.storage.memory import MemoryStore
+from tq.broker.tables import Table
+from tq.ids import new_id
+from tq.messages import Cancel, Import, ListTasks, Purge, Purged, Retry, TaskPage
+from tq.task import CANCELLED, COMPLETED, EndedTask
+
+DAY_MS = 86_400_000
+WEEK = EngineSettings(retention_ms=7 * DAY_MS)
+TURNS_MAX = 100
+
+
+class CountingStore(MemoryStore):
+    """Counts the rows of the index that were read."""
+
+    read_rows = 0
+
+    def scan(
+        self, table: Table, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for row in super().scan(table, start, stop, reverse=reverse):
+            self.read_rows += table is Table.INDEX
+            yield row
+
+
+def ended(engine: Engine, *, created_days: float, ended_days: float, state: int = COMPLETED) -> EndedTask:
+    """A task of so many days ago."""
+    now_ms = engine.clock.now_ms()
+    created_ms, ended_ms = now_ms - int(created_days * DAY_MS), now_ms - int(ended_days * DAY_MS)
+    return EndedTask(new_id(), "echo", state, created_ms=created_ms, ended_ms=ended_ms)
+
+
+async def take_in(engine: Engine, *tasks: EndedTask) -> None:
+    for start in range(0, len(tasks), 1_000):
+        await engine.call(Import(tasks[start : start + 1_000]))
+
+
+async def purge(engine: Engine, state: int, older_than_ms: int) -> int:
+    """As clients do it: again while there is more."""
+    purged = 0
+    while True:
+        step = await engine.call(Purge(state, older_than_ms))
+        assert isinstance(step, Purged)
+        purged += step.purged
+        if not step.more:
+            return purged
+
+
+async def kept(engine: Engine, state: int = COMPLETED) -> set[bytes]:
+    page = await engine.call(ListTasks(state, limit=1_000))
+    assert isinstance(page, TaskPage)
+    return {view.task_id for view in page.tasks}
+
+
+async def until_kept(engine: Engine, task_ids: set[bytes]) -> None:
+    """Retention looks by itself and tells nobody when it is through; each question gives it a turn."""
+    for _ in range(TURNS_MAX):
+        if await kept(engine) == task_ids:
+            return
+    assert await kept(engine) == task_ids
+
+
+def test_disk_thread_does_other_things_between_the_steps_of_a_look() -> None:
+    store = CountingStore()
+
+    async def run(engine: Engine) -> None:
+        await take_in(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(5_000)])
+        look = asyncio.ensure_future(purge(engine, COMPLETED, 7 * DAY_MS))
+        read = [store.read_rows]
+        while not look.done():
+            turn: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
+            engine.disk.call(lambda: store.read_rows, turn.set_result)
+            read.append(await turn)  # type: ignore[arg-type]
+        assert await look == 0
+        assert read[-1] - read[0] >= 5_000
+        # Of the look one step is under way at most when this asks again, and one more goes before the answer.
+        assert max(after - before for before, after in zip(read, read[1:], strict=False)) <= 1_000
+
+    with_engine(run, store=store)
+
+
+def test_what_is_too_young_is_not_read_again_at_the_next_look() -> None:
+    store = CountingStore()
+
+    async def run(engine: Engine) -> None:
+        await take_in(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(2_000)])
+        assert await purge(engine, COMPLETED, 7 * DAY_MS) == 0
+        read = store.read_rows
+        engine.clock.advance(60_000)
+        assert await purge(engine, COMPLETED, 7 * DAY_MS) == 0
+        assert store.read_rows == read
+        engine.clock.advance(6 * DAY_MS)
+        assert await purge(engine, COMPLETED, 7 * DAY_MS) == 2_000
+
+    with_engine(run, store=store)
+
+
+def test_new_tasks_are_not_read_before_they_can_be_old() -> None:
+    store = CountingStore()
+
+    async def run(engine: Engine) -> None:
+        for task_id in await engine.submit(*[spec() for _ in range(500)]):
+            await engine.call(Cancel(task_id))
+        read = store.read_rows
+        assert await purge(engine, CANCELLED, DAY_MS) == 0
+        assert store.read_rows - read <= 1
+
+    with_engine(run, store=store)
+
+
+def test_imported_task_goes_when_its_retention_is_over_whatever_stands_before_it() -> None:
+    async def run(engine: Engine) -> None:
+        young = ended(engine, created_days=1, ended_days=1)
+        old = ended(engine, created_days=9, ended_days=8)
+        later = ended(engine, created_days=9, ended_days=6)
+        await take_in(engine, young, old, later)
+        await engine.backend.catch_up()
+        await until_kept(engine, {young.task_id, later.task_id})
+        engine.clock.advance(2 * DAY_MS)
+        await engine.backend.catch_up()
+        await until_kept(engine, {young.task_id})
+
+    with_engine(run, settings=WEEK)
+
+
+def test_imported_task_goes_in_time_after_a_restart_too() -> None:
+    store, log = MemoryStore(), MemoryLog()
+
+    async def before(engine: Engine) -> tuple[bytes, int]:
+        young = ended(engine, created_days=1, ended_days=1)
+        await take_in(engine, young, ended(engine, created_days=9, ended_days=6))
+        return young.task_id, engine.clock.now_ms()
+
+    young_id, now_ms = with_engine(before, store=store, log=log, settings=WEEK)
+
+    async def after(engine: Engine) -> None:
+        engine.clock.advance(now_ms - engine.clock.now_ms() + 2 * DAY_MS)
+        await engine.backend.catch_up()
+        await until_kept(engine, {young_id})
+
+    with_engine(after, store=store, log=log, settings=WEEK)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_every_look_finds_just_what_is_old_whatever_ends_and_comes_back_meanwhile(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "STEP_ROWS", 3)
+    monkeypatch.setattr(retention, "SPAN_MS", 2)
+    monkeypatch.setattr(retention, "SEARCHED_ROWS_MAX", 10)
+    print(f"seed {seed}")
+    rng = Random(seed)  # noqa: S311
+
+    async def run(engine: Engine) -> None:
+        waiting: list[bytes] = []
+        ended_ms: dict[bytes, int] = {}
+        for _ in range(300):
+            now_ms = engine.clock.now_ms()
+            match rng.randrange(7):
+                case 0 | 1:
+                    waiting += await engine.submit(
+                        *[spec(rng.choice("ab")) for _ in range(rng.randint(1, 4))]
+                    )
+                case 2 | 3 if waiting:
+                    task_id = waiting.pop(rng.randrange(len(waiting)))
+                    await engine.call(Cancel(task_id))
+                    ended_ms[task_id] = now_ms
+                case 4 if ended_ms:
+                    task_id = rng.choice(list(ended_ms))
+                    await engine.call(Retry(task_id))
+                    waiting.append(task_id)
+                    del ended_ms[task_id]
+                case 5:
+                    created, done = sorted((rng.randint(0, 60), rng.randint(0, 60)), reverse=True)
+                    task = EndedTask(
+                        new_id(), "a", CANCELLED, created_ms=now_ms - created, ended_ms=now_ms - done
+                    )
+                    await take_in(engine, task)
+                    ended_ms[task.task_id] = now_ms - done
+                case 6:
+                    older_than_ms = rng.choice((20, 30, 40))
+                    old = {one for one, at_ms in ended_ms.items() if at_ms <= now_ms - older_than_ms}
+                    assert await purge(engine, CANCELLED, older_than_ms) == len(old)
+                    ended_ms = {one: at_ms for one, at_ms in ended_ms.items() if one not in old}
+                    assert await kept(engine, CANCELLED) == set(ended_ms)
+            engine.clock.advance(rng.randint(0, 3))
+
+    with_engine(run)

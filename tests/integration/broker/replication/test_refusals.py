@@ -1,0 +1,99 @@
+"""Who is not let in: what it is told, what it tells, and what it has no part in meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+from tests.integration.broker.replication.live import until
+from tests.integration.broker.replication.transports import RecordingCallbacks, frame, run, transport
+from tests.support.logged import Logged, logged
+from tests.unit.broker.replication.single_core import SingleCore
+from tq.broker.replication.cluster.peer_disks import disk_mismatch_error
+from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
+from tq.broker.replication.transport.handshake import NONCE_BYTES, PeerHello, pack_hello
+
+ONES = [(1, b"%d" % number) for number in range(1, 6)]
+
+
+def test_node_that_a_peer_refuses_is_told_why_and_tells_it_once() -> None:
+    def refuse(node: str, disk: str) -> bool:
+        raise disk_mismatch_error(node)
+
+    async def test(log: Logged) -> None:
+        ears = RecordingCallbacks()
+        a, b = transport("a", ears), transport("b", RecordingCallbacks())
+        b._check_disk = refuse
+        host, port = await b.open("127.0.0.1", 0)
+        a.set_peers([("b", f"{host}:{port}")])
+        await until(lambda: len([None for _, _, message in ears.heard if type(message) is Refusal]) >= 3)
+        assert "b does not let this node in: a came with another data directory" in a.refusals["b"]
+        assert len(log.lines("refused_by_peer")) == 1
+        assert log.lines("refused_by_peer")[0]["message"] == a.refusals["b"]
+        assert b.refusals == {}
+        for each in (a, b):
+            await each.close()
+
+    with logged() as log:
+        run(lambda: test(log))
+
+
+def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> None:
+    async def test() -> None:
+        ears = RecordingCallbacks()
+        async with AsyncExitStack() as stack:
+            a, b = transport("a", ears), transport("b", RecordingCallbacks())
+            for each in (a, b):
+                stack.push_async_callback(each.close)
+            host, port = await b.open("127.0.0.1", 0)
+            a.set_peers([("b", f"{host}:{port}")])
+            await until(lambda: bool(a.connected and b.connected))
+            b.send("a", Refusal(0, "it is none of ours"))
+            b.send("a", WallTime(0, 1))
+            await until(lambda: len(ears.heard) == 2)
+            assert a.refusals == {"b": "b does not let this node in: it is none of ours"}
+            b.send("a", PreVoteRequest(1, 5, 9, 1))
+            await until(lambda: a.refusals == {})
+
+    run(test)
+
+
+def test_stranger_is_not_told_why_it_is_refused() -> None:
+    async def test() -> None:
+        b = transport("b", RecordingCallbacks())
+        host, port = await b.open("127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection(host, port)
+        hello = pack_hello(PeerHello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))
+        writer.write(frame(hello) + frame(b"\0" * 32))
+        said = b""
+        with suppress(ConnectionError):
+            said = await reader.read(10_000)
+        assert b"secret" not in said
+        writer.close()
+        await b.close()
+
+    run(test)
+
+
+def test_empty_node_that_a_peer_refuses_has_no_part_in_elections_until_a_leader_teaches_it() -> None:
+    bench = SingleCore()
+    bench.hear("b", Refusal(0, "a came with another data directory than before"))
+    bench.now += 100
+    assert bench.turn() == []
+    assert bench.hear("c", PreVoteRequest(1, 5, 9, 1)) == [("c", PreVote(0, 5, is_granted=False))]
+    assert bench.hear("c", VoteRequest(2, 9, 1, is_transfer=False)) == []
+    bench.append(0, ONES, term=1)
+    assert bench.ask().last_index == len(ONES)
+
+
+def test_empty_node_stands_when_the_peer_that_refused_it_speaks_to_it_after_all() -> None:
+    bench = SingleCore()
+    bench.hear("b", Refusal(0, "no"))
+    bench.hear("b", PreVote(0, 1, is_granted=False))
+    assert bench.ask().last_index == 0
+
+
+def test_node_that_holds_something_votes_whoever_refuses_it() -> None:
+    bench = SingleCore(ONES)
+    bench.hear("b", Refusal(0, "no"))
+    assert bench.ask().last_index == len(ONES)

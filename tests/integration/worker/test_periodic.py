@@ -1,0 +1,150 @@
+"""Tasks that run by themselves: once a moment, however many workers there are and whatever becomes of them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from datetime import datetime
+from itertools import pairwise
+from socket import socket
+
+from tests.integration.worker.harness import run, until
+from tq.app.app import App
+from tq.client.aio import AsyncClient
+from tq.client.info import TaskInfo
+from tq.client.routing import parse_addresses
+from tq.clock import ManualClock
+from tq.testing.memory_broker import MemoryBroker
+from tq.worker.connection import ConnectOptions
+from tq.worker.periodic import RETRY_S, PeriodicSubmitter
+from tq.worker.runtime import EXIT_OK, Worker, WorkerOptions
+
+MINUTE_MS = 60_000
+
+
+class Shop:
+    def __init__(self) -> None:
+        self.runs = 0
+        self.app = App()
+
+        @self.app.cron("* * * * *", name="sweep", expires="10m")
+        async def sweep() -> None:
+            self.runs += 1
+
+        @self.app.task(name="other", retry=["1s", "1m"])
+        async def other() -> None: ...
+
+
+def table_of(broker: MemoryBroker, clock: ManualClock) -> PeriodicSubmitter:
+    return PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(broker.address), clock)
+
+
+async def moments_at(broker: MemoryBroker) -> list[int]:
+    """Of the runs that the broker has, in order."""
+    async with AsyncClient(broker.address) as client:
+        return [round(due(task).timestamp() * 1000) for task in await sweeps(client)]
+
+
+async def sweeps(client: AsyncClient) -> list[TaskInfo]:
+    found: list[TaskInfo] = []
+    while page := (await client.list_tasks(task_type="sweep", limit=1_000, offset=len(found))).tasks:
+        found += page
+    return sorted(found, key=lambda task: due(task))
+
+
+def due(task: TaskInfo) -> datetime:
+    assert task.schedule_at is not None
+    return task.schedule_at
+
+
+def test_a_worker_has_the_next_run_at_the_broker_and_runs_it_at_its_moment() -> None:
+    async def scenario() -> None:
+        shop = Shop()
+        with MemoryBroker() as broker:
+            dialing = ConnectOptions(parse_addresses(broker.address), "", None)
+            worker = Worker(shop.app, WorkerOptions(), dialing, clock=broker.clock, rng=random.Random(7))
+            ended = asyncio.create_task(worker.run())
+            async with AsyncClient(broker.address) as client:
+                found: list[TaskInfo] = []
+                while not found:
+                    found = await sweeps(client)
+                task = await client.get_task(found[0].task_id)
+                assert (task.status, task.metadata) == ("scheduled", {"cron": "* * * * * (UTC)"})
+                assert due(task).second == 0
+                assert shop.runs == 0
+                await asyncio.to_thread(broker.advance, "1m")
+                await until(lambda: shop.runs == 1)
+            worker.drain()
+            assert await ended == EXIT_OK
+
+    run(scenario())
+
+
+def test_three_workers_whose_clocks_differ_submit_each_of_1000_runs_once() -> None:
+    async def scenario() -> None:
+        with MemoryBroker() as broker:
+            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+            clocks = [ManualClock(start_ms + ms) for ms in (1, 900, 70_000)]
+            tables = [table_of(broker, clock) for clock in clocks]
+            rng = random.Random(11)
+            for _ in range(1_000):
+                for table in rng.sample(tables, rng.randint(1, 3)):
+                    await table.submit_due()
+                for clock in clocks:
+                    clock.advance(MINUTE_MS)
+            moments = await moments_at(broker)
+            assert len(set(moments)) == len(moments) >= 1_000
+            assert {later - earlier for earlier, later in pairwise(moments)} == {MINUTE_MS}, (
+                "none is left out"
+            )
+
+    run(scenario())
+
+
+def test_whoever_stops_right_at_a_moment_has_submitted_the_run_after_it() -> None:
+    async def scenario() -> None:
+        with MemoryBroker() as broker:
+            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+            clock = ManualClock(start_ms + 1)
+            table = table_of(broker, clock)
+            wait_s = await table.submit_due()
+            assert 44 < wait_s < 46
+            clock.advance(round(wait_s * 1000) + 1)
+            await table.submit_due()
+            assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 2 * MINUTE_MS]
+
+    run(scenario())
+
+
+def test_after_a_long_time_without_a_broker_the_last_run_is_made_up_for() -> None:
+    async def scenario() -> None:
+        with MemoryBroker() as broker:
+            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+            clock, addresses = ManualClock(start_ms + 1), [broker.address]
+            table = PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
+            await table.submit_due()
+            with socket() as nobody:
+                nobody.bind(("127.0.0.1", 0))
+                addresses[0] = f"127.0.0.1:{nobody.getsockname()[1]}"
+                clock.advance(60 * MINUTE_MS)
+                assert await table.submit_due() == RETRY_S
+            addresses[0] = broker.address
+            await table.submit_due()
+            first, *others = await moments_at(broker)
+            assert [(each - first) // MINUTE_MS for each in others] == [59, 60]
+
+    run(scenario())
+
+
+def test_clock_that_is_set_back_does_not_stop_the_schedule() -> None:
+    async def scenario() -> None:
+        with MemoryBroker() as broker:
+            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+            clock = ManualClock(start_ms + 120 * MINUTE_MS + 1)
+            table = table_of(broker, clock)
+            await table.submit_due()
+            clock.step_wall(-120 * MINUTE_MS)
+            await table.submit_due()
+            assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 121 * MINUTE_MS]
+
+    run(scenario())

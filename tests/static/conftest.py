@@ -1,0 +1,28 @@
+"""The checks read every source file as a syntax tree."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+
+import pytest
+
+from tests.static.sources import tree_of
+
+
+@pytest.fixture(autouse=True)
+def _uncollected() -> Iterator[None]:
+    """No garbage of earlier tests is collected while a tree is made: what its finalizers do, CPython 3.11's parser takes for
+    a recursion of its own and gives up ("AST constructor recursion depth mismatch", python/cpython#106905)."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    yield
+    if was_enabled:
+        gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="package")
+def _forgotten() -> Iterator[None]:
+    """Millions of nodes would be walked by every collection in the tests that follow, seconds each."""
+    yield
+    tree_of.cache_clear()

@@ -1,0 +1,127 @@
+"""Nodes that their cluster does not let in, and clusters without a majority: whoever asks is told why."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from lab.processes import ProcessFailed, wait_until
+from tests.support.admin import Admin
+from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tq import Client
+
+
+def problems(brokers: Brokers, name: str) -> str:
+    return "; ".join(brokers.ask(name, "GET", "/health")[1]["problems"])
+
+
+def submitted(brokers: Brokers) -> str:
+    """The id of a new task."""
+    return str(brokers.ask("n2", "POST", "/tasks", {"task_type": "echo"})[1]["task_id"])
+
+
+def until_held(brokers: Brokers, name: str, task_id: str) -> None:
+    """Return once this node's own state has the task."""
+    wait_until(
+        lambda: brokers.ask(name, "GET", f"/tasks/{task_id}?consistency=local")[0] == 200,
+        ANSWER_SECONDS,
+        what=lambda: f"the task at {name}",
+    )
+
+
+def test_majority_that_lost_its_disks_founds_no_cluster_and_all_begin_again_with_what_the_third_has(
+    tmp_path: Path,
+) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack)
+        with Client(brokers.addresses) as client:
+            task_id = client.submit_task("echo", b"kept")
+        keeper, *wiped = brokers.running
+        # A node that was never heard of may lose its disk: it has promised nothing, and helps to elect.
+        for name in brokers.running:
+            until_held(brokers, name, task_id)
+        for name in wiped:
+            brokers.kill(name)
+            shutil.rmtree(brokers.data(name))
+        for name in wiped:
+            brokers.start(name)
+        for name in wiped:
+            brokers.running[name].wait_for_event("refused_by_peer")
+            assert f"{keeper} does not let this node in" in problems(brokers, name)
+        status, refusal = brokers.ask(wiped[0], "POST", "/tasks", {"task_type": "echo"})
+        assert (status, "no leader is elected" in refusal["error"]) == (503, True)
+        assert "holds nothing" in refusal["error"]
+
+        # The way back: a copy of what is left, made where it is, for every node to begin with.
+        copy = tmp_path / "copy"
+        assert Admin(brokers.tcp(keeper)).run("backup", str(copy)).exit_code == 0
+        for name in (keeper, *wiped):
+            brokers.kill(name)
+            shutil.rmtree(brokers.data(name))
+            restored = Admin().run("restore", str(copy), "--data-dir", str(brokers.data(name)), "--cluster")
+            assert restored.exit_code == 0, restored.errors
+        for name in (keeper, *wiped):
+            brokers.start(name)
+        brokers.leader()
+        with Client(brokers.addresses) as client:
+            client.submit_task("echo", b"goes on")
+            assert client.get_task(task_id).status == "pending"
+
+
+def test_node_that_was_never_taken_in_is_told_how_and_then_is(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack, names=("n1", "n2", "n3", "n4"))
+        brokers.leader()
+        broker = brokers.start("n4")
+        broker.wait_for_event("refused_by_peer")
+        assert "tq-admin add-node n4" in problems(brokers, "n4")
+        new = {"node_id": "n4", "address": brokers.raft("n4")}
+        assert brokers.ask("n1", "POST", "/cluster/nodes", new)[0] == 200
+        brokers.until_role("n4", "n4", "follower", "leader")
+        assert problems(brokers, "n4") == ""
+
+
+def test_node_whose_record_of_its_peers_is_damaged_takes_them_from_the_log(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack)
+        record = brokers.data("n1") / "peers.json"
+
+        def starts() -> bool:
+            """Before the log names all disks, which is in the first second, it ends as damaged and keeps its data."""
+            until_held(brokers, "n1", submitted(brokers))
+            brokers.kill("n1")
+            record.write_text("{")
+            with suppress(ProcessFailed):
+                brokers.restart("n1")
+                return True
+            assert "peers.json is damaged; remove it" in brokers.running["n1"].log_tail()
+            record.unlink()
+            brokers.restart("n1")
+            return False
+
+        wait_until(starts, ANSWER_SECONDS, what=lambda: "a log that names the disks")
+        brokers.running["n1"].wait_for_event("peers_forgotten")
+        assert not list(brokers.data("n1").glob("damaged-*"))
+        until_held(brokers, "n1", submitted(brokers))
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path, role: str) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack)
+        left = brokers.leader() if role == "leader" else brokers.followers()[0]
+        gone = [name for name in brokers.running if name != left]
+        for name in gone:
+            brokers.kill(name)
+        missing = f"{', '.join(gone)} cannot be reached, and 2 of the 3 nodes that vote must be up"
+        # A leader takes it into its log unless it has stepped down already, and then cannot know what becomes of it.
+        status, refusal = brokers.ask(left, "POST", "/tasks", {"task_type": "echo"})
+        assert (status, refusal["outcome"]) in {(503, "unavailable"), (504, "unknown")}
+        assert missing in refusal["error"]
+        assert missing in problems(brokers, left)
+        if status == 504:  # by now it knows that nobody leads
+            status, refusal = brokers.ask(left, "POST", "/tasks", {"task_type": "echo"})
+        assert (status, missing in refusal["error"]) == (503, True)

@@ -1,0 +1,30 @@
+"""What workers tell with their heartbeats."""
+
+from __future__ import annotations
+
+import weakref
+
+from tests.system.broker.stackduck.serving import Servers, deployed, run
+from tests.system.broker.stackduck.workers import at_work
+from tq.messages import Heartbeat
+
+
+class Text(str):
+    """One that tells when nobody has it any more."""
+
+
+def test_progress_of_a_job_is_not_kept_after_its_end(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            worker, task = await at_work(broker, "mail")
+            text = Text("half of it")
+            await worker.ask(Heartbeat(progress=((task.task_id, 500, text),)))
+            await worker.settle(task)
+
+            told = weakref.ref(text)
+            del text
+            await worker.ask(Heartbeat())
+            assert told() is None
+
+    run(scenario())

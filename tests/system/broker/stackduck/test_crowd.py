@@ -1,0 +1,22 @@
+"""Many ask one broker at the same time."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.system.broker.stackduck.serving import Servers, deployed, run
+from tq.ids import from_text
+from tq.messages import GetTask
+
+
+def test_crowd_of_questions_is_no_outage_of_redis(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            task_id = from_text(await broker.enqueue())
+            # More than redis-py opens connections.
+            views = await asyncio.gather(*(broker.ask(GetTask(task_id)) for _ in range(150)))
+            assert len(views) == 150
+            assert broker.backend.store_measures().outages["redis"] == 0
+
+    run(scenario())

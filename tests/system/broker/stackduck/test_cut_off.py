@@ -1,0 +1,179 @@
+"""A connection that is lost between a statement and its answer: nobody knows whether it was done, and that is said."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from tests.system.broker.stackduck.cutting import Cutter, cutter
+from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tq.broker.stackduck.backend.intervals import Pace
+from tq.broker.stackduck.stores.batching import PAGE
+from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
+from tq.ids import from_text, new_id, to_text
+from tq.messages import GetHealth, Health, Purge, Reply, Retry, Submit, Submitted
+from tq.task import DEAD_LETTER, PENDING, TaskSpec
+
+MARK = b"cut me off"
+NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)
+LOOK_S = 15.0
+"""Far longer than it takes; who waits so long waits for ever."""
+
+
+@asynccontextmanager
+async def behind_a_cutter(
+    servers: Servers, pace: Pace = PACE
+) -> AsyncIterator[tuple[Deployment, Broker, Cutter]]:
+    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
+        direct = here.database_url
+        here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
+        broker = await here.broker(pace)
+        here.database_url = direct
+        yield here, broker, way
+
+
+def task() -> TaskSpec:
+    return TaskSpec(new_id(), "mail", b'"' + MARK + b'"', "stackduck")
+
+
+@pytest.mark.parametrize("reaches", [True, False], ids=["done", "not-done"])
+def test_an_insert_that_is_cut_off_is_unknown_and_asked_again_by_id_it_is_one_job(
+    servers: Servers, reaches: bool
+) -> None:
+    async def scenario() -> None:
+        async with behind_a_cutter(servers) as (here, broker, way):
+            spec = task()
+
+            async def is_there() -> bool:
+                return bool(await here.sql("SELECT 1 FROM jobs WHERE id = $1", to_text(spec.task_id)))
+
+            way.mark, way.reaches = MARK, reaches
+            way.done = (lambda: until(is_there)) if reaches else None
+            with pytest.raises(OutcomeUnknown, match="may have happened"):
+                await broker.ask(Submit((spec,)))
+            assert (way.cuts, await is_there()) == (1, reaches)
+
+            way.mark = b""
+            replies: list[Reply] = []
+
+            async def accepted() -> bool:
+                with suppress(BrokerUnavailable):
+                    replies.append(await broker.ask(Submit((spec,))))
+                return bool(replies)
+
+            await until(accepted)
+            assert isinstance(replies[0], Submitted)
+            assert (len(replies[0].existing), replies[0].states) == (int(reaches), bytes([PENDING]))
+            assert len(await here.sql("SELECT 1 FROM jobs")) == 1
+            job = await broker.dequeued()
+            assert job.id == to_text(spec.task_id)
+            assert await broker.complete(job.id)
+            assert (await broker.dequeue(), await here.queue(), await here.running()) == (None, [], [])
+
+    run(scenario())
+
+
+def test_a_job_whose_insert_was_cut_off_runs_though_nobody_asks_again(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with behind_a_cutter(servers) as (here, broker, way):
+            spec = task()
+
+            async def is_there() -> bool:
+                return bool(await here.sql("SELECT 1 FROM jobs"))
+
+            way.mark, way.done = MARK, lambda: until(is_there)
+            with pytest.raises(OutcomeUnknown):
+                await broker.ask(Submit((spec,)))
+            way.mark = b""
+
+            assert (await broker.dequeued()).id == to_text(spec.task_id)
+
+    run(scenario())
+
+
+def test_a_retry_and_a_purge_that_are_cut_off_are_unknown(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with behind_a_cutter(servers) as (here, broker, way):
+            job_id = await broker.enqueue(max_retries=0)
+            await broker.dequeued()
+            assert await broker.fail(job_id)
+            task_id = from_text(job_id)
+
+            async def is_back() -> bool:
+                health = await broker.ask(GetHealth())
+                return isinstance(health, Health) and health.status == "healthy"
+
+            way.reaches = False
+            # What only the statement that changes something says: the status to be, or its own words.
+            for request, mark in (
+                (Retry(task_id), b"Queued"),
+                (Purge(state=DEAD_LETTER), b"DELETE FROM jobs"),
+            ):
+                await until(is_back)
+                way.mark = mark
+                with pytest.raises(OutcomeUnknown):
+                    await broker.ask(request)
+                way.mark = b""
+            assert way.cuts == 2
+            assert await here.status(job_id) == "failed"
+
+    run(scenario())
+
+
+def test_what_is_in_the_table_is_accepted_though_the_connection_is_lost_behind_it(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with behind_a_cutter(servers) as (here, broker, way):
+            await here.sql("ALTER TABLE jobs ADD CONSTRAINT refused CHECK (job_type <> 'refused')")
+            asked: list[asyncio.Task[Reply]] = []
+
+            async def ask_for_three() -> None:
+                """They share a statement, which is refused. So each is tried by itself, and the last is cut off."""
+                specs = (plain, plain._replace(task_id=new_id(), task_type="refused"), task())
+                asked.extend(asyncio.create_task(broker.ask(Submit((spec,)))) for spec in specs)
+                await asyncio.wait(asked, timeout=0.1)
+                way.before = pass_on
+
+            async def pass_on() -> None:
+                """What they share."""
+                way.before = None
+
+            plain = task()._replace(payload=b"1")
+            way.mark, way.before, way.reaches = MARK, ask_for_three, False
+            await broker.ask(Submit((task(),)))
+            first, refused, last = await asyncio.gather(*asked, return_exceptions=True)
+            assert isinstance(first, Submitted)
+            assert isinstance(refused, BadRequest)
+            assert isinstance(last, OutcomeUnknown)
+
+    run(scenario())
+
+
+def test_doubtful_job_is_not_forgotten_when_another_one_comes_again_during_the_look(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with behind_a_cutter(servers, NO_ORPHANS) as (here, broker, way):
+            specs = tuple(task() for _ in range(PAGE + 1))  # the last is looked for after the others
+
+            async def are_there() -> bool:
+                return bool(await here.sql("SELECT 1 FROM jobs"))
+
+            async def come_again() -> None:
+                """The first, which is new once more."""
+                way.mark = b""
+                await here.sql("DELETE FROM jobs WHERE id = $1", to_text(specs[0].task_id))
+                assert isinstance(await broker.ask(Submit(specs[:1])), Submitted)
+
+            way.mark, way.done = MARK, lambda: until(are_there)
+            with pytest.raises(OutcomeUnknown):
+                await broker.ask(Submit(specs))
+            way.mark, way.before = b"pg_column_size", come_again
+
+            async def all_are_queued() -> bool:
+                return len(await here.queue()) == len(specs)
+
+            await until(all_are_queued, LOOK_S)
+
+    run(scenario())

@@ -1,0 +1,82 @@
+"""Rows that no StackDuck wrote: made by hand, by a script, by a restore. None of them stands in the way of the others."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from tests.system.broker.stackduck.serving import Servers, deployed, run, until
+from tq.ids import from_text, new_id, to_text
+from tq.messages import GetStats, GetTask, ListTasks, Stats, TaskPage, TaskView
+from tq.protocol.schemas import REPLIES
+from tq.task import PENDING, SCHEDULED
+
+INSERT = "INSERT INTO jobs (id, job_type, payload, status) VALUES ($1, $2, $3, 'Queued')"
+
+
+@pytest.mark.parametrize("payload", ['{"n":1e400}', "[" * 130 + "]" * 130], ids=["number", "depth"])
+def test_payload_that_stackduck_cannot_read_is_shown_as_postgresql_has_it_and_holds_up_nobody(
+    servers: Servers, payload: str
+) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            foreign, healthy = to_text(new_id()), to_text(new_id())
+            await here.sql(INSERT, foreign, "odd", payload)
+            await here.sql(INSERT, healthy, "mail", "{}")
+            async with asyncio.timeout(10):
+                page = await broker.ask(ListTasks())
+                view = await broker.ask(GetTask(from_text(foreign), with_payload=True))
+            assert isinstance(page, TaskPage) and page.total == len(page.tasks) == 2
+            assert isinstance(view, TaskView) and view.payload is not None
+            assert json.loads(view.payload) == json.loads(payload.replace("1e400", "1" + "0" * 400))
+
+            async def put_back() -> bool:
+                return bool(await here.queue("odd") and await here.queue("mail"))
+
+            await until(put_back, 20)
+            assert (await broker.dequeued("mail")).id == healthy
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        "scheduled_at = 'infinity'",
+        "scheduled_at = '-infinity', retry_count = 2, error_message = 'no'",
+        "created_at = '-infinity'",
+        "created_at = 'infinity'",
+        "created_at = '20000-01-01'",
+        "started_at = 'infinity', completed_at = '-infinity'",
+        "retry_count = -3, error_message = 'no', scheduled_at = NOW()",
+        "max_retries = -1, delay = -5",
+        "delay = 2147483647, retry_count = 2147483647, error_message = 'no'",
+    ],
+)
+def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_put_back(
+    servers: Servers, changes: str
+) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            foreign = to_text(new_id())
+            await here.sql(INSERT, foreign, "odd", "{}")
+            await here.sql(f"UPDATE jobs SET {changes} WHERE id = $1", foreign)
+            async with asyncio.timeout(10):
+                page = await broker.ask(ListTasks())
+                stats = await broker.ask(GetStats())
+            assert isinstance(page, TaskPage) and isinstance(stats, Stats)
+            [view] = page.tasks
+            assert view.state in (PENDING, SCHEDULED)
+            assert stats.pending_count + stats.scheduled_count + stats.retrying_count == 1
+            assert REPLIES[TaskPage].read(page) == page, "tq's own clients can read it"
+
+            async def put_back() -> bool:
+                return bool(await here.queue("odd"))
+
+            await until(put_back, 20)
+
+    run(scenario())

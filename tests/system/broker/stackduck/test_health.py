@@ -1,0 +1,66 @@
+"""What /health says of the stores, and when."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed, run, until
+from tq.messages import GetHealth, Health
+
+
+async def problems(broker: Broker) -> tuple[str, ...]:
+    found = await broker.ask(GetHealth())
+    assert isinstance(found, Health)
+    assert found.status == ("degraded" if found.problems else "healthy")
+    return found.problems
+
+
+async def takes_tasks(broker: Broker) -> bool:
+    found = await broker.ask(GetHealth())
+    assert isinstance(found, Health)
+    return found.takes_tasks
+
+
+def test_broker_without_work_notices_that_postgres_is_away(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            # The sweep asks PostgreSQL, too, but seldom, and in one broker of all.
+            broker = await here.broker(PACE._replace(orphan_ms=3_600_000))
+            servers.postgres.kill()
+            try:
+                await until(lambda: problems(broker))
+                assert not await takes_tasks(broker)
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+
+            async def well() -> bool:
+                return not await problems(broker)
+
+            await until(well)
+
+    run(scenario())
+
+
+def test_with_both_stores_away_nothing_is_promised_that_takes_one_of_them(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            servers.redis.kill()
+            try:
+                await until(lambda: problems(broker))
+                assert await takes_tasks(broker)
+                servers.postgres.kill()
+
+                async def both() -> bool:
+                    return len(await problems(broker)) == 2
+
+                await until(both)
+                rows, queue = await problems(broker)
+                assert rows.endswith("new tasks are refused, ends as well")
+                assert "Redis is away, for " in queue and "memory" not in queue
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+                await asyncio.to_thread(servers.redis.start)
+
+    run(scenario())

@@ -1,0 +1,104 @@
+"""Many jobs, and large ones: no step takes so much at once that a store seems to be away, and nothing hides behind anything."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.serving import Servers, deployed, run, until
+from tq.broker.stackduck.backend.recovery import orphans
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.batching import PAGE, portion, portions
+from tq.broker.stackduck.stores.redis_queue import TAKE_BYTES, RedisQueue, Taken
+from tq.clock import SystemClock
+
+LARGE = json.dumps("x" * 300_000)
+
+
+def test_large_jobs_are_taken_some_at_a_time_in_order_of_priority(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            ids = {}
+            for n in range(12):
+                job_type, priority = ("mail", "post")[n % 2], 3 - n // 4
+                ids[await broker.enqueue(job_type=job_type, priority=priority, payload=LARGE)] = priority
+            small = [await broker.enqueue(job_type="post", priority=priority) for priority in (1, 1, 1, 3)]
+            redis = RedisQueue(
+                here.redis_url, Store("Redis", SystemClock()), broker="another", alive_ms=60_000
+            )
+            await redis.look()
+            now_ms = SystemClock().now_ms()
+            steps: list[list[Taken]] = []
+            has_more = True
+            while has_more:
+                moved, has_more, taken = await redis.take(
+                    ("mail", "post"), 200, now_ms=now_ms, deadline_ms=now_ms + 60_000, now_text="now"
+                )
+                assert moved == len(taken)
+                steps.append(taken)
+            await redis.close()
+            largest = max(sum(len(each.queued) for each in step) for step in steps)
+            assert largest < TAKE_BYTES + len(LARGE) + 1_000, "that much, and a job"
+            found = [json.loads(each.queued) for step in steps for each in step]
+            assert [job["priority"] for job in found] == sorted([*ids.values(), 1, 1, 1, 3])
+            assert {job["id"] for job in found} == {*ids, *small}
+
+    run(scenario())
+
+
+def test_what_goes_at_once_is_a_copy_bounded_by_weight_and_never_nothing() -> None:
+    items = [1, 2, PAGE, 1]
+
+    assert [list(some) for some in portions(items, int)] == [[1, 2], [PAGE], [1]]
+    assert list(portions([2 * PAGE, 1], int)) == [[2 * PAGE], [1]]
+    few = [1]
+    batch = portion(few, int)
+    few.append(2)
+    assert batch == [1], "what is added meanwhile is not in it"
+
+
+def test_large_jobs_reach_one_consumer_and_end(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            ids = {await broker.enqueue(payload=LARGE) for _ in range(30)}
+            stream = broker.client.consume("mail")
+            found = set()
+            while len(found) < len(ids):
+                job = (await stream.read()).job
+                assert json.loads(job.payload) == json.loads(LARGE)
+                assert await broker.complete(job.id)
+                found.add(job.id)
+            stream.cancel()
+            assert found == ids
+            assert broker.backend.store_measures().outages == {"redis": 0, "postgres": 0}
+
+    run(scenario())
+
+
+def test_job_that_no_queue_knows_is_found_behind_many_that_wait(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(orphans, "ROWS_MAX", 4)
+
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            first = await here.broker(PACE._replace(orphans_every_ms=3_600_000))
+            waiting = [await first.enqueue() for _ in range(10)]
+            lost = await first.enqueue(job_type="post")
+            await here.redis.delete("Stackduck:queue:post")
+            await first.stop()
+            here.brokers.remove(first)
+            await here.broker()
+
+            async def is_queued() -> bool:
+                return bool(await here.queue("post"))
+
+            await until(is_queued)
+            assert [json.loads(member)["id"] for member, _ in await here.queue("post")] == [lost]
+            assert sorted(json.loads(member)["id"] for member, _ in await here.queue()) == sorted(waiting)
+
+    run(scenario())

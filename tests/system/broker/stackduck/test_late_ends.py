@@ -1,0 +1,311 @@
+"""Ends that were acknowledged while PostgreSQL was away, and what operators and clients ask before they are written down."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import asyncpg
+import pytest
+
+from tests.system.broker.stackduck.cutting import Cutter, cutter
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.workers import at_work
+from tq.broker.stackduck.backend.recovery.monitor import Watch
+from tq.errors import InvalidStatus
+from tq.ids import from_text
+from tq.messages import SETTLED_OK, Cancel, GetHealth, GetTask, Health, Retry, Settled, TaskRef
+from tq.task import COMPLETED, DEAD_LETTER, TaskView
+
+OWED, OWED_RESULTS = "tq:stackduck:owed", "tq:stackduck:owed_results"
+UPDATE_STATUS = b"completed"
+"""What only the statement says that writes down that a job is completed."""
+WRITES_DOWN = b"NOT IN ('completed', lower"
+"""What only the statement says that writes down late."""
+
+
+async def healthy(broker: Broker) -> bool:
+    found = await broker.ask(GetHealth())
+    return isinstance(found, Health) and found.status == "healthy"
+
+
+async def nothing_is_owed(here: Deployment) -> bool:
+    return not await here.redis.exists(OWED, OWED_RESULTS)
+
+
+@asynccontextmanager
+async def late(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Deployment, Broker]]:
+    """PostgreSQL is back, and what it missed is not written down before the block ends; then it is, by the broker."""
+    may_write_down = asyncio.Event()
+    repay = Watch._repay
+
+    async def held_up(watch: Watch) -> None:
+        if may_write_down.is_set():
+            await repay(watch)
+
+    monkeypatch.setattr(Watch, "_repay", held_up)
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        yield here, broker
+        may_write_down.set()
+
+        await until(lambda: nothing_is_owed(here))
+
+
+async def end_while_away(here: Deployment, broker: Broker, *, fails: bool = False) -> str:
+    """A job that ended, acknowledged, while PostgreSQL was away; it is back."""
+    job_id = await broker.enqueue(max_retries=0)
+    await broker.dequeued()
+    here.servers.postgres.kill()
+    try:
+        assert await (broker.fail(job_id) if fails else broker.complete(job_id))
+    finally:
+        await asyncio.to_thread(here.servers.postgres.start)
+    await until(lambda: healthy(broker))
+    assert await here.redis.hlen(OWED) == 1
+    assert await here.status(job_id) in ("running", "Queued"), "a mark may go with the server"
+    return job_id
+
+
+@pytest.mark.parametrize("force", [False, True], ids=["plain", "forced"])
+def test_job_whose_end_is_not_written_down_yet_is_not_cancelled(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch, force: bool
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await end_while_away(here, broker)
+            with pytest.raises(InvalidStatus, match="ended as completed"):
+                await broker.ask(Cancel(from_text(job_id), force=force))
+        assert await here.status(job_id) == "completed"
+
+    run(scenario())
+
+
+def test_job_whose_end_is_not_written_down_yet_is_shown_as_ended_and_failing_it_changes_nothing(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await end_while_away(here, broker)
+            other = await here.broker()
+            view = await other.ask(GetTask(from_text(job_id)))
+            assert isinstance(view, TaskView) and view.state == COMPLETED
+            assert await other.fail(job_id)
+            assert (await here.queue(), await here.status(job_id)) == ([], "completed")
+        assert await here.status(job_id) == "completed"
+
+    run(scenario())
+
+
+def test_result_of_a_job_that_completes_while_postgres_is_away_is_kept(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            worker, task = await at_work(broker, "sum")
+            servers.postgres.kill()
+            try:
+                assert await worker.settle(task, b"3") == Settled(bytes([SETTLED_OK]))
+                assert await here.redis.hlen(OWED) == 1
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+            await until(lambda: healthy(broker))
+
+            view = await broker.ask(GetTask(task.task_id, with_result=True))
+            assert isinstance(view, TaskView) and (view.state, view.result) == (COMPLETED, b"3")
+            await until(lambda: nothing_is_owed(here))
+
+    run(scenario())
+
+
+def test_dead_letter_that_is_brought_back_is_not_ended_by_what_is_written_down_late(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await end_while_away(here, broker, fails=True)
+            view = await broker.ask(GetTask(from_text(job_id)))
+            assert isinstance(view, TaskView) and view.state == DEAD_LETTER
+            assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
+        assert await here.status(job_id) == "Queued"
+
+    run(scenario())
+
+
+def test_dead_letter_that_is_brought_back_while_its_end_is_being_written_down_runs(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here, cutter(servers.postgres.port) as way:
+            direct = here.database_url
+            here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
+            first = await here.broker()
+            here.database_url = direct
+            job_id = await first.enqueue(max_retries=0)
+            await first.dequeued()
+            brought_back = asyncio.Event()
+
+            async def bring_back() -> None:
+                """At another broker, which is faster."""
+                way.mark = b""
+                assert isinstance(await (await here.broker()).ask(Retry(from_text(job_id))), TaskRef)
+                brought_back.set()
+
+            servers.postgres.kill()
+            try:
+                assert await first.fail(job_id)
+                way.mark, way.before = WRITES_DOWN, bring_back
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+            await brought_back.wait()
+            await until(lambda: healthy(first))
+            # What ends now is written down after what was on its way.
+            another = await first.enqueue(job_type="another")
+            await first.dequeued("another")
+            assert await first.complete(another)
+
+            assert await here.status(job_id) == "Queued"
+            assert (await first.dequeued()).id == job_id
+
+    run(scenario())
+
+
+def test_job_whose_end_is_not_written_down_yet_is_not_put_back_to_run_again(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            await end_while_away(here, broker)
+            lost = await broker.enqueue()
+            assert await here.redis.delete("Stackduck:queue:mail")
+
+            async def put_back() -> bool:
+                return bool(await here.queue())
+
+            await until(put_back)
+            assert [member[7:43] for member, _ in await here.queue()] == [lost], "the younger of the two"
+
+    run(scenario())
+
+
+def test_cancel_that_comes_while_the_job_is_being_ended_waits_for_what_becomes_of_it(
+    servers: Servers,
+) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            job_id = await broker.enqueue()
+            await broker.dequeued()
+            holder = await asyncpg.connect(here.database_url)
+            transaction = holder.transaction()
+            await transaction.start()
+            try:
+                await holder.execute("SELECT 1 FROM jobs WHERE id = $1 FOR UPDATE", job_id)
+                ending = asyncio.ensure_future(broker.complete(job_id))
+                waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
+                await until(lambda: here.sql(waiting))
+                cancelling = asyncio.ensure_future(broker.ask(Cancel(from_text(job_id), force=True)))
+                # Whether its end was written down nobody knows: its connection is lost. So Redis keeps it.
+                await here.sql(waiting.replace("SELECT pid", "SELECT pg_terminate_backend(pid)"))
+                assert await ending
+            finally:
+                await transaction.rollback()
+                await holder.close()
+            with pytest.raises(InvalidStatus, match="ended"):
+                await cancelling
+
+            async def written_down() -> bool:
+                return await here.status(job_id) == "completed"
+
+            await until(written_down)
+
+    run(scenario())
+
+
+@asynccontextmanager
+async def two_ways(servers: Servers) -> AsyncIterator[tuple[Deployment, Broker, Broker, Cutter]]:
+    """Two brokers; the way of the first to PostgreSQL can be cut."""
+    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
+        direct = here.database_url
+        here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
+        first = await here.broker()
+        here.database_url = direct
+        yield here, first, await here.broker(), way
+
+
+def test_end_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_the_record_either(
+    servers: Servers,
+) -> None:
+    async def scenario() -> None:
+        async with two_ways(servers) as (here, first, second, way):
+            job_id = await first.enqueue()
+            await first.dequeued()
+            assert isinstance(await second.ask(Cancel(from_text(job_id), force=True)), TaskRef)
+
+            way.mark, way.reaches = UPDATE_STATUS, False
+            await first.complete(job_id)
+            way.mark = b""
+            assert (way.cuts, await here.redis.hlen(OWED)) == (1, 0)
+            await until(lambda: healthy(first))
+            assert await here.status(job_id) == "Cancelled"
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("status", ["cancelled", "Queued"])
+def test_end_that_was_acknowledged_stands_though_the_record_was_told_something_else_before(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch, status: str
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await end_while_away(here, broker)
+            # Somebody who looked before it ended, and wrote after; and died before it could tell Redis, or anybody.
+            await here.sql("UPDATE jobs SET status = $1, retry_count = 1 WHERE id = $2", status, job_id)
+        assert await here.status(job_id) == "completed"
+
+    run(scenario())
+
+
+REFUSES_ONCE = """
+CREATE SEQUENCE tries;
+CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+  IF nextval('tries') = 1 THEN RAISE 'canceling statement due to lock timeout' USING ERRCODE = 'lock_not_available'; END IF;
+  RETURN NEW;
+END $$;
+CREATE TRIGGER refuse BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION refuse();
+"""
+
+
+def test_end_that_postgres_refuses_for_now_is_written_down_later(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await end_while_away(here, broker)
+            connection = await asyncpg.connect(here.database_url)
+            await connection.execute(REFUSES_ONCE)
+            await connection.close()
+        assert await here.status(job_id) == "completed"
+
+    run(scenario())
+
+
+def test_failure_that_is_written_down_late_is_counted_and_leaves_the_next_run_running(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with late(servers, monkeypatch) as (here, broker):
+            job_id = await broker.enqueue(max_retries=1, delay=1)
+            await broker.dequeued()
+            servers.postgres.kill()
+            try:
+                assert await broker.fail(job_id)
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+            await until(lambda: healthy(broker))
+            await broker.dequeued()
+            began = (await here.row(job_id))["started_at"]
+            await broker.ask(GetTask(from_text(job_id)))  # which writes it down
+            row = await here.row(job_id)
+            assert (row["status"], row["started_at"]) == ("running", began)
+            assert (row["retry_count"], row["error_message"]) == (1, "boom")
+
+    run(scenario())

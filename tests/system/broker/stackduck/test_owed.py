@@ -1,0 +1,65 @@
+"""What Redis keeps for PostgreSQL while that is away."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.system.broker.stackduck.cutting import cutter
+from tests.system.broker.stackduck.serving import Servers, deployed, run
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.batching import PAGE_BYTES
+from tq.broker.stackduck.stores.pending_writes import Debt
+from tq.broker.stackduck.stores.redis_queue import RedisQueue
+from tq.clock import SystemClock
+from tq.ids import new_id, to_text
+
+OWED = "tq:stackduck:owed"
+
+
+async def connected(redis_url: str) -> RedisQueue:
+    redis = RedisQueue(redis_url, Store("Redis", SystemClock()), broker="one", alive_ms=60_000)
+    await redis.look()
+    return redis
+
+
+@pytest.mark.parametrize("step", [1, 2])
+def test_newer_end_that_comes_while_an_older_one_is_struck_off_stays(servers: Servers, step: int) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here, cutter(servers.redis.port) as way:
+            redis = await connected(here.redis_url.replace(str(servers.redis.port), str(way.port)))
+            job_id = new_id()
+            await here.redis.hset(OWED, to_text(job_id), "older")
+            steps = 0
+
+            async def write_newer() -> None:
+                nonlocal steps
+                steps += 1
+                if steps == step:
+                    await here.redis.hset(OWED, to_text(job_id), "newer")
+
+            way.mark, way.before = to_text(job_id).encode(), write_newer
+            await redis.owed.repay([Debt(to_text(job_id).encode(), b"older")])
+            await redis.close()
+            assert await here.redis.hget(OWED, to_text(job_id)) == (b"newer" if steps >= step else None)
+
+    run(scenario())
+
+
+def test_large_results_are_read_some_at_a_time(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            redis = await connected(here.redis_url)
+            ids = {to_text(new_id()).encode() for _ in range(3)}
+            for key in ids:
+                await here.redis.hset(OWED, key, "a job")
+                await here.redis.hset("tq:stackduck:owed_results", key, b"x" * (PAGE_BYTES // 2 + 1))
+            for left in (3, 2, 1):
+                [debt] = await redis.owed.some()
+                assert len(debt.result) > PAGE_BYTES // 2
+                assert await here.redis.hlen(OWED) == left
+                await redis.owed.repay([debt])
+            assert await redis.owed.some() == []
+            assert not await here.redis.exists("tq:stackduck:owed_results")
+            await redis.close()
+
+    run(scenario())

@@ -1,0 +1,38 @@
+"""Parameters in the URL for Redis that work for StackDuck's servers work here."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.logged import logged
+from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run
+from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.redis_connection import RedisLine
+from tq.clock import SystemClock
+from tq.errors import BadRequest
+from tq.messages import GetHealth, Health
+
+
+def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            url = f"{here.redis_url}?protocol=resp3&socket_timeout=x&pool=hunter2&client_name=duck"
+            there = Deployment(here.servers, url, here.database_url, here.redis)
+            broker = await there.broker()
+            health = await broker.ask(GetHealth())
+            assert isinstance(health, Health) and not health.problems
+            assert b"name=duck " in await here.redis.execute_command("CLIENT", "LIST", decode=False)
+            await broker.complete(await broker.enqueue())
+            await broker.stop()
+            assert broker.defects == []
+
+    with logged("warning") as log:
+        run(scenario())
+    said = log.text
+    assert "redis_url: pool, protocol, socket_timeout" in said
+    assert "hunter2" not in said
+
+
+def test_value_that_nobody_understands_is_refused_before_anything_begins() -> None:
+    with pytest.raises(BadRequest, match="^redis_url: .*soon"):
+        RedisLine("rediss://127.0.0.1:1?ssl_cert_reqs=soon", Store("Redis", SystemClock()))

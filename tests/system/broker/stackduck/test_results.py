@@ -1,0 +1,57 @@
+"""What a job returned is what whoever asks is told, or that it cannot be told now."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed, run, until
+from tests.system.broker.stackduck.test_outages import degraded
+from tests.system.broker.stackduck.workers import at_work
+from tq.errors import BrokerUnavailable
+from tq.messages import GetTask
+from tq.task import TaskView
+
+
+async def result_of(broker: Broker, task_id: bytes) -> bytes | None:
+    found = await broker.ask(GetTask(task_id))
+    assert isinstance(found, TaskView)
+    return found.result
+
+
+def test_result_is_kept_of_a_job_whose_row_was_lost(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            worker, task = await at_work(broker, "sum")
+            await here.sql("DELETE FROM jobs")  # as a replica lacks it that took over
+            await worker.settle(task, b"3")
+            assert await result_of(broker, task.task_id) == b"3"
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("ends_before", [True, False])
+def test_result_of_a_completed_job_is_never_told_to_be_none_because_postgres_is_away(
+    servers: Servers, ends_before: bool
+) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            worker, task = await at_work(broker, "sum")
+            if ends_before:
+                await worker.settle(task, b"3")
+            servers.postgres.kill()
+            try:
+                await until(lambda: degraded(broker))
+                if ends_before:
+                    with pytest.raises(BrokerUnavailable):
+                        await result_of(broker, task.task_id)
+                else:
+                    await worker.settle(task, b"3")
+                    assert await result_of(broker, task.task_id) == b"3"
+            finally:
+                await asyncio.to_thread(servers.postgres.start)
+
+    run(scenario())

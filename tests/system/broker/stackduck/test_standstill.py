@@ -1,0 +1,59 @@
+"""A broker that stood still, and finds clocks that went on when it wakes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.workers import at_work, submit
+from tq.broker.stackduck.backend.backend import SWEEP_SECONDS
+from tq.broker.stackduck.model.enqueue import LEASE_MS
+from tq.clock import SystemClock
+from tq.messages import SETTLED_OK, Heartbeat, Settled
+
+
+class ShiftedClock(SystemClock):
+    """The machine's, ahead by as much as the test says."""
+
+    ahead_ms = 0
+
+    def now_ms(self) -> int:
+        return super().now_ms() + self.ahead_ms
+
+    def monotonic_ms(self) -> int:
+        return super().monotonic_ms() + self.ahead_ms
+
+
+async def stand_still(here: Deployment, broker: Broker, clock: ShiftedClock, ms: int) -> None:
+    """What was due meanwhile is done by the time this returns, before anything that was sent meanwhile is read."""
+    loop = asyncio.get_running_loop()
+    time = loop.time
+    clock.ahead_ms = ms
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loop, "time", lambda: time() + ms / 1000)
+        await asyncio.sleep(SWEEP_SECONDS)
+        # Overdue runs are ended right before the queues are counted.
+        await submit(broker, "counted", 1)
+
+        async def is_counted() -> bool:
+            return broker.backend.depth > 0
+
+        await until(is_counted)
+
+
+def test_time_in_which_nobody_listened_is_not_held_against_workers(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            clock = ShiftedClock()
+            broker = await here.broker(clock=clock)
+            worker, task = await at_work(broker, "mail")
+
+            await stand_still(here, broker, clock, LEASE_MS)
+
+            await worker.ask(Heartbeat())
+            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+            assert (worker.tasks, worker.aborted, await here.queue()) == ([task], [], [])
+
+    run(scenario())

@@ -1,0 +1,57 @@
+"""Scripts over a connection of one's own: one time-out for question and answer, and a fresh connection after it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import redis.asyncio as aioredis
+
+from tests.system.broker.stackduck.serving import Servers, run
+from tq.broker.stackduck.stores.availability import Store, StoreAway
+from tq.broker.stackduck.stores.redis_connection import Script, Wire
+from tq.broker.stackduck.stores.redis_queue import RedisQueue
+from tq.clock import SystemClock
+from tq.ids import new_id
+
+ECHO = Script("return ARGV[1]")
+
+
+def test_silent_redis_is_given_up_in_time_and_its_late_answer_is_nobody_elses(servers: Servers) -> None:
+    async def scenario() -> None:
+        client = aioredis.Redis.from_url(servers.redis.url, protocol=2)
+        wire = Wire(client.connection_pool.make_connection, 1.0)
+        assert await wire.run(ECHO, (), ["first"]) == b"first"
+        servers.redis.pause()
+        try:
+            async with asyncio.timeout(10):
+                with pytest.raises(TimeoutError):
+                    await wire.run(ECHO, (), ["late"])
+        finally:
+            servers.redis.resume()
+        assert await wire.run(ECHO, (), ["next"]) == b"next"
+        await wire.close()
+        await client.aclose()
+
+    run(scenario())
+
+
+def test_script_whose_turn_comes_during_an_outage_does_not_wait_for_it_anew(servers: Servers) -> None:
+    async def scenario() -> None:
+        store = Store("Redis", SystemClock())
+        redis = RedisQueue(servers.redis.url, store, broker="one", alive_ms=60_000)
+        await redis.look()
+        # Whoever asks now is answered.
+        store.on_gone.append(servers.redis.resume)
+        servers.redis.pause()
+        try:
+            asked = [redis.let_go([(new_id(), 1, b"")]) for _ in range(2)]
+            first, second = await asyncio.gather(*asked, return_exceptions=True)
+        finally:
+            servers.redis.resume()
+
+        assert isinstance(first, StoreAway)
+        assert isinstance(second, StoreAway)
+        await redis.close()
+
+    run(scenario())

@@ -1,0 +1,21 @@
+"""Payloads that look like what tq wraps bytes in."""
+
+from __future__ import annotations
+
+from tests.system.broker.stackduck.serving import Servers, deployed, run
+
+
+def test_payload_that_looks_wrapped_comes_back_as_it_was_sent(servers: Servers) -> None:
+    async def scenario() -> None:
+        async with deployed(servers) as here:
+            broker = await here.broker()
+            for payload in (
+                '{"tq:bytes":"e30="}',
+                '{"tq:bytes":"/w=="}',
+                '{"tq:bytes":""}',
+                '{"tq:bytes":"?"}',
+            ):
+                await broker.enqueue(payload=payload)
+                assert (await broker.dequeued()).payload == payload
+
+    run(scenario())

@@ -1,0 +1,74 @@
+"""tq's own workers at a broker of these tests, without a wire between them."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.system.broker.stackduck.serving import WAIT_S, Broker
+from tq.broker.auth.permissions import Permission, principal
+from tq.broker.service import Caller
+from tq.errors import TqError
+from tq.ids import new_id
+from tq.messages import Abort, Deliver, Delivery, Push, Register, Reply, Request, Settle, SettleItem, Submit
+from tq.task import Cause, TaskSpec
+
+QUEUE = "stackduck"
+
+
+class Worker:
+    """tasks: what it was handed, in order. aborted: what was taken from it, by id."""
+
+    def __init__(self, broker: Broker, task_type: str, session_id: bytes = b"") -> None:
+        self.tasks: list[Delivery] = []
+        self.aborted: list[bytes] = []
+        self._broker = broker
+        self._task_type = task_type
+        self._caller = Caller(self, principal("tests", (Permission.ADMIN,)))
+        self._came = asyncio.Event()
+        self._session_id = session_id or new_id()
+
+    async def register(self, capacity: int) -> None:
+        """With everything in hand that it was ever given."""
+        name, holds = f"for {self._task_type}", tuple((task.task_id, task.token) for task in self.tasks)
+        register = Register(self._session_id, name, (QUEUE,), (self._task_type,), capacity, holds=holds)
+        await self.ask(register)
+
+    async def move(self, broker: Broker, capacity: int) -> None:
+        """Its connection is lost, and it goes to another broker."""
+        self._broker.service.disconnected(self)
+        self._broker = broker
+        await self.register(capacity)
+
+    async def ask(self, request: Request) -> Reply:
+        return await self._broker.ask(request, self._caller)
+
+    async def settle(self, task: Delivery, result: bytes = b"") -> Reply:
+        return await self.ask(Settle((SettleItem(task.task_id, task.token, Cause.DONE, result),)))
+
+    async def task(self, seconds: float) -> Delivery:
+        """Its first. Raises TimeoutError."""
+        async with asyncio.timeout(seconds):
+            await self._came.wait()
+        return self.tasks[0]
+
+    def push(self, push: Push) -> None:
+        if isinstance(push, Deliver):
+            self.tasks += push.tasks
+            self._came.set()
+        elif isinstance(push, Abort):
+            self.aborted += [task_id for task_id, _, _ in push.items]
+
+    def dismiss(self, error: TqError) -> None:
+        """The broker stops."""
+
+
+async def submit(broker: Broker, task_type: str, count: int) -> None:
+    await broker.ask(Submit(tuple(TaskSpec(new_id(), task_type, b"{}", QUEUE) for _ in range(count))))
+
+
+async def at_work(broker: Broker, task_type: str) -> tuple[Worker, Delivery]:
+    """A worker with one slot, and the task it is working on."""
+    worker = Worker(broker, task_type)
+    await worker.register(1)
+    await submit(broker, task_type, 1)
+    return worker, await worker.task(WAIT_S)

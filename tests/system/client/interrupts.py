@@ -1,0 +1,105 @@
+"""Exceptions from outside, as Ctrl-C raises them, at each place in a call where Python lets one in."""
+
+from __future__ import annotations
+
+import dis
+import sys
+import threading
+from collections.abc import Callable
+from functools import cache
+from types import CodeType, FrameType
+from typing import Any
+
+from tests.integration.client.fake_broker import WAIT_SECONDS
+from tq.client import sync
+
+PACKAGE = sync.__file__.removesuffix("client/sync.py")
+
+
+class Interrupted(BaseException):
+    """Nobody's error: comes from outside of the call."""
+
+
+def is_interrupted(call: Callable[[], object], place: int, times: int = 1) -> bool:
+    """Run the call and interrupt it at this place, counted from 0. False: it ended before, it has fewer places.
+
+    times: so often in a row, at this place and where the next functions begin.
+    """
+    strike = _Strike(place, times)
+    before = sys.gettrace()
+    sys.settrace(strike.trace)
+    try:
+        call()
+    except Interrupted:
+        return True
+    finally:
+        sys.settrace(before)
+        sys.setprofile(None)
+    # A finaliser or callback that was struck has its exception reported and not raised.
+    return strike.places_left < 0
+
+
+def ends_in_time(call: Callable[[], object]) -> bool:
+    """Whether it returns, in a thread of its own. One that hangs is left behind."""
+    done = threading.Event()
+
+    def run() -> None:
+        call()
+        done.set()
+
+    threading.Thread(target=run, daemon=True).start()
+    return done.wait(WAIT_SECONDS)
+
+
+class _Strike:
+    """Raises Interrupted. CPython looks for signals when a function begins, after a call and when a loop goes back:
+    so a `with` on a lock made in C cannot be struck between its taking and the block."""
+
+    def __init__(self, place: int, times: int) -> None:
+        self.places_left = place
+        self._times = times
+        self._last: dict[FrameType, int] = {}
+
+    def trace(self, frame: FrameType, event: str, _: Any) -> Callable[[FrameType, str, Any], Any] | None:
+        if not _is_struck(frame):
+            return None
+        frame.f_trace_lines, frame.f_trace_opcodes = False, True
+        if event == "call":
+            self._count()
+        elif event == "opcode":
+            before, self._last[frame] = self._last.get(frame, 0), frame.f_lasti
+            if _lets_in(frame.f_code, before, frame.f_lasti):
+                self._count()
+        return self.trace
+
+    def _count(self) -> None:
+        self.places_left -= 1
+        if self.places_left == -1:
+            self._strike()
+
+    def _again(self, frame: FrameType, event: str, _: Any) -> None:
+        if self._times and event == "call" and _is_struck(frame):
+            self._strike()
+
+    def _strike(self) -> None:
+        self._times -= 1
+        if self._times:
+            # Python takes away the hook that raises, so there are two: one is left for the next time.
+            sys.settrace(self._again)
+            sys.setprofile(self._again)
+        raise Interrupted
+
+
+def _is_struck(frame: FrameType) -> bool:
+    return frame.f_code.co_filename.startswith((PACKAGE, threading.__file__))
+
+
+def _lets_in(code: CodeType, before: int, at: int) -> bool:
+    """Whether signals are looked for between these two instructions, given by their offsets."""
+    name = _names(code)[before]
+    return name.startswith("CALL") or ("JUMP_BACKWARD" in name and at < before)
+
+
+@cache
+def _names(code: CodeType) -> dict[int, str]:
+    return {each.offset: each.opname for each in dis.get_instructions(code)}

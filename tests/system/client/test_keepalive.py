@@ -1,0 +1,169 @@
+"""Brokers that say nothing: which of them are given up, and which are only busy or far away."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from lab.processes import wait_until
+from tests.integration.client.driver import FLAVOURS, ClientDriver
+from tests.integration.client.fake_broker import WAIT_SECONDS, FakeBroker, Fault
+from tq import ids, messages
+from tq.client.transport.aio_connection import ClientConnection
+from tq.client.transport.send_buffer import SendBufferProbe
+from tq.errors import BrokerUnavailable
+from tq.protocol.connection import Connection, Role
+from tq.protocol.events import HelloReceived, RequestReceived
+from tq.task import PENDING
+
+CHUNK_BYTES = 64 * 1024
+CHUNK_SECONDS = 0.02
+PAYLOAD = bytes(80 * CHUNK_BYTES)
+KEEPALIVE_SECONDS = 1.0
+"""The payload takes 1.6 s."""
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+def test_silent_broker_is_taken_for_dead_and_the_call_goes_to_another(flavour: str) -> None:
+    with (
+        FakeBroker() as mute,
+        FakeBroker() as other,
+        ClientDriver(flavour, f"{mute.address},{other.address}", keepalive=0.2) as client,
+    ):
+        client.ping()
+        mute.plan(messages.Submit, *[Fault.HOLD] * 10)
+        mute.plan(messages.Ping, *[Fault.HOLD] * 10)
+        client.submit_task("mail", call_timeout=20)
+        assert len(other.order) == 1 and not mute.order
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+def test_leader_that_freezes_is_left_about_as_soon_as_there_is_another(flavour: str) -> None:
+    with (
+        FakeBroker() as frozen,
+        FakeBroker() as other,
+        ClientDriver(flavour, f"{frozen.address},{other.address}") as client,
+    ):
+        client.ping()
+        frozen.plan(messages.Submit, Fault.HOLD)
+        frozen.plan(messages.Ping, *[Fault.HOLD] * 10)
+        client.submit_task("mail", call_timeout=8)
+        assert len(other.order) == 1
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+def test_wait_at_a_broker_that_freezes_goes_on_at_another(flavour: str) -> None:
+    with (
+        FakeBroker() as frozen,
+        FakeBroker() as other,
+        ClientDriver(flavour, f"{frozen.address},{other.address}", keepalive=0.2) as client,
+    ):
+        task_id = client.submit_task("mail")
+        other.tasks.update(frozen.tasks)
+        other.finish(ids.from_text(task_id), result=b"done")
+        frozen.plan(messages.Ping, *[Fault.HOLD] * 10)
+        assert client.wait_for_result(task_id, timeout=20) == b"done"
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+def test_slow_answer_of_a_broker_that_lives_is_waited_for(flavour: str) -> None:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address, keepalive=0.1) as client:
+        broker.plan(messages.Backup, Fault.HOLD)
+
+        def answer_late() -> None:
+            broker.wait_until(lambda: broker.count(messages.Ping) >= 4)
+            broker.answer_held()
+
+        answering = threading.Thread(target=answer_late)
+        answering.start()
+        assert client.backup("copy") == messages.BackedUp("copy", 1, 2, 3)
+        answering.join()
+    assert len(broker.hellos) == 1
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+def test_somebody_who_takes_the_connection_and_says_nothing_may_be_no_broker(flavour: str) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        ClientDriver(flavour, f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
+        pytest.raises(BrokerUnavailable, match="is a tq broker there"),
+    ):
+        client.stats()
+
+
+def test_broker_of_whom_nobody_wants_anything_is_asked_whether_it_lives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(broker: FakeBroker) -> None:
+        link = await ClientConnection.open(broker.address, keepalive_s=0.1)
+        await asyncio.to_thread(broker.wait_until, lambda: broker.count(messages.Ping) == 2)
+        broker.plan(messages.Ping, *[Fault.HOLD] * 10)
+        await asyncio.to_thread(broker.wait_until, lambda: not broker.peers)
+        assert not link.is_open
+
+    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 0.1)
+    with FakeBroker() as broker:
+        asyncio.run(scenario(broker))
+
+
+# ---------------------------------------------------------------- slow lines
+
+
+@contextmanager
+def far_broker() -> Iterator[str]:
+    """host:port of a broker that takes three megabytes a second, for one connection."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
+        thread = threading.Thread(target=_serve, args=(listener,))
+        thread.start()
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+        thread.join(WAIT_SECONDS)
+
+
+def _serve(listener: socket.socket) -> None:
+    connection, line = Connection(Role.BROKER), threading.Event()
+    peer, _ = listener.accept()
+    with peer:
+        while data := peer.recv(CHUNK_BYTES):
+            for event in connection.receive(data):
+                if isinstance(event, HelloReceived):
+                    connection.accept_hello("far")
+                elif isinstance(event, RequestReceived):
+                    is_submit = isinstance(event.request, messages.Submit)
+                    reply = messages.Submitted(1, bytes([PENDING]), ()) if is_submit else messages.Done()
+                    connection.send_reply(event.request_id, reply)
+            peer.sendall(connection.data_to_send())
+            line.wait(CHUNK_SECONDS)
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+def test_broker_that_is_still_being_sent_a_large_payload_is_not_given_up(flavour: str) -> None:
+    with far_broker() as address, ClientDriver(flavour, address, keepalive=KEEPALIVE_SECONDS) as client:
+        client.submit_task("mail", PAYLOAD)
+
+
+def test_what_waits_moves_while_the_peer_takes_it_and_not_when_it_stopped() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        sender = socket.create_connection(listener.getsockname())
+        peer, _ = listener.accept()
+    backlog = SendBufferProbe()
+    with sender, peer:
+        assert not backlog.is_draining(sender)
+        sender.setblocking(False)
+        sent = 0
+        with suppress(BlockingIOError):
+            while True:
+                sent += sender.send(PAYLOAD)
+        until(lambda: not backlog.is_draining(sender))
+        peer.recv(sent // 2, socket.MSG_WAITALL)
+        until(lambda: backlog.is_draining(sender))
+        until(lambda: not backlog.is_draining(sender))
+
+
+def until(condition: Callable[[], bool]) -> None:
+    wait_until(condition, WAIT_SECONDS, what=lambda: "bytes that move, or that stop")

@@ -1,0 +1,351 @@
+"""What RabbitMQ loses, the record brings back; and what it did not lose is not run twice for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+
+import aio_pika
+import pytest
+
+from tests.system.integrations.rustq import rust
+from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment, Seen, ended, serving
+from tq.integrations.rustq import End, JobOptions, JobStatus, WorkerOptions, names
+from tq.integrations.rustq.rabbitmq import recovery
+from tq.integrations.rustq.rabbitmq import worker as deployment_worker
+from tq.integrations.rustq.redis_storage import RedisStorage
+
+LOOKS = 5
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Look soon and often: the waits themselves are not what is tested."""
+    monkeypatch.setattr(names, "OVERDUE_MS", 100)
+    monkeypatch.setattr(recovery, "AGAIN_MS", 1)
+    monkeypatch.setattr(deployment_worker, "LOOK_SECONDS", 0.05)
+
+
+class Watched(RedisStorage):
+    """Notes each look for overdue jobs when it begins, which is when the one before is over."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(url)
+        self.is_due = False
+        self._looks = 0
+        self._is_enough = asyncio.Event()
+
+    async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
+        self._looks += self.is_due
+        if self._looks > LOOKS:
+            self._is_enough.set()
+        found = await super().take_overdue(queue, again_ms, limit)
+        self.is_due = self.is_due or bool(found)
+        return found
+
+    async def looked(self) -> None:
+        """Return when there were LOOKS looks since the first job was overdue."""
+        await asyncio.wait_for(self._is_enough.wait(), WAIT_SECONDS_MAX)
+
+
+def test_a_delayed_job_whose_message_was_lost_on_its_way_runs_all_the_same(
+    deployment: Deployment, impatient: None
+) -> None:
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (_, channel):
+            job_id = await queue.add("work", 1, JobOptions(delay="200ms"))
+            await channel.queue_delete(f"{deployment.name}.tq.delay.200")
+            seen = Seen()
+
+            async def work(data: object) -> None:
+                await seen(data)
+
+            async with serving(queue, work=work):
+                await ended(queue, job_id)
+            assert seen.data == [1]
+
+    asyncio.run(scene())
+
+
+def test_only_pending_jobs_whose_time_is_over_are_looked_for_and_again_only_later(
+    deployment: Deployment,
+) -> None:
+    async def scene() -> None:
+        storage = RedisStorage(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue:
+            late = await queue.add("work", 1, JobOptions(delay="1h"))
+            ready = await queue.add("work", 2)
+            redis = storage._redis
+            assert await redis.zscore(f"tq:rustq:due:{deployment.name}", ready) is None
+            assert await storage.take_overdue(deployment.name, 60_000, 10) == []
+            await redis.zadd(f"tq:rustq:due:{deployment.name}", {late: 1, "ended": 1})
+            await redis.set("job:status:ended", JobStatus.COMPLETED.value)
+
+            assert await storage.take_overdue(deployment.name, 60_000, 10) == [late]
+            assert await storage.take_overdue(deployment.name, 60_000, 10) == []
+            assert await redis.zscore(f"tq:rustq:due:{deployment.name}", "ended") is None
+
+    asyncio.run(scene())
+
+
+def test_an_overdue_job_that_is_queued_again_is_told_no_more_unless_it_is_watched_anew(
+    deployment: Deployment,
+) -> None:
+    async def scene() -> None:
+        storage = RedisStorage(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue:
+            key = f"tq:rustq:due:{deployment.name}"
+            ids = await queue.add_many("work", range(2), JobOptions(delay="1h"))
+            await storage._redis.zadd(key, dict.fromkeys(ids, 1))
+            assert sorted(await storage.take_overdue(deployment.name, 60_000, 10)) == sorted(ids)
+            retry = End(ids[1], JobStatus.PENDING, next_retry=1, queue=deployment.name, watch_ms=1)
+            assert await storage.end_jobs([retry], "worker") == [True]
+
+            await storage.forget_overdue(deployment.name, ids)
+
+            assert await storage._redis.zrange(key, 0, -1) == [ids[1].encode()]
+
+    asyncio.run(scene())
+
+
+def test_what_is_no_job_among_the_delayed_ones_is_passed_over(deployment: Deployment) -> None:
+    async def scene() -> None:
+        storage = RedisStorage(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue:
+            job_id = await queue.add("work", 1, JobOptions(delay="1h"))
+            redis = storage._redis
+            other = f"{deployment.name}-other"
+            await redis.lpush(f"job:status:{other}", "what")
+            await redis.set(b"job:status:\xff\xfe", "Pending")
+            due = {other.encode(): 1, b"\xff\xfe": 2, job_id.encode(): 3}
+            await redis.zadd(f"tq:rustq:due:{deployment.name}", due)
+
+            assert await storage.take_overdue(deployment.name, 60_000, 10) == [job_id]
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("status", ["Pending", "Processing"])
+def test_what_a_rust_worker_holds_is_not_queued_again(
+    deployment: Deployment, impatient: None, status: str
+) -> None:
+    """It takes all there is, whether it has room or not, and runs whatever comes."""
+
+    async def scene() -> None:
+        storage = Watched(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue, deployment.stores() as (redis, channel):
+            held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
+            main = await rust.declare_main(channel, deployment.name)
+            await main.consume(held.put)
+            job_id = await queue.add("work", 1, JobOptions(delay="10ms"))
+            message = await held.get()
+            await rust.update_status(redis, job_id, status)
+            seen = Seen()
+
+            async def work(data: object) -> None:
+                await seen(data)
+
+            async with serving(queue, WorkerOptions(concurrency=2, num_workers=2), work=work):
+                await storage.looked()
+            await rust.update_status(redis, job_id, "Completed")
+            await message.ack()
+            assert held.empty()
+            assert not seen.data
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("was_served", [False, True])
+def test_jobs_that_rust_workers_hold_are_queued_again_only_where_workers_of_tq_have_been_before(
+    deployment: Deployment, was_served: bool
+) -> None:
+    """Then RabbitMQ has lost what these had made, and with it the jobs."""
+
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (_, channel):
+
+            async def work(_: object) -> None: ...
+
+            if was_served:
+                async with serving(queue, work=work):
+                    await ended(queue, await queue.add("work", 0))
+                for name in ("", ".tq.dead"):
+                    await channel.queue_delete(deployment.name + name)
+            held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
+            main = await rust.declare_main(channel, deployment.name)
+            await main.consume(held.put)
+            job_id = await queue.add("work", 1, JobOptions(timeout="1m"))
+            first = await held.get()
+
+            async with serving(queue, work=work):
+                last = await queue.add("work", 2, JobOptions(priority="low"))
+                await ended(queue, last)  # it consumes by now, and has looked before
+            if was_served:
+                assert (await asyncio.wait_for(held.get(), WAIT_SECONDS_MAX)).body == first.body
+            assert held.empty()
+            assert await queue.get_job_status(job_id) is JobStatus.PENDING
+
+    asyncio.run(scene())
+
+
+def test_delayed_jobs_in_a_long_backlog_are_queued_again_once(
+    deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recovery, "BACKLOG_MS", 1)
+
+    async def scene() -> None:
+        storage = Watched(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
+            started, go = Seen(), asyncio.Event()
+
+            async def work(data: object) -> None:
+                await started(data)
+                await go.wait()
+
+            async with serving(queue, WorkerOptions(concurrency=1), work=work) as worker:
+                await queue.add("work", 0)
+                await started.count(1)
+                ids = await queue.add_many("work", range(1, 4), JobOptions(delay="10ms"))
+                await storage.looked()
+                main = await channel.declare_queue(deployment.name, passive=True)
+                waiting = main.declaration_result.message_count or 0
+                go.set()
+                for job_id in ids:
+                    await ended(queue, job_id)
+            assert waiting <= 2 * len(ids)
+            assert sorted(started.data) == [0, 1, 2, 3]  # type: ignore[type-var]
+            assert worker.get_metrics().completed == 4
+
+    asyncio.run(scene())
+
+
+def test_a_job_that_was_queued_twice_and_fails_for_good_runs_once(deployment: Deployment) -> None:
+    """The first worker of a queue takes it for one that had been deleted, and queues again what names it."""
+
+    async def scene() -> None:
+        async with deployment.queue() as queue:
+            job_id = await queue.add("work", 1, JobOptions(timeout="1m", max_retries=0))
+            seen = Seen()
+
+            async def work(data: object) -> None:
+                await seen(data)
+                if data == 1:
+                    raise ValueError
+
+            async with serving(queue, WorkerOptions(concurrency=1), work=work):
+                await ended(queue, job_id, JobStatus.FAILED)
+                await ended(queue, await queue.add("work", 2))
+            assert seen.data == [1, 2]
+
+    asyncio.run(scene())
+
+
+class Slow(RedisStorage):
+    """Lists the jobs for a lost queue only when the worker does something else as well."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(url)
+        self._is_asked = False
+        self._goes_on = asyncio.Event()
+
+    async def ids(self, status: JobStatus) -> AsyncIterator[Sequence[str]]:
+        if self._is_asked:
+            self._goes_on.set()
+        self._is_asked = True
+        await self._goes_on.wait()
+        async for some in super().ids(status):
+            yield some
+
+    async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
+        if self._is_asked:
+            self._goes_on.set()
+        return await super().take_overdue(queue, again_ms, limit)
+
+    async def was_served(self, queue: str) -> bool:
+        self._goes_on.set()
+        return await super().was_served(queue)
+
+
+def test_jobs_of_a_lost_queue_are_queued_again_once_however_long_that_takes(
+    deployment: Deployment, impatient: None
+) -> None:
+    async def scene() -> None:
+        storage = Slow(deployment.redis_url)
+        async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
+            ids = await queue.add_many("work", range(3), JobOptions(timeout="1m"))
+            await channel.queue_delete(deployment.name)
+
+            async def work(_: object) -> None: ...
+
+            async with serving(queue, work=work) as worker:
+                for job_id in ids:
+                    await ended(queue, job_id)
+                await ended(queue, await queue.add("work", 0, JobOptions(priority="low")))
+            assert worker.get_metrics().duplicates == 0
+
+    asyncio.run(scene())
+
+
+class Stuck(RedisStorage):
+    """Reads so many lots of jobs, if that is said, and then none."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(url)
+        self.lots_left = -1
+        self._is_stuck = asyncio.Event()
+
+    async def get_documents(self, job_ids: Sequence[str]) -> Sequence[tuple[bytes | None, JobStatus | None]]:
+        if not self.lots_left:
+            self._is_stuck.set()
+            await asyncio.Event().wait()
+        self.lots_left -= 1
+        return await super().get_documents(job_ids)
+
+    async def stuck(self) -> None:
+        await asyncio.wait_for(self._is_stuck.wait(), WAIT_SECONDS_MAX)
+
+
+@pytest.mark.parametrize("was_there", [False, True])
+def test_jobs_of_a_lost_queue_run_though_the_worker_dies_that_queues_them_again(
+    deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch, was_there: bool
+) -> None:
+    """was_there: it had served the queue, and so takes jobs that name none for its own."""
+    monkeypatch.setattr(recovery, "TOGETHER_MAX", 1)
+    monkeypatch.setattr(recovery, "LOST_MS", 500)
+    monkeypatch.setattr(deployment_worker, "OPEN_SECONDS", 0.1)
+
+    async def scene() -> None:
+        storage = Stuck(deployment.redis_url)
+        async with (
+            deployment.queue(storage=storage) as queue,
+            deployment.queue() as other,
+            deployment.stores() as (_, channel),
+        ):
+            started = Seen()
+
+            async def busy(data: object) -> None:
+                await started(data)
+                await asyncio.Event().wait()
+
+            async def work(_: object) -> None: ...
+
+            async def lose_jobs(options: JobOptions) -> list[str]:
+                ids = await queue.add_many("work", range(3), options)
+                storage.lots_left = 1
+                await channel.queue_delete(deployment.name)
+                return ids
+
+            if not was_there:
+                ids = await lose_jobs(JobOptions(timeout="1m"))
+            async with serving(queue, WorkerOptions(concurrency=1, grace=0), busy=busy, work=work):
+                if was_there:
+                    await queue.add("busy", 0)
+                    await started.count(1)
+                    ids = await lose_jobs(JobOptions())
+                await storage.stuck()
+
+            async with serving(other, work=work):
+                for job_id in ids:
+                    await ended(other, job_id)
+
+    asyncio.run(scene())

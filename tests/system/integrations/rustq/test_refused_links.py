@@ -1,0 +1,171 @@
+"""What RabbitMQ refuses is said in words that tell what to do, and what cannot get better is not tried again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+import pytest
+
+from lab.servers import RabbitServer
+from tests.system.integrations.rustq.places import Deployment, ended, serving
+from tq.errors import BadRequest, BrokerUnavailable
+from tq.integrations.rustq import AsyncQueue, JobOptions, JobStatus, WorkerOptions
+from tq.integrations.rustq.rabbitmq import dispatcher
+from tq.integrations.rustq.rabbitmq import worker as deployment_worker
+from tq.integrations.rustq.redis_storage import RedisStorage
+
+
+class Narrow(RabbitServer):
+    """Takes messages of 20 kB at most; those of today take 16 MB, and a byte of a payload is up to four of its message."""
+
+    def _env(self) -> Mapping[str, str]:
+        env = super()._env()
+        (self.directory / "rabbitmq.conf").write_text("max_message_size = 20000\n")
+        return env
+
+
+def added(deployment: Deployment, amqp_url: str, timeout_s: float) -> None:
+    """Raises what adding a job raises."""
+
+    async def add() -> None:
+        async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url, timeout=timeout_s) as queue:
+            await queue.add("work", 1)
+
+    asyncio.run(add())
+
+
+def test_a_wrong_password_is_refused_at_once(deployment: Deployment) -> None:
+    with pytest.raises(BadRequest, match="user name or the password"):
+        added(deployment, deployment.amqp_url.replace(":guest@", ":wrong@"), 3_600)
+
+
+def test_a_virtual_host_that_is_not_there_is_named(deployment: Deployment) -> None:
+    with pytest.raises(BrokerUnavailable, match="virtual host 'no/such'"):
+        added(deployment, deployment.amqp_url + "no%2Fsuch", 1)
+
+
+def test_a_job_that_is_too_large_for_rabbitmq_is_refused_and_those_beside_it_are_added(
+    deployment: Deployment,
+) -> None:
+    async def scene(amqp_url: str) -> None:
+        async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url, timeout=3_600) as queue:
+            large, *others = await asyncio.gather(
+                queue.add("work", "x" * 10_000),
+                *(queue.add("work", number) for number in range(5)),
+                return_exceptions=True,
+            )
+            assert isinstance(large, BadRequest) and "max_message_size" in large.text
+            assert all(isinstance(other, str) for other in others)
+
+    with Narrow() as server:
+        asyncio.run(scene(server.url))
+
+
+def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(deployment: Deployment) -> None:
+    async def scene(amqp_url: str) -> None:
+        async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url) as queue:
+            job_id = await queue.add("work", "x" * 4_600)
+
+            async def work(_: object) -> None:
+                raise ValueError("y" * 3_000)
+
+            async with serving(queue, WorkerOptions(grace=0), work=work):
+                await ended(queue, job_id, JobStatus.FAILED)
+
+    with Narrow() as server:
+        asyncio.run(scene(server.url))
+
+
+class Looking(RedisStorage):
+    """Counts the looks for jobs that did not arrive."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(url)
+        self.looks = asyncio.Semaphore(0)
+
+    async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
+        self.looks.release()
+        return await super().take_overdue(queue, again_ms, limit)
+
+
+def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_from_it(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deployment_worker, "LOOK_SECONDS", 0.05)
+
+    async def scene(amqp_url: str) -> None:
+        storage = Looking(deployment.redis_url)
+        async with (
+            deployment.queue() as before,
+            AsyncQueue(deployment.name, "", amqp_url, storage=storage) as queue,
+        ):
+            options = JobOptions(timeout="1m")
+            ids = await before.add_many("work", range(20), options)
+            large = await before.add("work", "x" * 10_000, options)
+
+            async def work(_: object) -> None: ...
+
+            async with serving(queue, work=work) as worker:
+                for job_id in ids:
+                    await ended(queue, job_id)
+                while not storage.looks.locked():
+                    await storage.looks.acquire()
+                for _ in range(5):
+                    await storage.looks.acquire()
+                await ended(queue, await queue.add("work", 0, JobOptions(priority="low")))
+            assert worker.get_metrics().duplicates == 0
+            assert await queue.get_job_status(large) is JobStatus.PENDING
+
+    with Narrow() as server:
+        asyncio.run(scene(server.url))
+
+
+def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_worker(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deployment_worker, "LOOK_SECONDS", 0.05)
+
+    async def scene(amqp_url: str) -> None:
+        storage = Looking(deployment.redis_url)
+        async with (
+            deployment.queue() as before,
+            AsyncQueue(deployment.name, "", amqp_url, storage=storage) as queue,
+            deployment.stores() as (redis, _),
+        ):
+            large = await before.add("work", "x" * 10_000, JobOptions(delay="1h"))
+            late = await before.add("work", 1, JobOptions(delay="1h"))
+            await redis.zadd(f"tq:rustq:due:{deployment.name}", {large: 1, late: 2})
+
+            async def work(_: object) -> None: ...
+
+            async with serving(queue, work=work):
+                await ended(queue, late)
+                for _ in range(3):
+                    await storage.looks.acquire()
+                await ended(queue, await queue.add("work", 2))
+            assert await queue.get_job_status(large) is JobStatus.PENDING
+
+    with Narrow() as server:
+        asyncio.run(scene(server.url))
+
+
+def test_a_message_that_cannot_be_put_off_is_read_again(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "BUSY_MS", 50)
+
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+            await channel.declare_queue(
+                f"{deployment.name}.tq.delay.50", durable=True
+            )  # which would not delay
+            job_id = await queue.add("work", 1)
+            await redis.set(f"tq:rustq:lease:{job_id}", "another worker", px=200)
+
+            async def work(_: object) -> None: ...
+
+            async with serving(queue, WorkerOptions(grace=0), work=work):
+                await ended(queue, job_id)
+
+    asyncio.run(scene())

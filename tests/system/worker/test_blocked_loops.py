@@ -1,0 +1,127 @@
+"""A handler blocks its event loop, the worker goes on with a new one, and there the start-up hooks run again."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from tests.integration.worker.harness import RunningWorker, run, running_worker, until
+from tq.app.app import App
+from tq.app.serialization import pack_arguments
+from tq.task import Cause
+from tq.worker.runtime import WorkerOptions
+
+NO_ARGUMENTS = pack_arguments((), {}, of="test")
+
+
+class Shop:
+    """starts: how often the start-up hook has begun. may_open: the second time it waits for that. fails: and then raises."""
+
+    def __init__(self, *, fails: bool) -> None:
+        self.app = App()
+        self.starts = 0
+        self.runs = 0
+        self.may_open, self.may_end = threading.Event(), threading.Event()
+        self.is_blocked = threading.Event()
+
+        @self.app.on_startup
+        async def connect() -> None:
+            self.starts += 1
+            if self.starts == 2:
+                await asyncio.to_thread(self.may_open.wait)
+                if fails:
+                    raise ConnectionError("the database does not answer")
+
+        @self.app.task(name="block")
+        async def block() -> None:
+            self.is_blocked.set()
+            self.may_end.wait()
+
+        @self.app.task(name="count")
+        async def count() -> None:
+            self.runs += 1
+
+
+@asynccontextmanager
+async def with_a_new_loop(shop: Shop) -> AsyncIterator[RunningWorker]:
+    """Its start-up hook is at work, for the second time."""
+    async with running_worker(shop.app, WorkerOptions(concurrency=2)) as it:
+        blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
+        assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
+        await until(lambda: shop.starts == 2)
+        try:
+            yield it
+        finally:
+            shop.may_open.set()
+            shop.may_end.set()
+
+
+def test_what_was_cancelled_while_the_hooks_ran_does_not_begin() -> None:
+    async def scenario() -> None:
+        shop = Shop(fails=False)
+        async with with_a_new_loop(shop) as it:
+            key = it.broker.submit("count", NO_ARGUMENTS)
+            await until(lambda: it.worker.counts.running == 1)
+            it.broker.abort(key)
+            after = it.broker.submit("count", NO_ARGUMENTS)  # when it is there, the abort has been heard
+            await until(lambda: it.worker.counts.running == 2)
+            shop.may_open.set()
+            assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
+            assert (await it.broker.settlement(after)).cause == Cause.DONE
+            assert shop.runs == 1
+
+    run(scenario())
+
+
+def test_a_time_limit_that_ends_while_the_hooks_run_costs_nothing() -> None:
+    async def scenario() -> None:
+        shop = Shop(fails=False)
+        async with with_a_new_loop(shop) as it:
+            ending = await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
+            assert ending.cause == Cause.RELEASED
+            shop.may_open.set()
+            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+            assert shop.runs == 1
+
+    run(scenario())
+
+
+def test_when_the_hooks_fail_what_waited_goes_back_uncharged_and_they_are_tried_again() -> None:
+    async def scenario() -> None:
+        shop = Shop(fails=True)
+        async with with_a_new_loop(shop) as it:
+            key = it.broker.submit("count", NO_ARGUMENTS)
+            await until(lambda: it.worker.counts.running == 1)
+            shop.may_open.set()
+            ending = await it.broker.settlement(key)
+            assert (ending.cause, ending.delay_ms > 0) == (Cause.RELEASED, True)
+            assert "the database does not answer" in ending.error
+            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+            assert (shop.starts, shop.runs) == (3, 1)
+
+    run(scenario())
+
+
+def test_what_waited_behind_a_blocker_is_not_taken_to_block_the_next_loop() -> None:
+    """It was given up a moment after the blocker, and for each of them another loop was opened."""
+
+    async def scenario() -> None:
+        shop = Shop(fails=False)
+        shop.may_open.set()
+        async with running_worker(shop.app, WorkerOptions(concurrency=4)) as it:
+            try:
+                blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
+                await until(shop.is_blocked.is_set)
+                waiting = [it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100) for _ in range(3)]
+                assert [(await it.broker.settlement(key)).cause for key in waiting] == 3 * [Cause.RELEASED]
+                assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
+                assert (
+                    await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))
+                ).cause == Cause.DONE
+                assert shop.starts == 2
+            finally:
+                shop.may_end.set()
+
+    run(scenario())

@@ -1,0 +1,280 @@
+"""The process lane: what dies there is told apart from what fails there."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from lab.processes import wait_until
+from tests.integration.worker import victim
+from tests.integration.worker.broker_double import WAIT_S
+from tests.integration.worker.harness import RunningWorker, run, running_worker, until
+from tests.support.paths import ROOT
+from tq.app.app import App
+from tq.app.context import current
+from tq.app.serialization import pack_arguments
+from tq.client.routing import Address
+from tq.clock import ManualClock
+from tq.errors import BadRequest
+from tq.messages import Abort, Extend, Heartbeat
+from tq.task import Cause
+from tq.worker.connection import ConnectOptions
+from tq.worker.result_sender import LeaseKey
+from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
+
+OPTIONS = WorkerOptions(concurrency=1, app_path=victim.PATH, heartbeat_ms=100)
+
+
+def arguments(*args: object) -> bytes:
+    return pack_arguments(args, {}, of="test")
+
+
+@pytest.mark.parametrize(
+    ("handler", "args", "words"),
+    [
+        ("process.exit_with", (3,), "exited with code 3"),
+        ("process.exit_with", (0,), "exited with code 0"),
+        ("process.kill_self", (victim.SIGKILL,), "killed by signal 9 (SIGKILL); was it out of memory?"),
+        ("process.segfault", (), "killed by signal 11 (SIGSEGV)"),
+    ],
+)
+def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
+    handler: str, args: tuple[object, ...], words: str
+) -> None:
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            ending = await it.broker.settlement(it.broker.submit(handler, arguments(*args)))
+            assert ending.cause == Cause.CRASH
+            assert words in ending.error
+            after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+            assert msgpack.unpackb(after.result) == 42
+
+    run(scenario())
+
+
+def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives() -> None:
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+            for payload, word in ((arguments("x", "y"), "TypeError"), (b"\xc1", "msgpack")):
+                ending = await it.broker.settlement(it.broker.submit("process.double", payload))
+                assert ending.cause == Cause.ERROR
+                assert word in ending.error
+            for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
+                ending = await it.broker.settlement(it.broker.submit(handler, arguments()))
+                assert ending.cause == Cause.ERROR
+                assert "SystemExit: 7" in ending.error
+            after = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+            assert before.result == after.result
+
+    run(scenario())
+
+
+def test_progress_and_extension_reach_the_broker_from_a_child() -> None:
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            key = it.broker.submit("process.tell_and_extend", arguments())
+            ending = await it.broker.settlement(key)
+            assert msgpack.unpackb(ending.result)[1:] == [1, key[1]]
+            await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
+            assert it.broker.of_type(Extend)[0].items[0][:2] == key  # type: ignore[attr-defined]
+
+    run(scenario())
+
+
+def test_a_thread_that_a_task_left_in_its_child_says_nothing_of_the_next_task() -> None:
+    """The next one got the hour that was asked for, and showed the progress."""
+
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            await it.broker.settlement(it.broker.submit("process.leave_thread", arguments()))
+            key = it.broker.submit("process.wake_thread", arguments())
+            assert (await it.broker.settlement(key)).cause == Cause.DONE
+            await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
+            items = [item for asked in it.broker.of_type(Extend) for item in asked.items]  # type: ignore[attr-defined]
+            assert [item[:2] for item in items] == [key]
+            assert items[0][2] <= 30_000
+
+    run(scenario())
+
+
+def test_progress_travels_with_the_next_heartbeat() -> None:
+    async def scenario() -> None:
+        app = App()
+        release = asyncio.Event()
+
+        @app.task(name="slow")
+        async def slow() -> None:
+            current().progress(0.25, "a quarter")
+            await release.wait()
+
+        async with running_worker(app, OPTIONS) as it:
+            key = it.broker.submit("slow", arguments())
+            told = (key[0], 250, "a quarter")
+            await it.broker.until(lambda: any(told in beat.progress for beat in it.broker.of_type(Heartbeat)))  # type: ignore[attr-defined]
+
+    run(scenario())
+
+
+@pytest.fixture
+def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file of an app in the directory in which the worker starts; children find it nowhere else."""
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.chdir(tmp_path)
+    file = tmp_path / "own_app.py"
+    file.write_text("from tests.integration.worker.victim import make_app\n")
+    return file
+
+
+def test_a_handler_that_leaves_the_directory_does_not_keep_children_from_finding_the_app(
+    module: Path,
+) -> None:
+    async def scenario() -> None:
+        async with running_worker(
+            victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
+        ) as it:
+            os.chdir("/")
+            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+            after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+            assert after.cause == Cause.DONE
+
+    run(scenario())
+
+
+def test_a_task_whose_child_cannot_load_the_app_any_more_goes_back_uncharged(module: Path) -> None:
+    async def scenario() -> None:
+        async with running_worker(
+            victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
+        ) as it:
+            await asyncio.to_thread(module.write_text, "raise RuntimeError('half a deployment')\n")
+            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+            ending = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+            assert (ending.cause, ending.delay_ms > 0) == (Cause.RELEASED, True)
+            assert "it did not run" in ending.error
+
+    run(scenario())
+
+
+@asynccontextmanager
+async def waiting_for_a_child(
+    module: Path, clock: ManualClock
+) -> AsyncIterator[tuple[RunningWorker, LeaseKey]]:
+    """A task of 60 s whose only child is still importing the app, and is until somebody writes to `gate`."""
+    gate = module.with_name("gate")
+    os.mkfifo(gate)
+    options = replace(OPTIONS, app_path=f"{module.stem}:make_app")
+    async with running_worker(victim.make_app(), options, clock=clock) as it:
+        text = f"open({str(gate)!r}).read()\nfrom tests.integration.worker.victim import make_app\n"
+        await asyncio.to_thread(module.write_text, text)
+        await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+        key = it.broker.submit("process.double", arguments(21), timeout_ms=60_000)
+        await until(lambda: it.worker.counts.running == 1)
+        yield it, key
+
+
+def test_a_task_that_no_child_took_within_its_time_limit_goes_back_uncharged(module: Path) -> None:
+    async def scenario() -> None:
+        clock = ManualClock()
+        async with waiting_for_a_child(module, clock) as (it, key):
+            clock.advance(60_000)
+            ending = await it.broker.settlement(key)
+            assert (ending.cause, ending.delay_ms) == (Cause.RELEASED, 0)
+
+    run(scenario())
+
+
+def test_a_task_that_waited_for_its_child_has_all_its_time_at_the_broker_too(module: Path) -> None:
+    async def scenario() -> None:
+        clock = ManualClock()
+        async with waiting_for_a_child(module, clock) as (it, key):
+            clock.advance(50_000)
+            await asyncio.to_thread(module.with_name("gate").write_text, "")
+            assert (await it.broker.settlement(key)).cause == Cause.DONE
+            (extend,) = it.broker.of_type(Extend)
+            assert extend.items == ((*key, 71_000),)  # type: ignore[attr-defined]
+
+    run(scenario())
+
+
+def test_a_child_that_is_stopped_at_its_time_limit_is_not_said_to_be_out_of_memory() -> None:
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            ending = await it.broker.settlement(
+                it.broker.submit("process.block", arguments(), timeout_ms=100)
+            )
+            assert ending.cause == Cause.TIMEOUT
+            assert "memory" not in ending.error
+
+    run(scenario())
+
+
+def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
+            first = it.broker.submit("process.end_when_told", arguments(str(tmp_path)))
+            second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
+            await until(lambda: it.worker.counts.running == 2)
+            # The worker stands still while the ending comes, so that the cancel is there before it.
+            (tmp_path / "end").touch()
+            wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the ending was not sent")
+            it.worker.on_abort(Abort(((*first, "by request"),)))
+            assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
+            assert (await it.broker.settlement(second)).cause == Cause.DONE
+
+    run(scenario())
+
+
+def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    socketpair, failures = socket.socketpair, [OSError(errno.EMFILE, "Too many open files")]
+
+    def scarce() -> tuple[socket.socket, socket.socket]:
+        if failures:
+            raise failures.pop()
+        return socketpair()
+
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            monkeypatch.setattr(socket, "socketpair", scarce)
+            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+            ending = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+            assert (ending.cause, failures) == (Cause.DONE, [])
+
+    run(scenario())
+
+
+def test_children_end_when_their_worker_ends() -> None:
+    async def scenario() -> None:
+        async with running_worker(victim.make_app(), OPTIONS) as it:
+            ending = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+            pid = msgpack.unpackb(ending.result)
+        await until(lambda: not os.path.exists(f"/proc/{pid}"))
+
+    run(scenario())
+
+
+def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:
+    async def scenario() -> None:
+        dialing = ConnectOptions((Address("127.0.0.1", 1),), "", None)
+        worker = Worker(
+            victim.make_app(), WorkerOptions(app_path="tests.integration.worker.no_such_module:app"), dialing
+        )
+        assert await worker.run() == EXIT_FAILED
+
+    run(scenario())
+
+
+def test_process_tasks_without_an_app_path_are_refused_in_words() -> None:
+    async def scenario() -> None:
+        with pytest.raises(BadRequest, match="MODULE:APP"):
+            Worker(victim.make_app(), WorkerOptions(), ConnectOptions((Address("127.0.0.1", 1),), "", None))
+
+    run(scenario())

@@ -1,0 +1,88 @@
+"""A worker far away from its brokers: what is large takes longer than a broker that lives takes to answer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
+from lab.slow_proxy import SlowProxies
+from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
+from tests.integration.worker.harness import run, running_worker, until
+from tq import Client
+from tq.app.app import App
+from tq.task import PAYLOAD_BYTES_MAX
+from tq.worker import connection, runtime
+
+RESULT_BYTES = 4_000_000
+BYTES_PER_S = 3_000_000
+
+
+class FarBroker(BrokerDouble):
+    """Under two names, over a slow line."""
+
+    def __init__(self, lines: SlowProxies) -> None:
+        super().__init__()
+        self._lines = lines
+
+    async def start(self, port: int = 0) -> str:
+        port = self._lines.to(int((await super().start(port)).rpartition(":")[2]))
+        return f"127.0.0.1:{port},localhost:{port}"
+
+
+@pytest.fixture
+def app() -> App:
+    app = App()
+
+    @app.handler("large")
+    def large(payload: bytes) -> bytes:
+        return bytes(RESULT_BYTES)
+
+    return app
+
+
+def test_large_result_gets_through_though_pings_wait_behind_it(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "PING_S", 0.1)
+    monkeypatch.setattr(connection, "PING_ANSWER_S", 0.2)
+
+    async def scenario() -> None:
+        async with running_worker(app, broker=FarBroker(lines)) as it:
+            ending = await it.broker.settlement(it.broker.submit("large"))
+            assert (len(ending.result), it.broker.registrations) == (RESULT_BYTES, 1)
+
+    with SlowProxies(BYTES_PER_S) as lines:
+        run(scenario())
+
+
+def test_a_worker_that_is_stopped_while_its_last_result_is_under_way_waits_for_it(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Though the one that looks after the connection looks at the same bytes, and a moment before."""
+    monkeypatch.setattr(runtime, "SETTLE_WAIT_S", 0.1)
+    monkeypatch.setattr(connection, "PING_S", 0.001)
+    monkeypatch.setattr(connection, "PING_ANSWER_S", WAIT_S)
+
+    async def scenario() -> None:
+        async with running_worker(app, broker=FarBroker(lines)) as it:
+            key = it.broker.submit("large")
+            await until(lambda: it.worker.counts.unsettled == 1)
+            it.worker.drain()
+            assert await it.exit_code() == runtime.EXIT_OK
+            assert len(it.broker.settled[key].result) == RESULT_BYTES
+
+    with SlowProxies(BYTES_PER_S) as lines:
+        run(scenario())
+
+
+def test_what_takes_longer_than_heartbeats_may_stay_out_is_run_once(tmp_path: Path) -> None:
+    """The worker's beats wait behind it, or at the broker, which reads nothing from who has so much to read itself."""
+    with SlowProxies(2 * BYTES_PER_S) as lines, start_broker(tmp_path, *TCP_ONLY) as broker:
+        address = broker_address(broker)
+        far = f"127.0.0.1:{lines.to(int(address.rpartition(':')[2]))}"
+        with start_worker(tmp_path, far, "--heartbeat-interval", "0.1"), Client(address) as client:
+            task_id = client.submit_task("echo", bytes(PAYLOAD_BYTES_MAX))
+            assert len(client.wait_for_result(task_id, timeout=60)) == PAYLOAD_BYTES_MAX
+            assert len(client.get_task(task_id).attempts) == 1

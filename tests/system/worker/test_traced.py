@@ -1,0 +1,69 @@
+"""A worker under a debugger, a profiler or coverage; in a process of its own, for what goes wrong here stops every thread."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+import threading
+from queue import SimpleQueue
+from select import select
+
+import pytest
+
+from tests.integration.worker.broker_double import WAIT_S
+from tests.integration.worker.harness import run, running_worker
+from tq import App
+from tq.app.context import current
+from tq.task import Cause
+
+LARGE_BYTES = 32 * 1024 * 1024
+"""Half of it is more than a socket holds."""
+
+
+@pytest.mark.parametrize("hook", ["settrace", "setprofile"])
+@pytest.mark.parametrize("lane", ["thread", "async"])
+def test_worker_goes_on_when_a_handler_blocks_just_after_it_was_told_to_stop(lane: str, hook: str) -> None:
+    subprocess.run([sys.executable, "-m", __name__, lane, hook], check=True, timeout=WAIT_S)
+
+
+async def scenario(lane: str) -> None:
+    app = App()
+    near, far = socket.socketpair()
+    near.settimeout(WAIT_S)  # without one the kernel sends all of it in one call
+    fate: SimpleQueue[str] = SimpleQueue()
+
+    @app.handler("thread")
+    def blocks_late(_: bytes) -> bytes:
+        try:
+            while not current().cancelled:
+                select([near], [], [], 0.01)
+            select([near], [], [], 0.02)  # so it is seen to run once more after the stop
+            near.sendall(bytes(LARGE_BYTES))  # wakes whenever there is room, and runs no Python code
+            while True:
+                pass
+        except BaseException as error:
+            fate.put(type(error).__name__)
+            raise
+
+    @app.handler("async")
+    async def blocks_its_loop_late(payload: bytes) -> bytes:
+        return blocks_late(payload)
+
+    async with running_worker(app) as it:
+        ending = await it.broker.settlement(it.broker.submit(lane, timeout_ms=500))
+        assert ending.cause == Cause.TIMEOUT
+        await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
+        await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
+        assert await asyncio.to_thread(fate.get) == "Stopped"
+
+
+def observe(*_: object) -> object:
+    return observe
+
+
+if __name__ == "__main__":
+    for module in (sys, threading):
+        getattr(module, sys.argv[2])(observe)
+    run(scenario(sys.argv[1]))
