@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
+
+from tq.bounds import Bounds
+from tq.limits import FACTOR_PERMILLE_MAX
 
 EXPONENTIAL, FIXED, LINEAR, CUSTOM = 0, 1, 2, 3
 STRATEGIES = ("exponential", "fixed", "linear", "custom")
@@ -11,6 +14,8 @@ STRATEGIES = ("exponential", "fixed", "linear", "custom")
 DELAY_MS_MAX = 365 * 24 * 3600 * 1000
 """A year: a longer delay is a mistake in units more often than a wish."""
 CUSTOM_DELAYS_MAX = 100
+
+DelayMs: TypeAlias = Annotated[int, Bounds(0, DELAY_MS_MAX)]
 
 
 class RetryPolicy(NamedTuple):
@@ -23,12 +28,12 @@ class RetryPolicy(NamedTuple):
     jitter_permille: 0-1000; 100 spreads a delay over 90 % to 110 % of itself.
     """
 
-    strategy: int = EXPONENTIAL
-    base_ms: int = 5_000
-    factor_permille: int = 2_000
-    cap_ms: int = 3_600_000
-    jitter_permille: int = 100
-    delays_ms: tuple[int, ...] = ()
+    strategy: Annotated[int, Bounds(0, len(STRATEGIES) - 1)] = EXPONENTIAL
+    base_ms: DelayMs = 5_000
+    factor_permille: Annotated[int, Bounds(1000, FACTOR_PERMILLE_MAX)] = 2_000
+    cap_ms: DelayMs = 3_600_000
+    jitter_permille: Annotated[int, Bounds(0, 1000)] = 100
+    delays_ms: Annotated[tuple[DelayMs, ...], Bounds(0, CUSTOM_DELAYS_MAX)] = ()
 
 
 DEFAULT_RETRY = RetryPolicy()

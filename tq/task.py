@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.retry import DEFAULT_RETRY, RetryPolicy
+from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Uuid
+from tq.limits import PAYLOAD_BYTES_MAX as PAYLOAD_BYTES_MAX
+from tq.retry import DEFAULT_RETRY, DelayMs, RetryPolicy
 
-PAYLOAD_BYTES_MAX = 10 * 1024 * 1024
-"""Payload and result alike. Larger data belongs in an object store, with its address as the payload."""
 NAME_CHARS_MAX = 255
 PRIORITY_MAX = 255
 PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN = 200, 100
@@ -30,6 +30,12 @@ ERROR_CHARS_MAX = 16 * 1024
 CRASH_LIMIT = 3
 """A task that took this many workers down with it goes to dead letter instead of to the next one."""
 ATTEMPTS_SHOWN_MAX = 100
+
+Name: TypeAlias = Annotated[str, Bounds(1, NAME_CHARS_MAX)]
+NameOrEmpty: TypeAlias = Annotated[str, Bounds(0, NAME_CHARS_MAX)]
+PriorityValue: TypeAlias = Annotated[int, Bounds(0, PRIORITY_MAX)]
+TimeoutMs: TypeAlias = Annotated[int, Bounds(1, TIMEOUT_MS_MAX)]
+ErrorText: TypeAlias = Annotated[str, Bounds(0, ERROR_CHARS_MAX, multiline=True, truncate=True)]
 
 
 class Priority(IntEnum):
@@ -110,20 +116,20 @@ class TaskSpec(NamedTuple):
         submitting the key again gives that task. Empty = none.
     """
 
-    task_id: bytes
-    task_type: str
+    task_id: Uuid
+    task_type: Name
     payload: bytes = b""
-    queue: str = DEFAULT_QUEUE
-    priority: int = DEFAULT_PRIORITY
-    schedule_at_ms: int = 0
-    delay_ms: int = 0
-    timeout_ms: int = DEFAULT_TIMEOUT_MS
-    max_retries: int = DEFAULT_MAX_RETRIES
+    queue: Name = DEFAULT_QUEUE
+    priority: PriorityValue = DEFAULT_PRIORITY
+    schedule_at_ms: EpochMs = 0
+    delay_ms: DelayMs = 0
+    timeout_ms: TimeoutMs = DEFAULT_TIMEOUT_MS
+    max_retries: Annotated[int, Bounds(0, RETRIES_MAX)] = DEFAULT_MAX_RETRIES
     retry: RetryPolicy | None = None
-    dependencies: tuple[bytes, ...] = ()
-    expires_at_ms: int = 0
-    unique_key: str = ""
-    unique_ttl_ms: int = 0
+    dependencies: Annotated[tuple[Uuid, ...], Bounds(0, DEPENDENCIES_MAX, distinct=True)] = ()
+    expires_at_ms: EpochMs = 0
+    unique_key: Annotated[str, Bounds(0, UNIQUE_KEY_CHARS_MAX)] = ""
+    unique_ttl_ms: DelayMs = 0
     metadata: dict[str, str] = {}  # noqa: RUF012  never written to; a shared empty map costs nothing per task
 
     @property
@@ -140,22 +146,22 @@ class EndedTask(NamedTuple):
     The rest is as in TaskSpec: it decides how the task runs if it is retried here.
     """
 
-    task_id: bytes
-    task_type: str
-    state: int
+    task_id: Uuid
+    task_type: Name
+    state: Annotated[int, Bounds(COMPLETED, EXPIRED)]
     payload: bytes = b""
     result: bytes = b""
-    error: str = ""
-    queue: str = DEFAULT_QUEUE
-    priority: int = DEFAULT_PRIORITY
-    timeout_ms: int = DEFAULT_TIMEOUT_MS
-    max_retries: int = DEFAULT_MAX_RETRIES
+    error: ErrorText = ""
+    queue: Name = DEFAULT_QUEUE
+    priority: PriorityValue = DEFAULT_PRIORITY
+    timeout_ms: TimeoutMs = DEFAULT_TIMEOUT_MS
+    max_retries: Annotated[int, Bounds(0, RETRIES_MAX)] = DEFAULT_MAX_RETRIES
     retry: RetryPolicy | None = None
-    failures: int = 0
-    worker_id: str = ""
-    created_ms: int = 0
-    started_ms: int = 0
-    ended_ms: int = 0
+    failures: Annotated[int, Bounds(0, RETRIES_MAX + 1)] = 0
+    worker_id: NameOrEmpty = ""
+    created_ms: EpochMs = 0
+    started_ms: EpochMs = 0
+    ended_ms: EpochMs = 0
     metadata: dict[str, str] = {}  # noqa: RUF012  never written to
 
 
@@ -206,7 +212,7 @@ class Attempt(NamedTuple):
     started_ms: int
     ended_ms: int = 0
     cause: int = Cause.DONE
-    error: str = ""
+    error: LongText = ""
 
 
 class TaskView(NamedTuple):
@@ -219,11 +225,11 @@ class TaskView(NamedTuple):
     is none. metadata: empty in lists.
     """
 
-    task_id: bytes
+    task_id: Uuid
     task_type: str
     queue: str
     state: int
-    state_reason: str
+    state_reason: LongText
     priority: int
     created_ms: int
     updated_ms: int
@@ -233,21 +239,21 @@ class TaskView(NamedTuple):
     retry_count: int
     worker_id: str
     result: bytes | None = None
-    error: str = ""
+    error: LongText = ""
     attempts: tuple[Attempt, ...] = ()
     counters: Counters = NO_COUNTERS
     payload: bytes | None = None
-    payload_bytes: int = -1
+    payload_bytes: IntOrUnset = -1
     started_ms: int = 0
     ended_ms: int = 0
     token: int = 0
     expires_at_ms: int = 0
     retry: RetryPolicy = DEFAULT_RETRY
-    dependencies: tuple[bytes, ...] = ()
+    dependencies: tuple[Uuid, ...] = ()
     unique_key: str = ""
     metadata: dict[str, str] = {}  # noqa: RUF012  never written to
-    progress: tuple[int, str] | None = None
-    result_bytes: int = -1
+    progress: Annotated[tuple[int, LongText], Columns("permille", "text")] | None = None
+    result_bytes: IntOrUnset = -1
 
     @property
     def status(self) -> str:

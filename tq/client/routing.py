@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 
 from tq import messages
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, Outcome, OutcomeUnknown, TqError
+from tq.protocol.operations import OPERATIONS, Idempotency
 
 DEFAULT_PORT = 6379
 ADDRESSES_MAX = 64
@@ -165,62 +166,11 @@ def back_off_s(attempt: int, rng: Rng) -> float:
 # ---------------------------------------------------------------- may it go again
 
 
-class Resend(NamedTuple):
-    """May a request whose outcome is unknown be sent again, and is it one that changes anything?"""
-
-    safe: bool
-    changes: bool
-    why: str
-
-
-_READ = Resend(safe=True, changes=False, why="it only reads")
-
-RESEND: dict[type[messages.Request], Resend] = {
-    messages.Submit: Resend(True, True, "the client makes the ids; an id that exists gives the same task"),
-    messages.GetTask: _READ,
-    messages.Watch: _READ,
-    messages.Cancel: Resend(True, True, "a cancelled task stays cancelled"),
-    messages.Retry: Resend(
-        False, True, "the task may have run and failed again since; that would be a second retry"
-    ),
-    messages.ListTasks: _READ,
-    messages.Purge: Resend(False, True, "tasks that ended since would go too, and the count would be wrong"),
-    messages.PauseQueue: Resend(True, True, "a paused queue stays paused"),
-    messages.ResumeQueue: Resend(True, True, "a running queue stays running"),
-    messages.GetStats: _READ,
-    messages.ListWorkers: _READ,
-    messages.GetCluster: _READ,
-    messages.GetHealth: _READ,
-    messages.AddNode: Resend(True, True, "a member stays a member"),
-    messages.RemoveNode: Resend(False, True, "it may be gone, and would be reported as unknown"),
-    messages.TransferLeadership: Resend(False, True, "whoever leads by then would hand over, too"),
-    messages.DrainWorker: Resend(True, True, "a draining worker goes on draining"),
-    messages.GetSeries: _READ,
-    messages.ListQueues: _READ,
-    messages.ListFailures: _READ,
-    messages.GroupDeadLetters: _READ,
-    messages.CancelMany: Resend(False, True, "the count would be wrong, and others may match by now"),
-    messages.RetryMany: Resend(False, True, "as for Retry, many times"),
-    messages.ForgetMany: Resend(False, True, "the count would be wrong, and others may match by now"),
-    messages.Import: Resend(True, True, "a task whose id exists is passed over"),
-    messages.Backup: Resend(False, True, "the directory may exist by now and another copy is dear"),
-    messages.Register: Resend(True, True, "the session id makes it the same session"),
-    messages.Heartbeat: Resend(True, True, "the latest beat counts"),
-    messages.SetCapacity: Resend(True, True, "it sets a number"),
-    messages.Claim: Resend(False, True, "the lost answer may hold leased tasks; they come back by Register"),
-    messages.Settle: Resend(True, True, "the fencing token lets only the first count"),
-    messages.Extend: Resend(True, True, "it sets a deadline"),
-    messages.Deregister: Resend(True, True, "a session that is gone stays gone"),
-    messages.Ping: _READ,
-}
-"""request class -> Resend; total over tq.messages.Request (a test checks it)."""
-
-
 class RetryState:
     """The failed tries of one call: says how long to wait before the next, or which error ends it."""
 
     def __init__(self, kind: type[messages.Request]) -> None:
-        self._resend = RESEND[kind]
+        self._idempotency = OPERATIONS[kind].idempotency
         self._verb = kind.__name__
         self._failures = 0
         self._unknown: TqError | None = None
@@ -231,9 +181,9 @@ class RetryState:
         if error.outcome is Outcome.REJECTED:
             raise self.rejection_error(error)
         if error.outcome is Outcome.UNKNOWN:
-            if not self._resend.safe:
+            if self._idempotency is Idempotency.UNSAFE_WRITE:
                 raise error
-            if self._resend.changes:
+            if self._idempotency is not Idempotency.READ:
                 self._unknown = error
         self._last = error
         self._failures += 1

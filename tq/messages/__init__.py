@@ -152,44 +152,6 @@ Reply: TypeAlias = (
 )
 Push: TypeAlias = Deliver | Abort | TaskEnded | Draining | Drain
 
-REPLY_OF: dict[type[Request], type[Reply]] = {
-    Submit: Submitted,
-    GetTask: TaskView,
-    Watch: Watching,
-    Cancel: TaskRef,
-    Retry: TaskRef,
-    ListTasks: TaskPage,
-    Purge: Purged,
-    PauseQueue: Done,
-    ResumeQueue: Done,
-    GetStats: Stats,
-    ListWorkers: Workers,
-    GetCluster: Cluster,
-    GetHealth: Health,
-    AddNode: Cluster,
-    RemoveNode: Cluster,
-    TransferLeadership: Cluster,
-    Backup: BackedUp,
-    DrainWorker: Drained,
-    GetSeries: Series,
-    ListQueues: Queues,
-    ListFailures: Failures,
-    GroupDeadLetters: DeadLetters,
-    CancelMany: Changed,
-    RetryMany: Changed,
-    ForgetMany: Changed,
-    Import: Changed,
-    Register: Registered,
-    Heartbeat: Done,
-    SetCapacity: Done,
-    Claim: Claimed,
-    Settle: Settled,
-    Extend: Settled,
-    Deregister: Done,
-    Ping: Done,
-}
-"""request class -> reply class; total over Request (a test checks it)."""
-
 __all__ = [
     "Abort",
     "AddNode",
@@ -246,7 +208,6 @@ __all__ = [
     "Registered",
     "RemoveNode",
     "Reply",
-    "REPLY_OF",
     "Request",
     "ResumeQueue",
     "Retry",

@@ -5,10 +5,16 @@ Requests first, each with its reply class at the end of its description, then th
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
+from tq import limits
+from tq.bounds import Bounds, IntOrUnset, LongText, Uuid
 from tq.messages.replies import QueueStats
-from tq.task import EndedTask
+from tq.messages.requests import Fingerprint, RetriesOrKeep, StateFilter
+from tq.task import EndedTask, Name, NameOrEmpty
+
+_BulkIds: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, limits.CHANGE_TASKS_MAX, distinct=True)]
+_BulkLimit: TypeAlias = Annotated[int, Bounds(1, limits.CHANGE_TASKS_MAX)]
 
 
 class DrainWorker(NamedTuple):
@@ -18,7 +24,7 @@ class DrainWorker(NamedTuple):
     that starts later is not. One whose connection is gone is told when it comes back.
     """
 
-    worker: str
+    worker: Name
 
 
 class GetSeries(NamedTuple):
@@ -35,14 +41,14 @@ class ListFailures(NamedTuple):
     limit: 1-100.
     """
 
-    limit: int = 50
+    limit: Annotated[int, Bounds(1, limits.FAILURES_MAX)] = 50
 
 
 class GroupDeadLetters(NamedTuple):
     """Dead letters, grouped by kind and by what went wrong. -> DeadLetters"""
 
-    task_type: str = ""
-    queue: str = ""
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
 
 
 class CancelMany(NamedTuple):
@@ -52,11 +58,11 @@ class CancelMany(NamedTuple):
     cursor: a Changed's next_cursor; 0 = from the newest. force: running ones too.
     """
 
-    task_ids: tuple[bytes, ...] = ()
-    state: int = 0
-    task_type: str = ""
-    queue: str = ""
-    limit: int = 500
+    task_ids: _BulkIds = ()
+    state: StateFilter = 0
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
+    limit: _BulkLimit = 500
     cursor: int = 0
     force: bool = False
 
@@ -68,14 +74,14 @@ class RetryMany(NamedTuple):
     max_retries: -1 keeps each task's own.
     """
 
-    task_ids: tuple[bytes, ...] = ()
-    state: int = 0
-    task_type: str = ""
-    queue: str = ""
-    limit: int = 500
+    task_ids: _BulkIds = ()
+    state: StateFilter = 0
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
+    limit: _BulkLimit = 500
     cursor: int = 0
-    fingerprint: str = ""
-    max_retries: int = -1
+    fingerprint: Fingerprint = ""
+    max_retries: RetriesOrKeep = -1
 
 
 class ForgetMany(NamedTuple):
@@ -84,13 +90,13 @@ class ForgetMany(NamedTuple):
     As RetryMany; state 0 = all that have ended.
     """
 
-    task_ids: tuple[bytes, ...] = ()
-    state: int = 0
-    task_type: str = ""
-    queue: str = ""
-    limit: int = 500
+    task_ids: _BulkIds = ()
+    state: StateFilter = 0
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
+    limit: _BulkLimit = 500
     cursor: int = 0
-    fingerprint: str = ""
+    fingerprint: Fingerprint = ""
 
 
 class Import(NamedTuple):
@@ -100,7 +106,9 @@ class Import(NamedTuple):
     their ends, and they are in no count of what happened; retention and retrying treat them as any other.
     """
 
-    tasks: tuple[EndedTask, ...]
+    tasks: Annotated[
+        tuple[EndedTask, ...], Bounds(0, limits.CHANGE_TASKS_MAX, distinct=True, allow_copies=True)
+    ]
 
 
 # ---------------------------------------------------------------- replies
@@ -109,7 +117,7 @@ class Import(NamedTuple):
 class Drained(NamedTuple):
     """session_ids: those that are drained now."""
 
-    session_ids: tuple[bytes, ...]
+    session_ids: tuple[Uuid, ...]
 
 
 class Latency(NamedTuple):
@@ -119,10 +127,10 @@ class Latency(NamedTuple):
     """
 
     window_ms: int
-    wait_p50_ms: int = -1
-    wait_p99_ms: int = -1
-    run_p50_ms: int = -1
-    run_p99_ms: int = -1
+    wait_p50_ms: IntOrUnset = -1
+    wait_p99_ms: IntOrUnset = -1
+    run_p50_ms: IntOrUnset = -1
+    run_p99_ms: IntOrUnset = -1
 
 
 class Series(NamedTuple):
@@ -134,12 +142,12 @@ class Series(NamedTuple):
 
     now_ms: int
     start_ms: int
-    submitted: tuple[int, ...]
-    completed: tuple[int, ...]
-    failed: tuple[int, ...]
-    high: tuple[int, ...]
-    normal: tuple[int, ...]
-    low: tuple[int, ...]
+    submitted: tuple[IntOrUnset, ...]
+    completed: tuple[IntOrUnset, ...]
+    failed: tuple[IntOrUnset, ...]
+    high: tuple[IntOrUnset, ...]
+    normal: tuple[IntOrUnset, ...]
+    low: tuple[IntOrUnset, ...]
     latency: Latency
 
 
@@ -169,14 +177,14 @@ class Failure(NamedTuple):
     """
 
     at_ms: int
-    task_id: bytes
+    task_id: Uuid
     task_type: str
     queue: str
     state: int
     attempt: int
     worker_id: str
-    cause: int
-    error: str
+    cause: IntOrUnset
+    error: LongText
 
 
 class Failures(NamedTuple):
@@ -194,11 +202,11 @@ class DeadLetterGroup(NamedTuple):
     fingerprint: str
     task_type: str
     queue: str
-    error: str
+    error: LongText
     tasks: int
     first_ms: int
     last_ms: int
-    task_id: bytes
+    task_id: Uuid
 
 
 class DeadLetters(NamedTuple):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from tq.bounds import Columns, LongText, Uuid
 from tq.messages.replies import Delivery
 from tq.task import TaskView
 
@@ -17,7 +18,7 @@ class Deliver(NamedTuple):
 class Abort(NamedTuple):
     """Stop these attempts: (task_id, token, reason). Settle each with Cause.CANCELLED when its slot is free."""
 
-    items: tuple[tuple[bytes, int, str], ...]
+    items: tuple[Annotated[tuple[Uuid, int, LongText], Columns("task_id", "token", "reason")], ...]
 
 
 class TaskEnded(NamedTuple):
@@ -30,10 +31,10 @@ class Draining(NamedTuple):
     """This broker is stopping: finish, and look for another node or try again after retry_after_ms."""
 
     retry_after_ms: int
-    reason: str = ""
+    reason: LongText = ""
 
 
 class Drain(NamedTuple):
     """Somebody drains this worker: take nothing more, finish what runs, hand back the rest, deregister and go."""
 
-    reason: str = ""
+    reason: LongText = ""

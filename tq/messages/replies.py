@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
+from tq import limits
+from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Uuid
 from tq.task import TaskView
+
+LeaseRef: TypeAlias = Annotated[tuple[Uuid, int], Columns("task_id", "token")]
 
 
 class Done(NamedTuple):
@@ -15,7 +19,7 @@ class Existing(NamedTuple):
     """A task of a Submit that existed already, by id or by unique key."""
 
     position: int
-    task_id: bytes
+    task_id: Uuid
     created_ms: int
 
 
@@ -23,14 +27,14 @@ class Submitted(NamedTuple):
     """created_ms: of all the new ones. states: one byte (a State) per task, in order."""
 
     created_ms: int
-    states: bytes
+    states: Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]
     existing: tuple[Existing, ...] = ()
 
 
 class TaskRef(NamedTuple):
     """A task and the state it is in now."""
 
-    task_id: bytes
+    task_id: Uuid
     state: int
 
 
@@ -38,7 +42,7 @@ class Watching(NamedTuple):
     """ended: views (with results) of those that had ended already. unknown: ids no task has."""
 
     ended: tuple[TaskView, ...] = ()
-    unknown: tuple[bytes, ...] = ()
+    unknown: tuple[Uuid, ...] = ()
 
 
 class TaskPage(NamedTuple):
@@ -73,10 +77,10 @@ class QueueStats(NamedTuple):
     dead_letter: int
     oldest_pending_age_ms: int
     paused: bool = False
-    paused_reason: str = ""
+    paused_reason: LongText = ""
     unserved: tuple[str, ...] = ()
-    in_per_minute: int = -1
-    out_per_minute: int = -1
+    in_per_minute: IntOrUnset = -1
+    out_per_minute: IntOrUnset = -1
 
 
 class Stats(NamedTuple):
@@ -107,7 +111,7 @@ class WorkerView(NamedTuple):
     """status: `active`, `draining` (capacity 0) or `disconnected` (within its grace)."""
 
     worker_id: str
-    session_id: bytes
+    session_id: Uuid
     host: str
     pid: int
     version: str
@@ -115,7 +119,7 @@ class WorkerView(NamedTuple):
     capacity: int
     queues: tuple[str, ...]
     task_types: tuple[str, ...]
-    task_ids: tuple[bytes, ...]
+    task_ids: tuple[Uuid, ...]
     cpu_percent: int
     memory_bytes: int
     last_heartbeat_ms: int
@@ -147,7 +151,7 @@ class Member(NamedTuple):
     client_address: str = ""
     first_index: int = 0
     last_index: int = 0
-    snapshot_age_ms: int = -1
+    snapshot_age_ms: IntOrUnset = -1
     version: str = ""
 
 
@@ -167,14 +171,14 @@ class Health(NamedTuple):
     connected_workers: int
     pending_tasks: int
     durability: str
-    problems: tuple[str, ...] = ()
+    problems: tuple[LongText, ...] = ()
     takes_tasks: bool = True
 
 
 class BackedUp(NamedTuple):
     """at_index: the log index the copy stands at."""
 
-    directory: str
+    directory: LongText
     at_index: int
     bytes: int
     files: int
@@ -186,14 +190,14 @@ class Registered(NamedTuple):
     grace_ms: how long a disconnected worker keeps its leases.
     """
 
-    lost: tuple[tuple[bytes, int], ...]
+    lost: tuple[LeaseRef, ...]
     grace_ms: int
 
 
 class Settled(NamedTuple):
     """codes: one byte per item, in order: SETTLED_OK or SETTLED_LEASE_LOST."""
 
-    codes: bytes
+    codes: Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]
 
 
 SETTLED_OK, SETTLED_LEASE_LOST = 0, 1
@@ -202,7 +206,7 @@ SETTLED_OK, SETTLED_LEASE_LOST = 0, 1
 class Delivery(NamedTuple):
     """One leased task. token: fencing token; grows with every lease of the task. attempt: 1 is the first."""
 
-    task_id: bytes
+    task_id: Uuid
     token: int
     task_type: str
     payload: bytes

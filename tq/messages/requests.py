@@ -2,19 +2,37 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.task import TaskSpec
+from tq import limits
+from tq.bounds import Bounds, Columns, Uuid
+from tq.messages.replies import LeaseRef
+from tq.retry import DELAY_MS_MAX
+from tq.task import EXPIRED, RETRIES_MAX, Cause, ErrorText, Name, NameOrEmpty, TaskSpec, TimeoutMs
 
 LOCAL, LEADER, LINEARIZABLE = 0, 1, 2
 """Whose word a read takes: this node's, which may be late; that of the node that leads, as it believes; that of the
 leader once a majority has confirmed that it still leads."""
 
+StateFilter: TypeAlias = Annotated[int, Bounds(0, EXPIRED)]
+RetriesOrKeep: TypeAlias = Annotated[int, Bounds(-1, RETRIES_MAX)]
+Fingerprint: TypeAlias = Annotated[str, Bounds(0, limits.FINGERPRINT_CHARS_MAX)]
+_Consistency: TypeAlias = Annotated[int, Bounds(LOCAL, LINEARIZABLE)]
+_Slots: TypeAlias = Annotated[int, Bounds(0, limits.CAPACITY_MAX)]
+_Permille: TypeAlias = Annotated[int, Bounds(0, 1000)]
+_ProgressText: TypeAlias = Annotated[str, Bounds(0, limits.PROGRESS_CHARS_MAX, multiline=True, truncate=True)]
+_Progress: TypeAlias = Annotated[
+    tuple[Uuid, _Permille, _ProgressText], Columns("task_id", "permille", "text")
+]
+_Extension: TypeAlias = Annotated[tuple[Uuid, int, TimeoutMs], Columns("task_id", "token", "ms")]
+
 
 class Submit(NamedTuple):
     """Put tasks on their queues, all or none. -> Submitted"""
 
-    tasks: tuple[TaskSpec, ...]
+    tasks: Annotated[
+        tuple[TaskSpec, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True, allow_copies=True)
+    ]
 
 
 class GetTask(NamedTuple):
@@ -23,23 +41,23 @@ class GetTask(NamedTuple):
     consistency: LOCAL, LEADER or LINEARIZABLE; a broker by itself answers all alike.
     """
 
-    task_id: bytes
-    wait_ms: int = 0
+    task_id: Uuid
+    wait_ms: Annotated[int, Bounds(0, limits.GET_WAIT_MS_MAX)] = 0
     with_payload: bool = False
-    consistency: int = 1
+    consistency: _Consistency = 1
     with_result: bool = True
 
 
 class Watch(NamedTuple):
     """Tell when these tasks end. -> Watching, then one TaskEnded push each as long as the connection lives."""
 
-    task_ids: tuple[bytes, ...]
+    task_ids: Annotated[tuple[Uuid, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)]
 
 
 class Cancel(NamedTuple):
     """End a task that waits; with force, one that runs too. -> TaskRef"""
 
-    task_id: bytes
+    task_id: Uuid
     force: bool = False
 
 
@@ -49,8 +67,8 @@ class Retry(NamedTuple):
     max_retries: -1 keeps the task's own.
     """
 
-    task_id: bytes
-    max_retries: int = -1
+    task_id: Uuid
+    max_retries: RetriesOrKeep = -1
 
 
 class ListTasks(NamedTuple):
@@ -62,15 +80,15 @@ class ListTasks(NamedTuple):
     page may be short though there are more. oldest_first: the other way round, with cursors of its own.
     """
 
-    state: int = 0
-    task_type: str = ""
-    queue: str = ""
-    limit: int = 100
-    offset: int = 0
+    state: StateFilter = 0
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
+    limit: Annotated[int, Bounds(1, limits.PAGE_TASKS_MAX)] = 100
+    offset: Annotated[int, Bounds(0, limits.PAGE_OFFSET_MAX)] = 0
     cursor: int = 0
-    consistency: int = 1
-    worker_id: str = ""
-    fingerprint: str = ""
+    consistency: _Consistency = 1
+    worker_id: NameOrEmpty = ""
+    fingerprint: Fingerprint = ""
     oldest_first: bool = False
     with_result: bool = True
 
@@ -81,24 +99,24 @@ class Purge(NamedTuple):
     older_than_ms: only those not updated for so long. At most limit go in one call: call again while `more`.
     """
 
-    state: int
+    state: Annotated[int, Bounds(1, EXPIRED)]
     older_than_ms: int = 0
-    queue: str = ""
-    task_type: str = ""
-    limit: int = 1000
+    queue: NameOrEmpty = ""
+    task_type: NameOrEmpty = ""
+    limit: Annotated[int, Bounds(1, limits.PURGE_TASKS_MAX)] = 1000
 
 
 class PauseQueue(NamedTuple):
     """Hand out nothing from this queue until it is resumed. Running tasks go on. -> Done"""
 
-    queue: str
+    queue: Name
     reason: str = ""
 
 
 class ResumeQueue(NamedTuple):
     """Hand out from this queue again. -> Done"""
 
-    queue: str
+    queue: Name
 
 
 class GetStats(NamedTuple):
@@ -107,7 +125,7 @@ class GetStats(NamedTuple):
     consistency: as for GetTask; on a follower LOCAL knows no connected workers.
     """
 
-    consistency: int = 1
+    consistency: _Consistency = 1
 
 
 class ListWorkers(NamedTuple):
@@ -131,15 +149,15 @@ class AddNode(NamedTuple):
     is to vote, is changed by adding it again.
     """
 
-    node_id: str
-    address: str
+    node_id: Name
+    address: Annotated[str, Bounds(1, limits.TEXT_CHARS_MAX)]
     votes: bool = True
 
 
 class RemoveNode(NamedTuple):
     """Take a node out of the cluster; a leader hands over first. -> Cluster"""
 
-    node_id: str
+    node_id: Name
 
 
 class TransferLeadership(NamedTuple):
@@ -148,7 +166,7 @@ class TransferLeadership(NamedTuple):
     New entries wait meanwhile, for a moment.
     """
 
-    node_id: str = ""
+    node_id: NameOrEmpty = ""
 
 
 class GetHealth(NamedTuple):
@@ -158,7 +176,7 @@ class GetHealth(NamedTuple):
 class Backup(NamedTuple):
     """Write a consistent copy into a new directory on the broker's own disk. -> BackedUp"""
 
-    directory: str
+    directory: Annotated[str, Bounds(1, limits.PATH_CHARS_MAX)]
 
 
 # ---------------------------------------------------------------- requests of workers
@@ -174,13 +192,13 @@ class Register(NamedTuple):
     heartbeat_ms: how often it will beat; after two missed beats its tasks go back.
     """
 
-    session_id: bytes
-    worker_id: str
-    queues: tuple[str, ...]
-    task_types: tuple[str, ...]
-    capacity: int
-    holds: tuple[tuple[bytes, int], ...] = ()
-    heartbeat_ms: int = 15_000
+    session_id: Uuid
+    worker_id: Name
+    queues: Annotated[tuple[Name, ...], Bounds(1, limits.NAMES_MAX)]
+    task_types: Annotated[tuple[Name, ...], Bounds(1, limits.NAMES_MAX)]
+    capacity: _Slots
+    holds: Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)] = ()
+    heartbeat_ms: Annotated[int, Bounds(limits.HEARTBEAT_MS_MIN, limits.HEARTBEAT_MS_MAX)] = 15_000
     host: str = ""
     pid: int = 0
     version: str = ""
@@ -192,16 +210,16 @@ class Heartbeat(NamedTuple):
     progress: (task_id, permille, text) of running tasks that told any since the last beat.
     """
 
-    running: int = 0
+    running: _Slots = 0
     cpu_percent: int = 0
     memory_bytes: int = 0
-    progress: tuple[tuple[bytes, int, str], ...] = ()
+    progress: Annotated[tuple[_Progress, ...], Bounds(0, limits.BATCH_ITEMS_MAX)] = ()
 
 
 class SetCapacity(NamedTuple):
     """Change the slots; 0 = no new work (drain). -> Done"""
 
-    capacity: int
+    capacity: _Slots
 
 
 class Claim(NamedTuple):
@@ -210,8 +228,8 @@ class Claim(NamedTuple):
     A claim ends the one before it. limit 0, which doors may say and the wire does not carry, does only that.
     """
 
-    limit: int = 1
-    wait_ms: int = 0
+    limit: Annotated[int, Bounds(1, limits.CLAIM_TASKS_MAX)] = 1
+    wait_ms: Annotated[int, Bounds(0, limits.CLAIM_WAIT_MS_MAX)] = 0
 
 
 class SettleItem(NamedTuple):
@@ -222,18 +240,18 @@ class SettleItem(NamedTuple):
         RELEASED at once.
     """
 
-    task_id: bytes
+    task_id: Uuid
     token: int
-    cause: int = 0
+    cause: Annotated[int, Bounds(0, max(Cause).value)] = 0
     result: bytes = b""
-    error: str = ""
-    delay_ms: int = -1
+    error: ErrorText = ""
+    delay_ms: Annotated[int, Bounds(-1, DELAY_MS_MAX)] = -1
 
 
 class Settle(NamedTuple):
     """End attempts, any number at once; each stands for itself. -> Settled"""
 
-    items: tuple[SettleItem, ...]
+    items: Annotated[tuple[SettleItem, ...], Bounds(0, limits.BATCH_ITEMS_MAX)]
 
     @property
     def is_by_id(self) -> bool:
@@ -247,7 +265,7 @@ class Extend(NamedTuple):
     items: (task_id, token, ms): the new deadline is ms from now, at most TIMEOUT_MS_MAX.
     """
 
-    items: tuple[tuple[bytes, int, int], ...]
+    items: Annotated[tuple[_Extension, ...], Bounds(0, limits.BATCH_ITEMS_MAX)]
 
 
 class Deregister(NamedTuple):

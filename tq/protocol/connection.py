@@ -28,7 +28,7 @@ from tq.errors import (
     TqError,
     Unsupported,
 )
-from tq.messages import REPLY_OF, Done, Ping, Push, Reply, Request
+from tq.messages import Done, Ping, Push, Reply, Request
 from tq.protocol import decoder, sniffing
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
@@ -44,7 +44,7 @@ from tq.protocol.events import (
 )
 from tq.protocol.fields import FieldError
 from tq.protocol.frames import LENGTH_BYTES, FrameReader
-from tq.protocol.operations import KNOWN_TYPES, PUSH_OF_TYPE, REQUEST_OF_TYPE, FrameType
+from tq.protocol.operations import KNOWN_TYPES, PUSH_OF_TYPE, REPLY_OF, REQUEST_OF_TYPE, FrameType
 from tq.protocol.split import payloads_exceed, split_push, split_reply
 from tq.protocol.validate import validation_error
 from tq.task import PAYLOAD_BYTES_MAX

@@ -14,18 +14,18 @@ from tq.protocol.events import HelloReceived, Welcomed
 from tq.protocol.frames import frame
 from tq.protocol.operations import TYPE_OF, FrameType
 from tq.protocol.records import Record
-from tq.protocol.request_schemas import SETTLE_ITEM, TASK
-from tq.protocol.schemas import DELIVERY, VIEW
-from tq.task import TaskView
+from tq.protocol.schemas import schema_of
+from tq.task import TaskSpec, TaskView
 
+_VIEW = schema_of(TaskView)
 _ROWS_OF: dict[type[Any], Record] = {
-    messages.Submit: TASK,
-    messages.Settle: SETTLE_ITEM,
-    messages.Deliver: DELIVERY,
-    messages.Claimed: DELIVERY,
-    messages.TaskEnded: VIEW,
-    messages.TaskPage: VIEW,
-    messages.Watching: VIEW,
+    messages.Submit: schema_of(TaskSpec, is_request=True),
+    messages.Settle: schema_of(messages.SettleItem, is_request=True),
+    messages.Deliver: schema_of(messages.Delivery),
+    messages.Claimed: schema_of(messages.Delivery),
+    messages.TaskEnded: _VIEW,
+    messages.TaskPage: _VIEW,
+    messages.Watching: _VIEW,
 }
 """Classes whose first field is a list of rows with many defaults."""
 
@@ -87,7 +87,7 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
     All rows of a batch get the same width, which keeps the receiver on its quick path.
     """
     if type(value) is TaskView:
-        return value[: _width([value], VIEW)]
+        return value[: _width([value], _VIEW)]
     record = _ROWS_OF.get(type(value))
     if record is None:
         return value

@@ -1,18 +1,23 @@
-"""Which number stands for which value class. A number is never reused; the first ten are fixed, ours start at 16."""
+"""The operation table: one row per request, with everything that clients and brokers need to know about it.
+
+Other modules derive their lookup tables from `OPERATIONS` at import, so a request costs one lookup each.
+"""
 
 from __future__ import annotations
 
-from enum import IntEnum
+from collections.abc import Callable
+from enum import Enum, IntEnum, StrEnum, auto
+from typing import NamedTuple
 
 from tq import messages
-from tq.messages import Push, Request
+from tq.messages import Push, Reply, Request
 from tq.protocol.records import Record
-from tq.protocol.request_schemas import REQUESTS
-from tq.protocol.schemas import PUSHES
+from tq.protocol.schemas import PUSHES, schema_of
+from tq.task import TaskView
 
 
 class FrameType(IntEnum):
-    """The number after the length."""
+    """The byte after a frame's length. Numbers are never reused; 11 to 15 are reserved."""
 
     SUBMIT_TASK = 1
     CLAIM_TASK = 2
@@ -60,49 +65,370 @@ class FrameType(IntEnum):
     IMPORT_TASKS = 49
 
 
-TYPE_OF: dict[type[Request] | type[Push], FrameType] = {
-    messages.Submit: FrameType.SUBMIT_TASK,
-    messages.Claim: FrameType.CLAIM_TASK,
-    messages.Settle: FrameType.TASK_RESULT,
-    messages.Heartbeat: FrameType.HEARTBEAT,
-    messages.GetTask: FrameType.QUERY_STATUS,
-    messages.Cancel: FrameType.CANCEL_TASK,
-    messages.ListTasks: FrameType.LIST_TASKS,
-    messages.GetStats: FrameType.STATS,
-    messages.Register: FrameType.REGISTER,
-    messages.SetCapacity: FrameType.SET_CAPACITY,
-    messages.Extend: FrameType.EXTEND,
-    messages.Deregister: FrameType.DEREGISTER,
+class Permission(StrEnum):
+    """The values of an API key's `permissions` setting."""
+
+    SUBMIT_TASKS = "submit_tasks"
+    READ_TASKS = "read_tasks"
+    CANCEL_TASKS = "cancel_tasks"
+    WORK_TASKS = "work_tasks"
+    ADMIN = "admin"
+    """Includes all other permissions."""
+
+
+class Idempotency(Enum):
+    """Whether a request may be resent after an unknown outcome."""
+
+    READ = auto()
+    """Changes nothing."""
+    SAFE_WRITE = auto()
+    """A duplicate has no further effect."""
+    CHECKED_WRITE = auto()
+    """A duplicate has no further effect, but is rejected. Clients resend it and read the task to interpret a
+    rejection. A forwarding node does not resend it."""
+    UNSAFE_WRITE = auto()
+    """Never resent: the caller gets OutcomeUnknown."""
+
+
+class Route(Enum):
+    """Which node of a cluster handles a request."""
+
+    LEADER = auto()
+    LOCAL = auto()
+    """The node that received it."""
+    BY_CONSISTENCY = auto()
+    """The request's `consistency` field decides."""
+    SESSION = auto()
+    """The leader, over the connection that holds the worker's session."""
+    MEMBERSHIP = auto()
+    """The leader's Raft layer rather than its backend."""
+
+
+class Operation(NamedTuple):
+    """One request type. Its wire schema comes from the annotations of `request`.
+
+    permission: None allows any authenticated caller.
+    while_draining: accepted during shutdown, because it starts no new work.
+    long_poll: a small request whose reply may take minutes; not counted against the in-flight byte limit.
+    """
+
+    request: type[Request]
+    reply: type[Reply]
+    frame: FrameType
+    permission: Permission | None
+    idempotency: Idempotency
+    route: Route
+    while_draining: bool = False
+    long_poll: bool = False
+
+    @property
+    def is_rate_limited(self) -> bool:
+        """Worker requests and health probes are exempt."""
+        return self.permission not in (None, Permission.WORK_TASKS)
+
+
+_TABLE = (
+    Operation(
+        messages.Submit,
+        reply=messages.Submitted,
+        frame=FrameType.SUBMIT_TASK,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,  # the client generates the task ids
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.GetTask,
+        reply=TaskView,
+        frame=FrameType.QUERY_STATUS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.BY_CONSISTENCY,
+        long_poll=True,
+    ),
+    Operation(
+        messages.Watch,
+        reply=messages.Watching,
+        frame=FrameType.WATCH,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.Cancel,
+        reply=messages.TaskRef,
+        frame=FrameType.CANCEL_TASK,
+        permission=Permission.CANCEL_TASKS,
+        idempotency=Idempotency.CHECKED_WRITE,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.Retry,
+        reply=messages.TaskRef,
+        frame=FrameType.RETRY_TASK,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.UNSAFE_WRITE,  # the task may have run and failed again
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.ListTasks,
+        reply=messages.TaskPage,
+        frame=FrameType.LIST_TASKS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.BY_CONSISTENCY,
+    ),
+    Operation(
+        messages.Purge,
+        reply=messages.Purged,
+        frame=FrameType.PURGE,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.UNSAFE_WRITE,  # a resend would also delete newer tasks, and miscount
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.PauseQueue,
+        reply=messages.Done,
+        frame=FrameType.PAUSE_QUEUE,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.ResumeQueue,
+        reply=messages.Done,
+        frame=FrameType.RESUME_QUEUE,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.GetStats,
+        reply=messages.Stats,
+        frame=FrameType.STATS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.BY_CONSISTENCY,
+    ),
+    Operation(
+        messages.ListWorkers,
+        reply=messages.Workers,
+        frame=FrameType.LIST_WORKERS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.GetCluster,
+        reply=messages.Cluster,
+        frame=FrameType.GET_CLUSTER,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LOCAL,
+    ),
+    Operation(
+        messages.GetHealth,
+        reply=messages.Health,
+        frame=FrameType.GET_HEALTH,
+        permission=None,
+        idempotency=Idempotency.READ,
+        route=Route.LOCAL,
+        while_draining=True,
+    ),
+    Operation(
+        messages.AddNode,
+        reply=messages.Cluster,
+        frame=FrameType.ADD_NODE,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.MEMBERSHIP,
+    ),
+    Operation(
+        messages.RemoveNode,
+        reply=messages.Cluster,
+        frame=FrameType.REMOVE_NODE,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.UNSAFE_WRITE,  # a resend would report an unknown node
+        route=Route.MEMBERSHIP,
+    ),
+    Operation(
+        messages.TransferLeadership,
+        reply=messages.Cluster,
+        frame=FrameType.TRANSFER_LEADERSHIP,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.UNSAFE_WRITE,  # the new leader would step down too
+        route=Route.MEMBERSHIP,
+    ),
+    Operation(
+        messages.Backup,
+        reply=messages.BackedUp,
+        frame=FrameType.BACKUP,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.UNSAFE_WRITE,  # the directory may exist by now
+        route=Route.LOCAL,
+    ),
+    Operation(
+        messages.DrainWorker,
+        reply=messages.Drained,
+        frame=FrameType.DRAIN_WORKER,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.GetSeries,
+        reply=messages.Series,
+        frame=FrameType.GET_SERIES,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.ListQueues,
+        reply=messages.Queues,
+        frame=FrameType.LIST_QUEUES,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.ListFailures,
+        reply=messages.Failures,
+        frame=FrameType.LIST_FAILURES,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.GroupDeadLetters,
+        reply=messages.DeadLetters,
+        frame=FrameType.GROUP_DEAD_LETTERS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.CancelMany,
+        reply=messages.Changed,
+        frame=FrameType.CANCEL_MANY,
+        permission=Permission.CANCEL_TASKS,
+        idempotency=Idempotency.UNSAFE_WRITE,  # other tasks may match by now
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.RetryMany,
+        reply=messages.Changed,
+        frame=FrameType.RETRY_MANY,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.UNSAFE_WRITE,  # the tasks may have run and failed again
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.ForgetMany,
+        reply=messages.Changed,
+        frame=FrameType.FORGET_MANY,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.UNSAFE_WRITE,  # other tasks may match by now
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.Import,
+        reply=messages.Changed,
+        frame=FrameType.IMPORT_TASKS,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.SAFE_WRITE,  # existing ids are skipped
+        route=Route.LEADER,
+    ),
+    Operation(
+        messages.Register,
+        reply=messages.Registered,
+        frame=FrameType.REGISTER,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,  # the session id identifies it
+        route=Route.SESSION,
+    ),
+    Operation(
+        messages.Heartbeat,
+        reply=messages.Done,
+        frame=FrameType.HEARTBEAT,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.SESSION,
+        while_draining=True,
+    ),
+    Operation(
+        messages.SetCapacity,
+        reply=messages.Done,
+        frame=FrameType.SET_CAPACITY,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.SESSION,
+        while_draining=True,
+    ),
+    Operation(
+        messages.Claim,
+        reply=messages.Claimed,
+        frame=FrameType.CLAIM_TASK,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.UNSAFE_WRITE,  # the lost reply may hold leases; Register recovers them
+        route=Route.SESSION,
+        long_poll=True,
+    ),
+    Operation(
+        messages.Settle,
+        reply=messages.Settled,
+        frame=FrameType.TASK_RESULT,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,  # the fencing token makes a duplicate a no-op
+        route=Route.SESSION,
+        while_draining=True,
+    ),
+    Operation(
+        messages.Extend,
+        reply=messages.Settled,
+        frame=FrameType.EXTEND,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.SESSION,
+        while_draining=True,
+    ),
+    Operation(
+        messages.Deregister,
+        reply=messages.Done,
+        frame=FrameType.DEREGISTER,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.SESSION,
+        while_draining=True,
+    ),
+    Operation(
+        messages.Ping,
+        reply=messages.Done,
+        frame=FrameType.PING,
+        permission=None,
+        idempotency=Idempotency.READ,
+        route=Route.LOCAL,
+        while_draining=True,
+    ),
+)
+
+_PUSH_FRAMES: dict[type[Push], FrameType] = {
     messages.Deliver: FrameType.DELIVER,
     messages.Abort: FrameType.ABORT,
-    messages.Watch: FrameType.WATCH,
     messages.TaskEnded: FrameType.TASK_ENDED,
     messages.Draining: FrameType.DRAINING,
-    messages.Ping: FrameType.PING,
-    messages.Retry: FrameType.RETRY_TASK,
-    messages.Purge: FrameType.PURGE,
-    messages.PauseQueue: FrameType.PAUSE_QUEUE,
-    messages.ResumeQueue: FrameType.RESUME_QUEUE,
-    messages.ListWorkers: FrameType.LIST_WORKERS,
-    messages.GetCluster: FrameType.GET_CLUSTER,
-    messages.GetHealth: FrameType.GET_HEALTH,
-    messages.Backup: FrameType.BACKUP,
-    messages.AddNode: FrameType.ADD_NODE,
-    messages.RemoveNode: FrameType.REMOVE_NODE,
-    messages.TransferLeadership: FrameType.TRANSFER_LEADERSHIP,
-    messages.DrainWorker: FrameType.DRAIN_WORKER,
-    messages.GetSeries: FrameType.GET_SERIES,
-    messages.ListQueues: FrameType.LIST_QUEUES,
-    messages.ListFailures: FrameType.LIST_FAILURES,
-    messages.GroupDeadLetters: FrameType.GROUP_DEAD_LETTERS,
-    messages.CancelMany: FrameType.CANCEL_MANY,
-    messages.RetryMany: FrameType.RETRY_MANY,
-    messages.ForgetMany: FrameType.FORGET_MANY,
-    messages.Import: FrameType.IMPORT_TASKS,
     messages.Drain: FrameType.DRAIN,
 }
-"""Request or push class -> its frame type. Replies travel as ACK, errors as NACK."""
 
-REQUEST_OF_TYPE: dict[int, Record] = {TYPE_OF[kind]: record for kind, record in REQUESTS.items()}  # type: ignore[index]
-PUSH_OF_TYPE: dict[int, Record] = {TYPE_OF[kind]: record for kind, record in PUSHES.items()}  # type: ignore[index]
+OPERATIONS: dict[type[Request], Operation] = {op.request: op for op in _TABLE}
+REPLY_OF: dict[type[Request], type[Reply]] = {op.request: op.reply for op in _TABLE}
+REQUESTS: dict[type[Request], Record] = {op.request: schema_of(op.request, is_request=True) for op in _TABLE}
+TYPE_OF: dict[type[Request] | type[Push], FrameType] = {op.request: op.frame for op in _TABLE} | _PUSH_FRAMES
+"""Frame type of each request and push. Replies use ACK and errors NACK."""
+REQUEST_OF_TYPE: dict[int, Record] = {op.frame: REQUESTS[op.request] for op in _TABLE}
+PUSH_OF_TYPE: dict[int, Record] = {frame: PUSHES[push] for push, frame in _PUSH_FRAMES.items()}
 KNOWN_TYPES = frozenset(map(int, FrameType))
+
+
+def requests_where(predicate: Callable[[Operation], bool]) -> frozenset[type[Request]]:
+    """Return the request classes whose operation matches."""
+    return frozenset(op.request for op in _TABLE if predicate(op))

@@ -88,9 +88,7 @@ class Constrained:
     given: the rule is about values that have this field, and the others do not pay for it.
     """
 
-    def __init__(
-        self, record: Record | Constrained, rule: Callable[[tuple[Any, ...]], None], *, given: str
-    ) -> None:
+    def __init__(self, record: Record | Constrained, rule: Callable[[Any], None], *, given: str) -> None:
         self._record, self._rule = record, rule
         self.names: tuple[str, ...] = record.names
         self._place = record.names.index(given)

@@ -1,226 +1,118 @@
-"""What a client or worker reads: the shape of every reply and push of its broker.
+"""Wire schemas, derived at import from the annotations of the message classes.
 
-Types and form are checked, bounds only where memory is at stake, so that a newer broker may know more states, causes
-and words than this side does.
+Without `Bounds`, an int is 0 to INT_MAX, a str is one line of up to TEXT_CHARS_MAX characters, bytes hold up
+to PAYLOAD_BYTES_MAX and a list has up to PEER_LIST_ITEMS_MAX items. Requests narrow these. Replies mostly do
+not, so that a client can read a newer broker whose limits are wider.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from functools import cache
+from types import UnionType
+from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from tq import limits, messages
-from tq.protocol.fields import Blob, Int, Line, ListOf, Metadata, Nullable, Text
-from tq.protocol.records import Record
-from tq.protocol.request_schemas import FLAG, HELD, ID, NUMBER, PAYLOAD, POLICY
-from tq.task import Attempt, Counters, TaskView
+from tq import limits
+from tq.bounds import UUID_BOUNDS, Bounds, Columns
+from tq.messages import Push, Reply
+from tq.protocol.fields import Blob, Field, FieldError, Flag, Id, Int, Line, ListOf, Metadata, Nullable, Text
+from tq.protocol.records import Constrained, Record
+from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, RetryPolicy
+from tq.task import TaskSpec
 
-_WORD = Line(limits.TEXT_CHARS_MAX)
-_WORDS = Text(limits.PEER_TEXT_CHARS_MAX)
-_LIST = limits.PEER_LIST_ITEMS_MAX
-_NUMBER_OR_NONE = Int(-1)
-_NUMBERS = ListOf(_NUMBER_OR_NONE, _LIST)
+_Marker = TypeVar("_Marker")
 
-_COUNTERS = Record(Counters, **dict.fromkeys(Counters._fields, NUMBER))
-_ATTEMPT = Record(
-    Attempt,
-    number=NUMBER,
-    worker_id=_WORD,
-    token=NUMBER,
-    started_ms=NUMBER,
-    ended_ms=NUMBER,
-    cause=NUMBER,
-    error=_WORDS,
-)
-VIEW = Record(
-    TaskView,
-    task_id=ID,
-    task_type=_WORD,
-    queue=_WORD,
-    state=NUMBER,
-    state_reason=_WORDS,
-    priority=NUMBER,
-    created_ms=NUMBER,
-    updated_ms=NUMBER,
-    schedule_at_ms=NUMBER,
-    timeout_ms=NUMBER,
-    max_retries=NUMBER,
-    retry_count=NUMBER,
-    worker_id=_WORD,
-    result=Nullable(PAYLOAD),
-    error=_WORDS,
-    attempts=ListOf(_ATTEMPT, _LIST),
-    counters=_COUNTERS,
-    payload=Nullable(PAYLOAD),
-    payload_bytes=_NUMBER_OR_NONE,
-    started_ms=NUMBER,
-    ended_ms=NUMBER,
-    token=NUMBER,
-    expires_at_ms=NUMBER,
-    retry=POLICY,
-    dependencies=ListOf(ID, _LIST),
-    unique_key=_WORD,
-    metadata=Metadata(),
-    progress=Nullable(Record(tuple, permille=NUMBER, text=_WORDS)),
-    result_bytes=_NUMBER_OR_NONE,
-)
-_VIEWS = ListOf(VIEW, _LIST)
-DELIVERY = Record(
-    messages.Delivery,
-    task_id=ID,
-    token=NUMBER,
-    task_type=_WORD,
-    payload=PAYLOAD,
-    attempt=NUMBER,
-    timeout_ms=NUMBER,
-    queue=_WORD,
-    priority=NUMBER,
-    created_ms=NUMBER,
-    max_retries=NUMBER,
-    metadata=Metadata(),
-)
-_DELIVERIES = ListOf(DELIVERY, _LIST)
-_QUEUE_STATS = Record(
-    messages.QueueStats,
-    queue=_WORD,
-    pending=NUMBER,
-    in_progress=NUMBER,
-    scheduled=NUMBER,
-    blocked=NUMBER,
-    retrying=NUMBER,
-    dead_letter=NUMBER,
-    oldest_pending_age_ms=NUMBER,
-    paused=FLAG,
-    paused_reason=_WORDS,
-    unserved=ListOf(_WORD, _LIST),
-    in_per_minute=_NUMBER_OR_NONE,
-    out_per_minute=_NUMBER_OR_NONE,
-)
-_WORKER = Record(
-    messages.WorkerView,
-    worker_id=_WORD,
-    session_id=ID,
-    host=_WORD,
-    pid=NUMBER,
-    version=_WORD,
-    status=_WORD,
-    capacity=NUMBER,
-    queues=ListOf(_WORD, _LIST),
-    task_types=ListOf(_WORD, _LIST),
-    task_ids=ListOf(ID, _LIST),
-    cpu_percent=NUMBER,
-    memory_bytes=NUMBER,
-    last_heartbeat_ms=NUMBER,
-    connected_ms=NUMBER,
-)
-_MEMBER = Record(
-    messages.Member,
-    node_id=_WORD,
-    address=_WORD,
-    role=_WORD,
-    term=NUMBER,
-    commit_index=NUMBER,
-    applied_index=NUMBER,
-    lag=NUMBER,
-    is_self=FLAG,
-    is_joining=FLAG,
-    client_address=_WORD,
-    first_index=NUMBER,
-    last_index=NUMBER,
-    snapshot_age_ms=Int(-1),
-    version=_WORD,
-)
-_TYPE_STATS = Record(messages.TypeStats, task_type=_WORD, pending=NUMBER, workers=NUMBER)
-_QUEUE_VIEW = Record(messages.QueueView, stats=_QUEUE_STATS, task_types=ListOf(_TYPE_STATS, _LIST))
-_LATENCY = Record(
-    messages.Latency,
-    window_ms=NUMBER,
-    **dict.fromkeys(messages.Latency._fields[1:], _NUMBER_OR_NONE),
-)
-_FAILURE = Record(
-    messages.Failure,
-    at_ms=NUMBER,
-    task_id=ID,
-    task_type=_WORD,
-    queue=_WORD,
-    state=NUMBER,
-    attempt=NUMBER,
-    worker_id=_WORD,
-    cause=_NUMBER_OR_NONE,
-    error=_WORDS,
-)
-_DEAD_LETTER_GROUP = Record(
-    messages.DeadLetterGroup,
-    fingerprint=_WORD,
-    task_type=_WORD,
-    queue=_WORD,
-    error=_WORDS,
-    tasks=NUMBER,
-    first_ms=NUMBER,
-    last_ms=NUMBER,
-    task_id=ID,
-)
-_EXISTING = Record(messages.Existing, position=NUMBER, task_id=ID, created_ms=NUMBER)
-_CODES = Blob(limits.BATCH_ITEMS_MAX)
 
-REPLIES: dict[type[tuple[Any, ...]], Record] = {
-    record.kind: record
-    for record in (
-        Record(messages.Done),
-        Record(messages.Submitted, created_ms=NUMBER, states=_CODES, existing=ListOf(_EXISTING, _LIST)),
-        Record(messages.TaskRef, task_id=ID, state=NUMBER),
-        VIEW,
-        Record(messages.Watching, ended=_VIEWS, unknown=ListOf(ID, _LIST)),
-        Record(
-            messages.TaskPage, tasks=_VIEWS, total=NUMBER, limit=NUMBER, offset=NUMBER, next_cursor=NUMBER
-        ),
-        Record(messages.Purged, purged=NUMBER, more=FLAG),
-        Record(
-            messages.Stats,
-            **dict.fromkeys(messages.Stats._fields[:-2], NUMBER),
-            queues=ListOf(_QUEUE_STATS, _LIST),
-            durability=_WORD,
-        ),
-        Record(messages.Workers, workers=ListOf(_WORKER, _LIST)),
-        Record(messages.Cluster, members=ListOf(_MEMBER, _LIST), leader=_WORD),
-        Record(
-            messages.Health,
-            status=_WORD,
-            is_leader=FLAG,
-            leader=_WORD,
-            connected_workers=NUMBER,
-            pending_tasks=NUMBER,
-            durability=_WORD,
-            problems=ListOf(_WORDS, _LIST),
-            takes_tasks=FLAG,
-        ),
-        Record(messages.BackedUp, directory=_WORDS, at_index=NUMBER, bytes=NUMBER, files=NUMBER),
-        Record(messages.Drained, session_ids=ListOf(ID, _LIST)),
-        Record(
-            messages.Series,
-            now_ms=NUMBER,
-            start_ms=NUMBER,
-            **dict.fromkeys(("submitted", "completed", "failed", "high", "normal", "low"), _NUMBERS),
-            latency=_LATENCY,
-        ),
-        Record(messages.Queues, queues=ListOf(_QUEUE_VIEW, _LIST)),
-        Record(messages.Failures, failures=ListOf(_FAILURE, _LIST)),
-        Record(messages.DeadLetters, groups=ListOf(_DEAD_LETTER_GROUP, _LIST), total=NUMBER, scanned=NUMBER),
-        Record(messages.Changed, done=NUMBER, skipped=NUMBER, next_cursor=NUMBER),
-        Record(messages.Registered, lost=ListOf(HELD, _LIST), grace_ms=NUMBER),
-        Record(messages.Settled, codes=_CODES),
-        Record(messages.Claimed, tasks=_DELIVERIES),
-    )
+def _check_custom_delays(policy: RetryPolicy) -> None:
+    if policy.strategy == CUSTOM and not policy.delays_ms:
+        raise FieldError(f"0 items; the custom strategy takes 1 to {CUSTOM_DELAYS_MAX}").within(".delays_ms")
+
+
+def _check_unique_key(task: TaskSpec) -> None:
+    if not task.unique_key:
+        raise FieldError("is given without a unique_key").within(".unique_ttl_ms")
+
+
+def _check_no_delay(task: TaskSpec) -> None:
+    if task.delay_ms:
+        raise FieldError("and delay_ms are both given; one of them says when").within(".schedule_at_ms")
+
+
+def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
+    count = sum([len(task.dependencies) for task in tasks])
+    if count > limits.BATCH_DEPENDENCIES_MAX:
+        raise FieldError(f"{count} dependencies in all; 0 to {limits.BATCH_DEPENDENCIES_MAX}")
+
+
+_ROW_RULES: dict[type, dict[str, Callable[[Any], None]]] = {
+    RetryPolicy: {"strategy": _check_custom_delays},
+    TaskSpec: {"schedule_at_ms": _check_no_delay, "unique_ttl_ms": _check_unique_key},
 }
-"""reply class -> its record; total over Reply (a test checks it)."""
+"""Cross-field checks for rows nested in a request. Each runs only when the named field is non-zero."""
+_LIST_RULES: dict[type, Callable[[Any], None]] = {TaskSpec: _check_total_dependencies}
+"""Checks across all rows of a list."""
 
-PUSHES: dict[type[tuple[Any, ...]], Record] = {
-    record.kind: record
-    for record in (
-        Record(messages.Deliver, tasks=_DELIVERIES),
-        Record(messages.Abort, items=ListOf(Record(tuple, task_id=ID, token=NUMBER, reason=_WORDS), _LIST)),
-        Record(messages.TaskEnded, tasks=_VIEWS),
-        Record(messages.Draining, retry_after_ms=NUMBER, reason=_WORDS),
-        Record(messages.Drain, reason=_WORDS),
-    )
-}
-"""push class -> its record; total over Push (a test checks it)."""
+
+@cache
+def schema_of(kind: type[tuple[Any, ...]], *, is_request: bool = False) -> Record:
+    """Build the schema of a NamedTuple. Raises TypeError for an annotation that has no wire form."""
+    hints = get_type_hints(kind, include_extras=True)
+    return Record(kind, **{name: _field(hint, is_request) for name, hint in hints.items()})
+
+
+def marker_of(hint: Any, kind: type[_Marker]) -> _Marker | None:
+    """Return the outermost `Annotated` marker of this class, if any."""
+    return next((each for each in reversed(getattr(hint, "__metadata__", ())) if type(each) is kind), None)
+
+
+def _field(hint: Any, is_request: bool) -> Field:
+    bounds, columns = marker_of(hint, Bounds) or Bounds(), marker_of(hint, Columns)
+    if get_origin(hint) is Annotated:
+        hint = get_args(hint)[0]
+    origin, args = get_origin(hint), get_args(hint)
+    if origin in (Union, UnionType) and args[1:] == (type(None),):
+        if bounds != Bounds():
+            raise TypeError(f"{hint} has no wire form with outer bounds; write Annotated[...] | None")
+        return Nullable(_field(args[0], is_request))
+    if columns is not None:
+        fields = (_field(arg, is_request) for arg in args)
+        return Record(tuple, **dict(zip(columns.names, fields, strict=True)))
+    if origin is tuple and args[1:] == (...,):
+        return ListOf(
+            _field(args[0], is_request),
+            _high(bounds, limits.PEER_LIST_ITEMS_MAX),
+            items_min=bounds.low,
+            distinct=bounds.distinct,
+            alike=bounds.allow_copies,
+            rule=_LIST_RULES.get(args[0]),
+        )
+    if hasattr(hint, "_fields"):
+        row: Record | Constrained = schema_of(hint, is_request=is_request)
+        if is_request:
+            for name, rule in _ROW_RULES.get(hint, {}).items():
+                row = Constrained(row, rule, given=name)
+        return row
+    return _scalar(hint, bounds)
+
+
+def _scalar(hint: Any, bounds: Bounds) -> Field:
+    if hint is bool:
+        return Flag()
+    if hint is int:
+        return Int(bounds.low, _high(bounds, limits.INT_MAX))
+    if hint is bytes:
+        return Id() if bounds == UUID_BOUNDS else Blob(_high(bounds, limits.PAYLOAD_BYTES_MAX))
+    if hint is str:
+        high = _high(bounds, limits.TEXT_CHARS_MAX)
+        return Text(high, cut=bounds.truncate) if bounds.multiline else Line(high, chars_min=bounds.low)
+    if hint == dict[str, str]:
+        return Metadata()
+    raise TypeError(f"{hint} has no wire form")
+
+
+def _high(bounds: Bounds, default: int) -> int:
+    return default if bounds.high is None else bounds.high
+
+
+REPLIES: dict[type[Reply], Record] = {kind: schema_of(kind) for kind in get_args(Reply)}
+PUSHES: dict[type[Push], Record] = {kind: schema_of(kind) for kind in get_args(Push)}

@@ -11,13 +11,15 @@ from itertools import islice
 from typing import TypeVar, cast
 
 from tq.errors import BadRequest, TqError
-from tq.messages import Request
+from tq.messages import Request, Submit
 from tq.protocol.fields import Compound, Field, FieldError
-from tq.protocol.request_schemas import REQUESTS, TASKS
+from tq.protocol.operations import REQUESTS
 from tq.task import TaskSpec
 
 ERRORS_SHOWN_MAX = 50
 """A request with more wrong fields than this is told the first ones."""
+
+(_TASKS,) = REQUESTS[Submit].fields
 
 R = TypeVar("R", bound=Request)
 
@@ -42,9 +44,9 @@ def check_tasks(tasks: Sequence[TaskSpec]) -> tuple[TaskSpec, ...]:
     An id may stand twice only if the whole task does.
     """
     try:
-        return cast("tuple[TaskSpec, ...]", TASKS.read(tasks))
+        return cast("tuple[TaskSpec, ...]", _TASKS.read(tasks))
     except FieldError:
-        raise validation_error(TASKS, tasks, inside="tasks") from None
+        raise validation_error(_TASKS, tasks, inside="tasks") from None
 
 
 def validation_error(field: Field, value: object, *, inside: str = "") -> TqError:

@@ -4,7 +4,6 @@ from tq.messages import (
     LEADER,
     LINEARIZABLE,
     LOCAL,
-    REPLY_OF,
     SETTLED_LEASE_LOST,
     SETTLED_OK,
     Abort,
@@ -81,6 +80,7 @@ from tq.messages import (
     Workers,
     WorkerView,
 )
+from tq.protocol.operations import REPLY_OF
 
 __all__ = [
     "Abort",

@@ -13,7 +13,6 @@ from tq import messages
 from tq.client.routing import (
     ADDRESSES_MAX,
     BACK_OFF_CAP_S,
-    RESEND,
     Address,
     NodeSelector,
     RetryState,
@@ -31,6 +30,7 @@ from tq.errors import (
     QueueFull,
     TqError,
 )
+from tq.protocol.operations import OPERATIONS, Idempotency, requests_where
 
 A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)
 
@@ -169,13 +169,12 @@ def test_back_off_is_between_half_and_whole_of_a_capped_doubling(attempt: int, s
 # ---------------------------------------------------------------- may it go again
 
 
-def test_every_request_is_in_the_resend_table_with_a_reason() -> None:
-    assert set(RESEND) == set(get_args(messages.Request))
-    assert all(resend.why for resend in RESEND.values())
+def test_every_request_declares_its_idempotency() -> None:
+    assert set(OPERATIONS) == set(get_args(messages.Request))
 
 
 def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() -> None:
-    assert {kind for kind, resend in RESEND.items() if not resend.safe} == {
+    assert requests_where(lambda op: op.idempotency is Idempotency.UNSAFE_WRITE) == {
         messages.Retry,
         messages.Purge,
         messages.Backup,
@@ -188,7 +187,7 @@ def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() ->
     }
 
 
-@pytest.mark.parametrize("kind", RESEND)
+@pytest.mark.parametrize("kind", OPERATIONS)
 def test_rejected_request_is_never_sent_again(kind: type[messages.Request]) -> None:
     error = InvalidStatus("no")
     with pytest.raises(InvalidStatus) as caught:
@@ -196,7 +195,7 @@ def test_rejected_request_is_never_sent_again(kind: type[messages.Request]) -> N
     assert caught.value is error
 
 
-@pytest.mark.parametrize("kind", RESEND)
+@pytest.mark.parametrize("kind", OPERATIONS)
 def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(
     kind: type[messages.Request],
 ) -> None:
@@ -205,10 +204,10 @@ def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(
     assert 0 < tries.pause_s(BrokerUnavailable("gone"), Half()) < 1
 
 
-@pytest.mark.parametrize("kind", RESEND)
+@pytest.mark.parametrize("kind", OPERATIONS)
 def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[messages.Request]) -> None:
     tries, error = RetryState(kind), OutcomeUnknown("lost")
-    if RESEND[kind].safe:
+    if OPERATIONS[kind].idempotency is not Idempotency.UNSAFE_WRITE:
         assert tries.pause_s(error, Half()) > 0
     else:
         with pytest.raises(OutcomeUnknown) as caught:

@@ -9,7 +9,6 @@ from typing import NamedTuple, TypeAlias
 
 from tq.errors import NotLeader, TqError
 from tq.messages import (
-    REPLY_OF,
     Abort,
     AddNode,
     BackedUp,
@@ -85,6 +84,7 @@ from tq.messages import (
     WorkerView,
 )
 from tq.protocol.events import HelloReceived, Welcomed
+from tq.protocol.operations import REPLY_OF
 from tq.retry import CUSTOM, RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
 

@@ -173,7 +173,9 @@ latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bool": flags,
     "Latency": latencies,
-    "tuple[int, ...]": listed(st.integers(-1, 2**63 - 1)),
+    "Uuid": ids,
+    "LongText": texts,
+    "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),
     "tuple[QueueView, ...]": listed(
         st.builds(QueueView, queue_stats, listed(st.builds(TypeStats, lines, numbers, numbers)))
     ),
@@ -185,7 +187,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[DeadLetterGroup, ...]": listed(
         st.builds(DeadLetterGroup, lines, lines, lines, texts, numbers, numbers, numbers, ids)
     ),
-    "bytes": blobs,
+    "Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]": blobs,
     "int": numbers,
     "str": lines,
     "tuple[TaskView, ...]": batches(views),
@@ -206,9 +208,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             *(flags, flags, lines, numbers, numbers, st.integers(-1, 2**63 - 1), lines),
         )
     ),
-    "tuple[bytes, ...]": listed(ids),
-    "tuple[str, ...]": listed(texts),
-    "tuple[tuple[bytes, int], ...]": listed(st.tuples(ids, tokens)),
+    "tuple[Uuid, ...]": listed(ids),
+    "tuple[LongText, ...]": listed(texts),
+    "tuple[LeaseRef, ...]": listed(st.tuples(ids, tokens)),
 }  # fmt: skip
 """annotation in `tq.messages` -> what to put there, for replies"""
 
@@ -217,8 +219,6 @@ def replies(kind: type[Reply]) -> st.SearchStrategy[Any]:
     if kind is TaskView:
         return views
     fields = {name: FIELDS[str(kind.__annotations__[name].__forward_arg__)] for name in kind._fields}
-    if "task_id" in fields:
-        fields["task_id"] = ids
     return st.builds(kind, **fields)
 
 

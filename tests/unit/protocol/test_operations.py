@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any, get_args
 
 from tq import messages
-from tq.protocol.operations import PUSH_OF_TYPE, REQUEST_OF_TYPE, TYPE_OF, FrameType
-from tq.protocol.request_schemas import REQUESTS
+from tq.protocol.operations import PUSH_OF_TYPE, REPLY_OF, REQUEST_OF_TYPE, REQUESTS, TYPE_OF, FrameType
 from tq.protocol.schemas import PUSHES, REPLIES
 from tq.task import TaskSpec
 
@@ -72,7 +71,7 @@ def test_every_request_has_a_number_and_a_shape() -> None:
 
     assert set(REQUESTS) == requests
     assert {record.kind for record in REQUEST_OF_TYPE.values()} == requests
-    assert set(messages.REPLY_OF) == requests
+    assert set(REPLY_OF) == requests
 
 
 def test_every_reply_has_a_shape() -> None:

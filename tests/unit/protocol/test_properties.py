@@ -12,18 +12,20 @@ from hypothesis import strategies as st
 from tests.unit.protocol.cases import CASES, Case
 from tests.unit.protocol.pairs import new_pair, open_pair
 from tests.unit.protocol.strategies import blobs, likely_values, pushes, replies, requests, rows, tasks
-from tq.messages import REPLY_OF, GetTask
+from tq.messages import GetTask
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, PushReceived, ReplyReceived, RequestReceived
 from tq.protocol.fields import FieldError
 from tq.protocol.frames import frame
-from tq.protocol.operations import FrameType
-from tq.protocol.request_schemas import TASK
+from tq.protocol.operations import REPLY_OF, FrameType
+from tq.protocol.schemas import schema_of
 from tq.protocol.validate import check_request
+from tq.task import TaskSpec
 
 thorough = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Enough to meet each kind of request twice; `tests/fuzz` looks for longer."""
 
+TASK = schema_of(TaskSpec, is_request=True)
 asks = {type(case.value): case.value for case in CASES if case.is_request}
 
 # ---------------------------------------------------------------- what is said comes back

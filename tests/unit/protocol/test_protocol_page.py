@@ -14,7 +14,6 @@ from tests.unit.protocol.pairs import Pair, new_pair
 from tq import limits
 from tq.errors import BY_CODE
 from tq.messages import (
-    REPLY_OF,
     DeadLetterGroup,
     Delivery,
     Existing,
@@ -40,8 +39,7 @@ from tq.protocol.events import (
     RequestRefused,
     Welcomed,
 )
-from tq.protocol.operations import TYPE_OF, FrameType
-from tq.protocol.request_schemas import REQUESTS
+from tq.protocol.operations import REPLY_OF, REQUESTS, TYPE_OF, FrameType
 from tq.protocol.schemas import PUSHES, REPLIES
 from tq.retry import RetryPolicy
 from tq.task import Attempt, Cause, Counters, EndedTask, State, TaskSpec, TaskView

@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING, cast
 from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
 from tq.broker.service import Caller
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
-from tq.messages import Claim, GetTask, Push, Reply
+from tq.messages import Push, Reply
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Event, Failed, HelloReceived, RequestReceived, RequestRefused
+from tq.protocol.operations import requests_where
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ _log = get_logger("tcp")
 # Waits for the hello; has it and waits for the verdict on its token; in use; told that it ends; ended.
 _HELLO, _CHECKING, _OPEN, _LINGERING, _GONE = range(5)
 
-_WAITS = frozenset({GetTask, Claim})
+_WAITS = requests_where(lambda op: op.long_poll)
 """May be answered minutes later, and are a few bytes. What came with them must not count for so long: with the door full of
 that, the workers would not be read whose results are waited for."""
 
