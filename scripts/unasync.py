@@ -36,20 +36,20 @@ RULES = [
     (r"\bAsyncClient\b", "Client"),
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
-    (r"\brustq\.aio_home\b", "rustq.sync_home"),
-    (r"\btq\.client\.link\b", "tq.client.transport.sync_connection"),
-    (r"\baio_channel\b", "sync_channel"),
-    (r"\baio_waits\b", "sync_waits"),
+    (r"\baio_(connection|pool|runner|waits)\b", r"sync_\1"),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
 ]
 """(pattern, replacement), applied in order to the whole text."""
 
 OPENING = re.compile(r'\A""".*?"""\n', re.DOTALL)
-HEADER = '''"""The blocking {what}. Made from `{source}` by `scripts/unasync.py`; change that file and run the script."""
+HEADER = '''"""The blocking {what}.
+
+Generated from `{source}` by `scripts/unasync.py`. Do not edit.
+"""
 '''
 WHAT = {
     "tq/client/sync.py": "client",
-    "tq/client/transport/sync_pool.py": "channel",
+    "tq/client/transport/sync_pool.py": "connection pool",
     "tq/integrations/rustq/sync.py": "Queue and Worker of rustq",
 }
 
@@ -88,13 +88,13 @@ def main() -> int:
 def make(made: str, source: str, used: set[str]) -> str:
     """The text of the made file. used: gets the patterns that applied."""
     text = (ROOT / source).read_text()
-    text, found = OPENING.subn(lambda _: HEADER.format(what=WHAT[made], source=source), text, count=1)
-    if not found:
-        raise SystemExit(f"{source} does not begin with a docstring")
     for pattern, replacement in RULES:
         text, count = re.subn(pattern, replacement, text)
         if count:
             used.add(pattern)
+    text, found = OPENING.subn(lambda _: HEADER.format(what=WHAT[made], source=source), text, count=1)
+    if not found:
+        raise SystemExit(f"{source} does not begin with a docstring")
     return _formatted(text, made)
 
 

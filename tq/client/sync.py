@@ -1,4 +1,7 @@
-"""The blocking client. Made from `tq/client/aio.py` by `scripts/unasync.py`; change that file and run the script."""
+"""The blocking client.
+
+Generated from `tq/client/aio.py` by `scripts/unasync.py`. Do not edit.
+"""
 
 from __future__ import annotations
 

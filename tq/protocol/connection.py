@@ -47,6 +47,7 @@ from tq.protocol.frames import LENGTH_BYTES, FrameReader
 from tq.protocol.operations import KNOWN_TYPES, PUSH_OF_TYPE, REPLY_OF, REQUEST_OF_TYPE, FrameType
 from tq.protocol.split import payloads_exceed, split_push, split_reply
 from tq.protocol.validate import validation_error
+from tq.protocol.versions import check_supported
 from tq.task import PAYLOAD_BYTES_MAX
 
 
@@ -69,7 +70,9 @@ class Connection:
     role: which end this is. encoder: shared by connections of one thread to save memory; made when not given.
     """
 
-    def __init__(self, role: Role, encoder: Encoder | None = None) -> None:
+    def __init__(
+        self, role: Role, encoder: Encoder | None = None, *, version: int = limits.PROTOCOL_VERSION
+    ) -> None:
         self._at_broker = role is Role.BROKER
         self._phase = _NEW
         self._encoder = encoder or Encoder()
@@ -81,7 +84,8 @@ class Connection:
         self._awaited: dict[int, type[Reply]] = {}
         """the same for requests sent"""
         self._last_request_id = 0
-        self._version = limits.PROTOCOL_VERSION
+        self._version = version
+        """The highest version to offer; after the handshake, the negotiated one."""
         self._list_items_max = limits.BATCH_ITEMS_MAX if self._at_broker else limits.PEER_LIST_ITEMS_MAX
         self._in_frame_bytes_max = limits.FRAME_BYTES_MAX if self._at_broker else limits.PEER_FRAME_BYTES_MAX
         self._out_frame_bytes_max = limits.PEER_FRAME_BYTES_MAX if self._at_broker else limits.FRAME_BYTES_MAX
@@ -160,7 +164,7 @@ class Connection:
             self._receive_close(body, events)
         elif kind == FrameType.HELLO and self._at_broker and self._phase == _NEW:
             hello = decoder.read_hello(self._unpack(body))
-            self._version = min(hello.version, limits.PROTOCOL_VERSION)
+            self._version = min(hello.version, self._version)
             self._phase = _GREETED
             events.append(hello)
         elif kind == FrameType.WELCOME and not self._at_broker and self._phase == _GREETED:
@@ -174,6 +178,7 @@ class Connection:
         welcome = decoder.read_welcome(self._unpack(body))
         if welcome.version > self._version:
             raise FieldError(f"version {welcome.version} was not offered")
+        self._version = welcome.version
         if welcome.frame_bytes_max:
             self._out_frame_bytes_max = welcome.frame_bytes_max
         self._open()
@@ -292,6 +297,8 @@ class Connection:
         if len(self._awaited) >= limits.REQUESTS_MAX:
             raise RateLimited(f"{limits.REQUESTS_MAX} requests wait for their answer; wait for one")
         assert not self._at_broker or type(request) is Ping, "a broker sends no requests but Ping"
+        if self._version < limits.PROTOCOL_VERSION:
+            check_supported(request, self._version)
         request_id = self._last_request_id + 1
         data = self._encoder.request(request_id, request)
         if not self._fits(data):

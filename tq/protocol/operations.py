@@ -110,6 +110,7 @@ class Operation(NamedTuple):
     permission: None allows any authenticated caller.
     while_draining: accepted during shutdown, because it starts no new work.
     long_poll: a small request whose reply may take minutes; not counted against the in-flight byte limit.
+    since: the protocol version that added the request.
     """
 
     request: type[Request]
@@ -120,6 +121,7 @@ class Operation(NamedTuple):
     route: Route
     while_draining: bool = False
     long_poll: bool = False
+    since: int = 1
 
     @property
     def is_rate_limited(self) -> bool:

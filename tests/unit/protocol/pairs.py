@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from tq.limits import PROTOCOL_VERSION
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import Event
@@ -22,14 +23,14 @@ class Pair(NamedTuple):
         return self.peer.receive(self.broker.data_to_send())
 
 
-def new_pair(encoder: Encoder | None = None) -> Pair:
+def new_pair(encoder: Encoder | None = None, *, version: int = PROTOCOL_VERSION) -> Pair:
     """Neither has said anything. encoder: the broker's."""
-    return Pair(Connection(Role.BROKER, encoder), Connection(Role.PEER))
+    return Pair(Connection(Role.BROKER, encoder), Connection(Role.PEER, version=version))
 
 
-def open_pair(encoder: Encoder | None = None) -> Pair:
+def open_pair(encoder: Encoder | None = None, *, version: int = PROTOCOL_VERSION) -> Pair:
     """The hello is through."""
-    pair = new_pair(encoder)
+    pair = new_pair(encoder, version=version)
     pair.peer.start_hello("worker", "key", "w1")
     pair.to_broker()
     pair.broker.accept_hello("node1")

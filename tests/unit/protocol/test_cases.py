@@ -30,9 +30,9 @@ EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def ready_for(case: Case) -> Pair:
     """Two ends of which one is about to say the case, and the other to hear it."""
     if isinstance(case.value, HelloReceived):
-        return new_pair()
+        return new_pair(version=case.value.version)
     if isinstance(case.value, Welcomed):
-        pair = new_pair()
+        pair = new_pair(version=case.value.version)
         pair.peer.start_hello("client")
         pair.to_broker()
         return pair

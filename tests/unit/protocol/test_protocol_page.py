@@ -141,7 +141,7 @@ def test_every_example_says_in_bytes_what_it_says_in_words(steps: list[Step]) ->
 
 @pytest.mark.parametrize("steps", conversations(), ids=lambda steps: steps[0].body[1])
 def test_every_example_is_heard_and_said_again_the_same(steps: list[Step]) -> None:
-    pair: Pair = new_pair()
+    pair: Pair = new_pair(version=steps[0].body[0])
     for step in steps:
         by_peer = step.speaker == "peer"
         speaker, hearer = (pair.peer, pair.broker) if by_peer else (pair.broker, pair.peer)

@@ -1,4 +1,7 @@
-"""The blocking channel. Made from `tq/client/transport/sync_pool.py` by `scripts/unasync.py`; change that file and run the script."""
+"""The blocking connection pool.
+
+Generated from `tq/client/transport/aio_pool.py` by `scripts/unasync.py`. Do not edit.
+"""
 
 from __future__ import annotations
 
