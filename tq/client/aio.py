@@ -14,7 +14,7 @@ from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_sp
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.info import TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
-from tq.client.task import PriorityLike, RetryLike, Task, task_spec
+from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import CONNECT_SECONDS
 from tq.client.transport.aio_pool import ConnectionPool, PoolOptions
@@ -280,6 +280,25 @@ class AsyncClient:
         Raises TaskNotFound, InvalidStatus, OutcomeUnknown.
         """
         request = messages.Retry(ids.from_text(task_id), -1 if max_retries is None else max_retries)
+        return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
+
+    async def set_priority(
+        self, task_id: str, priority: PriorityLike, *, call_timeout: Duration | None = None
+    ) -> str:
+        """Change a waiting task's priority and return its status.
+
+        priority: 0-255, higher first, or "high", "normal" or "low".
+        Raises TaskNotFound, InvalidStatus (running or finished), Unsupported or OutcomeUnknown.
+        """
+        request = messages.UpdateTask(ids.from_text(task_id), priority_number(priority))
+        return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
+
+    async def run_now(self, task_id: str, *, call_timeout: Duration | None = None) -> str:
+        """Skip a task's remaining delay or retry backoff and return its status. A no-op if it is pending.
+
+        Raises TaskNotFound, InvalidStatus (blocked, running or finished), Unsupported or OutcomeUnknown.
+        """
+        request = messages.UpdateTask(ids.from_text(task_id), run_now=True)
         return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
 
     async def purge(

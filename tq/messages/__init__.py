@@ -87,6 +87,7 @@ from tq.messages.requests import (
     SettleItem,
     Submit,
     TransferLeadership,
+    UpdateTask,
     Watch,
 )
 from tq.task import TaskView
@@ -97,6 +98,7 @@ Request: TypeAlias = (
     | Watch
     | Cancel
     | Retry
+    | UpdateTask
     | ListTasks
     | Purge
     | PauseQueue
@@ -227,6 +229,7 @@ __all__ = [
     "TaskRef",
     "TransferLeadership",
     "TypeStats",
+    "UpdateTask",
     "Watch",
     "Watching",
     "Workers",

@@ -8,7 +8,17 @@ from tq import limits
 from tq.bounds import Bounds, Columns, Uuid
 from tq.messages.replies import LeaseRef
 from tq.retry import DELAY_MS_MAX
-from tq.task import EXPIRED, RETRIES_MAX, Cause, ErrorText, Name, NameOrEmpty, TaskSpec, TimeoutMs
+from tq.task import (
+    EXPIRED,
+    RETRIES_MAX,
+    Cause,
+    ErrorText,
+    Name,
+    NameOrEmpty,
+    PriorityValue,
+    TaskSpec,
+    TimeoutMs,
+)
 
 LOCAL, LEADER, LINEARIZABLE = 0, 1, 2
 """Whose word a read takes: this node's, which may be late; that of the node that leads, as it believes; that of the
@@ -69,6 +79,18 @@ class Retry(NamedTuple):
 
     task_id: Uuid
     max_retries: RetriesOrKeep = -1
+
+
+class UpdateTask(NamedTuple):
+    """Change a waiting task. At least one change is required.
+
+    priority: None keeps the current priority.
+    run_now: skip the remaining delay or retry backoff. Rejected for a task blocked by dependencies.
+    """
+
+    task_id: Uuid
+    priority: PriorityValue | None = None
+    run_now: bool = False
 
 
 class ListTasks(NamedTuple):

@@ -63,6 +63,7 @@ class FrameType(IntEnum):
     FORGET_MANY = 47
     DRAIN = 48
     IMPORT_TASKS = 49
+    UPDATE_TASK = 50
 
 
 class Permission(StrEnum):
@@ -170,6 +171,15 @@ _TABLE = (
         permission=Permission.SUBMIT_TASKS,
         idempotency=Idempotency.UNSAFE_WRITE,  # the task may have run and failed again
         route=Route.LEADER,
+    ),
+    Operation(
+        messages.UpdateTask,
+        reply=messages.TaskRef,
+        frame=FrameType.UPDATE_TASK,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.UNSAFE_WRITE,  # a resent run_now could skip the next backoff too
+        route=Route.LEADER,
+        since=2,
     ),
     Operation(
         messages.ListTasks,

@@ -176,6 +176,7 @@ def test_every_request_declares_its_idempotency() -> None:
 def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() -> None:
     assert requests_where(lambda op: op.idempotency is Idempotency.UNSAFE_WRITE) == {
         messages.Retry,
+        messages.UpdateTask,
         messages.Purge,
         messages.Backup,
         messages.Claim,

@@ -78,6 +78,7 @@ from tq.messages import (
     TaskRef,
     TransferLeadership,
     TypeStats,
+    UpdateTask,
     Watch,
     Watching,
     Workers,
@@ -195,6 +196,8 @@ CASES = [
          "74656e616e74a161"),
     Case(GetTask(A, 30_000, True, 2, False),
          "0000001b 07 9601c410000102030405060708090a0b0c0d0e0fcd7530c302c2"),
+    Case(UpdateTask(A, 200, True),
+         "00000018 32 9401c410000102030405060708090a0b0c0d0e0fccc8c3"),
     Case(Watch((A, B)),
          "00000028 19 920192c410000102030405060708090a0b0c0d0e0fc410101112131415161718191a1b1c1d1e"
          "1f"),

@@ -56,6 +56,7 @@ from tq.messages import (
     TaskEnded,
     TransferLeadership,
     TypeStats,
+    UpdateTask,
     Watch,
     WorkerView,
 )
@@ -243,6 +244,7 @@ requests = st.one_of(
     st.builds(Submit, batches(tasks | plain_tasks)),
     st.builds(GetTask, ids, st.integers(0, 300_000), flags, st.integers(0, 2), flags),
     st.builds(Watch, different_ids),
+    st.builds(UpdateTask, ids, st.none() | st.integers(0, 255), flags),
     st.builds(Cancel, ids, flags),
     st.builds(Retry, ids, st.integers(-1, 1000)),
     st.builds(

@@ -54,6 +54,7 @@ GOLDEN = {
     47: "FORGET_MANY",
     48: "DRAIN",
     49: "IMPORT_TASKS",
+    50: "UPDATE_TASK",
 }
 """Only ever added to: a number that was released keeps its meaning, also after its frame is gone."""
 
