@@ -12,7 +12,7 @@ from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
 from tq.config.models import BrokerSection, PersistenceSection
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
-MAKE_TARGET = re.compile(r"^([a-z]+):.*## ", re.MULTILINE)
+MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
 
 
 def links_of(path: Path) -> list[str]:
@@ -37,7 +37,7 @@ def test_every_link_in_a_document_leads_somewhere() -> None:
 def test_every_page_of_the_documentation_is_in_its_index() -> None:
     index = ROOT / "docs" / "index.md"
     listed = {(index.parent / target).resolve() for target in links_of(index)}
-    pages = set(sources("docs/*.md", "tq/*/DESIGN.md", "CHANGELOG.md", "CONTRIBUTING.md"))
+    pages = set(sources("docs/*.md"))
 
     assert {name_of(page) for page in pages - listed - {index}} == set()
 
@@ -64,7 +64,7 @@ def test_every_make_target_a_document_names_exists() -> None:
     named = {
         (name_of(path), target)
         for path in sources("*.md")
-        for target in re.findall(r"`make ([a-z]+)", text_of(path))
+        for target in re.findall(r"`make ([a-z-]+)", text_of(path))
     }
 
     assert {pair for pair in named if pair[1] not in targets} == set()

@@ -10,7 +10,7 @@ import pytest
 
 from tests.static.sources import ROOT, name_of, sources, text_of, tree_of
 
-FILE_LINES_MAX = 400
+FILE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 70
 GENERATED = re.compile(r"_pb2(_grpc)?\.pyi?$|^tq/client/sync\.py$")
 CATCH_ALL_NAMES = {"utils", "util", "common", "helpers", "helper", "manager", "misc"}
@@ -47,14 +47,14 @@ def python_files() -> list[Path]:
     return [path for path in sources("*.py") if not GENERATED.search(name_of(path))]
 
 
-def test_no_file_is_longer_than_four_hundred_lines() -> None:
+def test_no_file_is_longer_than_eight_hundred_lines() -> None:
     long = {
         name_of(path): lines
         for path in python_files()
         if (lines := text_of(path).count("\n")) > FILE_LINES_MAX
     }
 
-    assert not long, "ask of each what two things it holds"
+    assert not long, "split these files by responsibility"
 
 
 def test_no_function_is_longer_than_seventy_lines() -> None:

@@ -1,0 +1,67 @@
+"""Compare TCP submit and drain throughput with another commit: `python -m benchmarks.release [COMMIT]`.
+
+Each side runs its own broker, client, worker and benchmark code on the same installed libraries. The sides
+alternate, so that drift in the machine's speed affects both.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from statistics import median
+
+from benchmarks.harness import ROOT, SCRATCH
+
+LAST_RELEASE = "96fd3da"
+MEASURES = ("submit one at a time", "submit in batches", "submit, 256 in flight", "drain, one worker")
+ROUND_SECONDS_MAX = 600
+ROUND = """
+import json, uvloop
+from benchmarks import drain, submit_many, submit_single
+
+rows = uvloop.run(submit_single.measure(quick=True))[:1]
+rows += uvloop.run(submit_many.measure(quick=True))
+rows += uvloop.run(drain.measure_one(quick=False))
+print(json.dumps([row.measured for row in rows]))
+"""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit", nargs="?", default=LAST_RELEASE, help="baseline (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds per side (default: %(default)s)")
+    arguments = parser.parse_args()
+    SCRATCH.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
+        baseline = Path(directory)
+        archive = subprocess.check_output(["git", "archive", arguments.commit], cwd=ROOT)
+        subprocess.run(["tar", "-x"], input=archive, cwd=baseline, check=True)
+        rates: dict[Path, list[list[float]]] = {baseline: [], ROOT: []}
+        for number in range(arguments.rounds):
+            for tree in (ROOT, baseline) if number % 2 else (baseline, ROOT):
+                rates[tree].append(_run_round(tree))
+    print(f"| tasks/s | {arguments.commit} | this tree | median ratio | range |\n|---|---|---|---|---|")
+    for column, name in enumerate(MEASURES):
+        old, new = ([row[column] for row in rates[tree]] for tree in (baseline, ROOT))
+        ratios = [after / before for before, after in zip(old, new, strict=True)]
+        print(
+            f"| {name} | {median(old):,.0f} | {median(new):,.0f} | {median(ratios):.2f} "
+            f"| {min(ratios):.2f} to {max(ratios):.2f} |"
+        )
+
+
+def _run_round(tree: Path) -> list[float]:
+    environment = os.environ | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
+    command = [sys.executable, "-c", ROUND]
+    output = subprocess.check_output(command, cwd=tree, env=environment, timeout=ROUND_SECONDS_MAX)
+    rates: list[float] = json.loads(output)
+    return rates
+
+
+if __name__ == "__main__":
+    main()
