@@ -1,4 +1,4 @@
-"""The async client: many tasks at once, and their results as they come. Needs a broker and a worker as client_basics."""
+"""Submit tasks concurrently with the async client. Needs a broker and a worker; see client_basics.py."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ IN_FLIGHT = 200
 async def main(addresses: str) -> None:
     async with AsyncClient(addresses) as client:
 
-        async def ask(number: int) -> bytes:
+        async def echo(number: int) -> bytes:
             task_id = await client.submit_task("echo", str(number).encode())
             return await client.wait_for_result(task_id, timeout="30s")
 
-        results = await asyncio.gather(*[ask(number) for number in range(IN_FLIGHT)])
+        results = await asyncio.gather(*[echo(number) for number in range(IN_FLIGHT)])
         print(len(results), "results, the last is", results[-1].decode())
         stats = await client.stats()
         print("pending now:", stats.pending_count, "- completed in the last hour:", stats.completed_last_hour)

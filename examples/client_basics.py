@@ -1,7 +1,7 @@
-"""The blocking client: submit, wait, look at a failure. Needs a broker and a worker with the built-in handlers:
+"""Submit tasks, wait for results and handle a failure with the blocking client.
 
-tq-broker &
-tq-worker --broker-addr 127.0.0.1:6379 &
+tq-broker --host 127.0.0.1 &
+tq-worker &
 python examples/client_basics.py
 """
 

@@ -1,6 +1,6 @@
-"""An App with one task for each lane, sent and awaited. Needs a broker and a worker:
+"""An App with one task for each executor.
 
-tq-broker &
+tq-broker --host 127.0.0.1 &
 tq-worker examples.worker_app:app &
 python -m examples.worker_app
 """
@@ -11,24 +11,21 @@ import asyncio
 import hashlib
 from pathlib import Path
 
-from tq import App
-from tq.app.context import current
-from tq.app.control import Fatal
-from tq.app.options import Retry
+from tq import App, Fatal, Retry, current
 
 app = App()
 
 
 @app.task(name="greet", timeout="5s")
 async def greet(name: str) -> str:
-    """Waits for others: on the event loop."""
+    """Async I/O runs on the event loop."""
     await asyncio.sleep(0.1)
     return f"hello {name}"
 
 
 @app.task(name="count_words", retry=Retry("fixed", base="1s"))
 def count_words(path: str) -> int:
-    """Plain code that blocks: in a thread."""
+    """Blocking code runs in a thread."""
     if not Path(path).is_file():
         raise Fatal(f"there is no file {path}")
     current().progress(0.5, "reading")
@@ -37,7 +34,7 @@ def count_words(path: str) -> int:
 
 @app.task(name="stretch", kind="process")
 def stretch(password: str, rounds: int) -> str:
-    """Computes: in a process, which uses a core of its own and can be stopped at any time."""
+    """CPU-bound code runs in a process, which has its own GIL and can be killed."""
     return hashlib.pbkdf2_hmac("sha256", password.encode(), b"salt", rounds).hex()
 
 

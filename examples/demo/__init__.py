@@ -1,1 +1,1 @@
-"""`make demo`: a broker and two workers do a real job, things go wrong on purpose, every result is checked."""
+"""`make demo`: run a job on a broker and two workers, inject failures and verify every result."""

@@ -1,4 +1,4 @@
-"""The demo, top to bottom. Exits 0 only if every task ended as it must and every result is right."""
+"""Run the demo. Exits 0 only if every task has the expected outcome and result."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from tq import TaskInfo, TaskNotFound
 ROOT = Path(__file__).parents[2]
 FAILING_TASKS = 3
 KILL_AFTER_SHARE = 0.3
-"""So much of the job is done when the worker is killed."""
+"""The fraction of the job that is done when a worker is killed."""
 CONCURRENCY = 4
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 DEMO_SECONDS_MAX = 300.0
 
 
 def main() -> int:
-    """The exit code: 0 all is well, 1 it is not, 130 interrupted."""
+    """Return the exit code: 0 for success, 1 for failure, 130 if interrupted."""
     console = Console()
     directory = Path(tempfile.mkdtemp(prefix="tq-demo-"))
     verdict = None
@@ -57,14 +57,15 @@ def main() -> int:
     for problem in verdict.wrong[:20]:
         console.print(f"[red]{problem}", highlight=False)
     print(
-        f"demo: {verdict.total} tasks, {verdict.completed} completed, {verdict.dead_lettered} dead-lettered as expected, "
+        f"demo: {verdict.total} tasks, {verdict.completed} completed, "
+        f"{verdict.dead_lettered} dead-lettered as expected, "
         f"{verdict.lost} lost, {len(verdict.wrong)} wrong"
     )
     return 0 if verdict.is_good else 1
 
 
 def run(console: Console, directory: Path) -> Verdict:
-    """Start everything, do the job, stop everything, compare."""
+    """Start the broker and workers, run the job and verify the results."""
     with ExitStack() as started:
         broker = started.enter_context(start_broker(directory))
         address = broker_address(broker)
@@ -74,7 +75,7 @@ def run(console: Console, directory: Path) -> Verdict:
             worker = start_worker(directory, address, *options, name=name, python_path=ROOT)
             return started.enter_context(worker)
 
-        def lose_one() -> None:
+        def kill_one() -> None:
             victim.kill()
             replacement = start_one("worker-3")
             console.print(f"worker {victim.pid} was killed with SIGKILL; {replacement.pid} takes its place")
@@ -87,7 +88,7 @@ def run(console: Console, directory: Path) -> Verdict:
         started.callback(app.close)
         start = time.monotonic()
         job = submit()
-        follow(console, total=len(job.task_ids), at_share=KILL_AFTER_SHARE, then=lose_one)
+        follow(console, total=len(job.task_ids), at_share=KILL_AFTER_SHARE, then=kill_one)
         took = time.monotonic() - start
         ended = fetch(job)
         verdict = judge(
@@ -98,7 +99,7 @@ def run(console: Console, directory: Path) -> Verdict:
 
 
 def submit() -> Job:
-    """One task for each file, and a few among them that cannot succeed."""
+    """Submit one task per file, plus a few that always fail."""
     endless = [read_endless_file.send()]
     failing = read_missing_file.send_many((f"missing-{number}.py",) for number in range(FAILING_TASKS))
     names = library_files()
@@ -108,7 +109,7 @@ def submit() -> Job:
 
 
 def follow(console: Console, *, total: int, at_share: float, then: Callable[[], None]) -> None:
-    """Draw the bar until every task has ended or the time is up; at this share of the job, call then() once."""
+    """Show progress until all tasks finish or time runs out. Call `then` once, at `at_share` of the job."""
     columns = (TextColumn("working"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     is_due = True
     with Progress(*columns, console=console) as progress:
@@ -124,12 +125,12 @@ def follow(console: Console, *, total: int, at_share: float, then: Callable[[], 
                 then()
             return ended >= total
 
-        with suppress(ProcessFailed):  # out of time: what has not ended is counted as lost
-            wait_until(is_done, DEMO_SECONDS_MAX, what=lambda: "tasks that do not end", every=LOOK_SECONDS)
+        with suppress(ProcessFailed):  # on timeout, unfinished tasks count as lost
+            wait_until(is_done, DEMO_SECONDS_MAX, what=lambda: "tasks that do not end", every=POLL_SECONDS)
 
 
 def fetch(job: Job) -> dict[str, TaskInfo]:
-    """Every task of the job that has ended, by id."""
+    """Return the job's finished tasks by id."""
     found = {}
     for task_id in job.task_ids:
         with suppress(TaskNotFound):  # then it is counted as lost
@@ -138,7 +139,7 @@ def fetch(job: Job) -> dict[str, TaskInfo]:
 
 
 def show(console: Console, ended: Mapping[str, TaskInfo], verdict: Verdict, *, took: float) -> None:
-    """What was done, by task type, and what it took."""
+    """Print task and attempt counts by type and status."""
     table = Table("task type", "status", "tasks", "attempts", title=f"{len(ended):,} tasks in {took:.1f} s")
     kinds = Counter((task.task_type, task.status) for task in ended.values())
     attempts: Counter[tuple[str, str]] = Counter()
@@ -147,7 +148,7 @@ def show(console: Console, ended: Mapping[str, TaskInfo], verdict: Verdict, *, t
     for kind, count in sorted(kinds.items()):
         table.add_row(*kind, f"{count:,}", f"{attempts[kind]:,}")
     console.print(table)
-    console.print(f"{verdict.rerun} tasks were in the hands of the killed worker and ran again elsewhere")
+    console.print(f"{verdict.rerun} tasks were leased to the killed worker and ran again elsewhere")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What every task of the demo must come to, and the comparison with what it did come to."""
+"""Compares the demo's outcomes with the expected ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FAILING_RUNS = 3
 
 
 class Job(NamedTuple):
-    """Everything that was submitted: the files by name, which must all complete, and what must not."""
+    """The submitted tasks: digests by file name, which must complete, and the tasks that must fail."""
 
     digests: Mapping[str, Handle[Digest]]
     failing: Sequence[Handle[Digest]]
@@ -26,11 +26,12 @@ class Job(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What became of the tasks.
+    """A summary of the outcomes.
 
-    dead_lettered: of those that had to be. lost: tasks that did not end, or that the broker does not know.
-    wrong: a sentence for each that ended otherwise than it must, or twice, or with another result.
-    rerun: tasks that completed after an attempt of theirs had been lost.
+    dead_lettered: tasks that were dead-lettered as expected.
+    lost: tasks that did not finish or that the broker does not know.
+    wrong: a message for each wrong outcome, wrong result or duplicate completion.
+    rerun: tasks that completed after losing an attempt.
     """
 
     total: int
@@ -46,7 +47,7 @@ class Verdict(NamedTuple):
 
 
 def judge(job: Job, ended: Mapping[str, TaskInfo], expected: Mapping[str, Digest]) -> Verdict:
-    """ended: the tasks that have, by id. expected: each file's digest, worked out in this process."""
+    """Check the finished tasks in `ended` against the locally computed digests in `expected`."""
     digested = {name: ended[handle.id] for name, handle in job.digests.items() if handle.id in ended}
     failed = [ended[handle.id] for handle in job.failing if handle.id in ended]
     timed_out = [ended[handle.id] for handle in job.endless if handle.id in ended]
@@ -76,8 +77,8 @@ def _digest_problem(name: str, task: TaskInfo, handle: Handle[Digest], expected:
 
 def _failure_problem(task: TaskInfo, causes: Sequence[Cause]) -> str:
     found = [Cause(attempt.cause) for attempt in task.attempts]
-    # An attempt that died with the killed worker is no failure of the task's.
-    charged = [cause for cause in found if cause in (Cause.ERROR, Cause.TIMEOUT)]
-    if task.status == "dead_letter" and charged == causes:
+    # Attempts lost with the killed worker do not count as failures.
+    failures = [cause for cause in found if cause in (Cause.ERROR, Cause.TIMEOUT)]
+    if task.status == "dead_letter" and failures == causes:
         return ""
     return f"{task.task_type} is {task.status} after {[cause.name for cause in found]}"

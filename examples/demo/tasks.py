@@ -1,4 +1,4 @@
-"""The demo's tasks, as an application would write them. `tq-worker examples.demo.tasks:app` serves them."""
+"""The demo's tasks. Serve them with `tq-worker examples.demo.tasks:app`."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ import zlib
 from pathlib import Path
 from typing import TypedDict
 
-from tq import App
-from tq.app.options import Retry
+from tq import App, Retry
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
-PASSED_OVER = frozenset({"__pycache__", "site-packages", "dist-packages"})
-"""What stands below the library's directory and is no part of it."""
+EXCLUDED = frozenset({"__pycache__", "site-packages", "dist-packages"})
+"""Subdirectories that are not part of the standard library."""
 
 app = App()
 
 
 class Digest(TypedDict):
-    """What is found out about one file."""
+    """Statistics of one file."""
 
     sha256: str
     bytes: int
@@ -43,13 +42,13 @@ def digest_file(name: str) -> Digest:
 
 @app.task(queue="demo", max_retries=2, retry=Retry("fixed", base="200ms"))
 def read_missing_file(name: str) -> Digest:
-    """Fails each time: nothing in the library has this name."""
+    """Always fails."""
     raise FileNotFoundError(f"{name} is not in the standard library")
 
 
 @app.task(queue="demo", kind="thread", timeout=1, max_retries=0)
 def read_endless_file() -> Digest:
-    """Never gets to the end, so its time limit ends it."""
+    """Always times out."""
     deadline = time.monotonic() + 3600
     while time.monotonic() < deadline:
         pass
@@ -60,6 +59,6 @@ def library_files() -> list[str]:
     """Every file of the standard library, by its path below LIBRARY, sorted."""
     found = []
     for directory, directories, names in os.walk(LIBRARY):
-        directories[:] = [name for name in directories if name not in PASSED_OVER]
+        directories[:] = [name for name in directories if name not in EXCLUDED]
         found += [Path(directory, name).relative_to(LIBRARY).as_posix() for name in names]
     return sorted(found)

@@ -1,5 +1,5 @@
-// A worker in Node that knows nothing of tq but its .proto file:  node worker.js HOST:PORT
-// It serves the task types `reverse` and `length`, and comes back when the broker does.
+// A Node worker that uses only tq's .proto file:  node worker.js HOST:PORT
+// It serves the task types `reverse` and `length`, and reconnects after a broker restart.
 'use strict';
 
 const crypto = require('node:crypto');
@@ -16,12 +16,12 @@ const HANDLERS = {
 };
 
 const { TaskQueue } = grpc.loadPackageDefinition(
-  // Tokens are 64 bits wide, which a number of JavaScript is not: they travel as text.
+  // Tokens are 64-bit integers, too large for a JavaScript number, so decode them as strings.
   loader.loadSync(PROTO, { keepCase: true, longs: String }),
 ).taskqueue.v1;
 const client = new TaskQueue(process.argv[2], grpc.credentials.createInsecure());
 const sessionId = crypto.randomUUID();
-const open = new Map(); // request_id -> settlements that are not known to be taken
+const open = new Map();  // request_id -> unacknowledged settlements
 let requests = 0;
 
 function run(delivery) {
@@ -58,7 +58,7 @@ function work() {
     for (const answer of answers) open.delete(answer.request_id);
     if (deliveries.length) settle(stream, deliveries.map(run));
   });
-  stream.on('error', () => {}); // 'status' says the same, and comes however the stream ends
+  stream.on('error', () => {});  // handled by 'status', which fires however the stream ends
   stream.on('status', () => {
     clearInterval(beat);
     setTimeout(work, BACK_OFF_MS);

@@ -1,1 +1,1 @@
-"""The app package."""
+"""The API for task authors: App, task options, handles and the task context."""

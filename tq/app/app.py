@@ -1,12 +1,12 @@
-"""The App: where task functions get their names, and the way to a broker for those who send them.
+"""The App: a registry of task functions and the clients that send them.
 
 app = App()
 
 @app.task(queue="mail", max_retries=5, timeout=30)
 async def send_email(to: str, subject: str) -> str: ...
 
-handle = send_email.send("a@b.c", subject="hi")     # a task, run by `tq-worker mymodule:app`
-text = await send_email("a@b.c", subject="hi")      # plain Python, run here
+handle = send_email.send("a@b.c", subject="hi")     # runs in `tq-worker mymodule:app`
+text = await send_email("a@b.c", subject="hi")      # runs in this process
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ DEFAULT_BROKER = "127.0.0.1:6379"
 
 
 class Dialing(TypedDict):
-    """What a client is made with."""
+    """Connection arguments for `Client` and `AsyncClient`."""
 
     addresses: str | Sequence[str]
     api_key: str | None
@@ -51,7 +51,7 @@ class Dialing(TypedDict):
 
 
 class App:
-    """A set of task types, and what surrounds them. Making one connects to nothing and starts nothing."""
+    """A set of tasks with their middleware and hooks. It connects to the broker on first use."""
 
     def __init__(
         self,
@@ -62,9 +62,11 @@ class App:
         clock: Clock | None = None,
         new_id: Callable[[], bytes] = ids.new_id,
     ) -> None:
-        """broker_addr: `host:port`, several with commas; None takes TQ_BROKER_ADDR, or 127.0.0.1:6379.
-        api_key: None takes TQ_API_KEY. tls: True trusts the system's authorities, None takes TQ_TLS, TQ_TLS_CA and
-            their kin.
+        """Create an App.
+
+        broker_addr: comma-separated `host:port` addresses. Defaults to TQ_BROKER_ADDR, then 127.0.0.1:6379.
+        api_key: defaults to TQ_API_KEY.
+        tls: True trusts the system CAs. Defaults to the TQ_TLS* environment variables.
         clock, new_id: for tests.
         """
         self.clock: Clock = clock or SystemClock()
@@ -78,11 +80,11 @@ class App:
         self._lifespans: list[Lifespan] = []
         self._start_hooks: list[Callable[[], object]] = []
         self._stop_hooks: list[Callable[[], object]] = []
-        self._making = threading.Lock()
+        self._client_lock = threading.Lock()
         self._client: Client | None = None
         self._async_client: AsyncClient | None = None
 
-    # ------------------------------------------------------------ naming tasks
+    # Task registration
 
     @overload
     def task(
@@ -108,14 +110,15 @@ class App:
         aliases: Sequence[str] = (),
         **options: Unpack[TaskDefaults],
     ) -> Any:
-        """Make a function a task, with or without options.
+        """Register a function as a task.
 
-        name: the task type; default module.qualname, where a script run as the program counts by its file's name.
-            A name of your own survives moving the function. aliases: older names still to be served.
-        kind: async (the handlers' event loop), thread, process (survives crashes, uses a core); auto takes async for
-            an `async def` and thread for a `def`.
-        timeout: of one attempt, default 300 s. expires: not started within so long, it ends as expired.
-        The rest are defaults for `.options(...)`. Raises BadRequest for what cannot be, at once.
+        name: the task type. Defaults to `module.qualname`; an explicit name survives moving the function.
+        aliases: earlier names that workers should still serve.
+        kind: the executor, `async`, `thread` or `process`. `auto` picks `async` for an `async def` and
+        `thread` for a `def`.
+        options: defaults for `.options(...)`; see `SubmitOptions`. `timeout` is per attempt (default 300 s).
+
+        Raises BadRequest at decoration time if an option is invalid.
         """
 
         decorate = self._decorator(name, kind, aliases, options)
@@ -131,13 +134,12 @@ class App:
         aliases: Sequence[str] = (),
         **options: Unpack[TaskDefaults],
     ) -> Decorator:
-        """Make a function without arguments a task that runs by itself, once at each moment that `expression` names.
+        """Register a function without arguments as a periodic task. It can also be sent.
 
-        expression, tz: see `tq.app.cron`. As long as one worker serves this App the next run is at the broker; how many do makes
-        no difference. expires: a run that has not started so long after its moment is left out. The rest is as for `task`, and the
-        function can be sent as well.
+        Each due time produces one run, however many workers serve the App. See `tq.app.cron.Cron` for
+        `expression` and `tz`. `expires` counts from the due time. Other arguments are as for `task`.
         """
-        from tq.app.cron import Cron  # it reads time zones: only for those who need them
+        from tq.app.cron import Cron  # deferred: loads time zone support
 
         return cast("Decorator", self._decorator(name, kind, aliases, options, cron=Cron(expression, tz)))
 
@@ -174,9 +176,9 @@ class App:
         aliases: Sequence[str] = (),
         **options: Unpack[TaskDefaults],
     ) -> Callable[[Callable[[bytes], Any]], TaskFunction[[bytes], Any, bytes]]:
-        """Make a function of bytes to bytes the handler of a task type, for payloads that are not Python's arguments.
+        """Register a raw handler, which receives the payload as bytes and returns bytes.
 
-        options: as for `task`.
+        Options are as for `task`.
         """
 
         return self._decorator(task_type, kind, aliases, options, is_raw=True)
@@ -184,25 +186,26 @@ class App:
     def _add(self, definition: Definition) -> None:
         for name in (definition.name, *definition.aliases):
             if name in self._definitions:
-                raise BadRequest(f"task {name!r} is there already; give one of the two another name=")
+                raise BadRequest(f"task {name!r} is already registered; pass a different name=")
             self._definitions[name] = definition
 
     @property
     def definitions(self) -> list[Definition]:
-        """Every task type once, in the order of their decorators."""
+        """All task definitions in registration order, without duplicates for aliases."""
         return list(dict.fromkeys(self._definitions.values()))
 
     def registry(self, kind: Kind = "auto") -> dict[str, Definition]:
-        """task type or alias -> Definition. kind: the worker's --kind, for tasks that were declared `auto`.
+        """Map each task type and alias to its definition.
 
-        A plain function stays in a thread when the worker says async: on the loop it would block the others.
+        `kind` is the worker's --kind and applies to tasks declared `auto`. A sync function stays in a thread
+        under `async`, because it would block the event loop.
         """
         return {name: in_lane_of(each, kind) for name, each in self._definitions.items()}
 
-    # ------------------------------------------------------------ around handlers
+    # Middleware and hooks
 
     def middleware(self, layer: Middleware) -> Middleware:
-        """Wrap every handler of the same colour, async or plain; see `tq.app.middleware`. First is outermost."""
+        """Add a middleware. The first one added is the outermost; see `tq.app.middleware`."""
         if inspect.iscoroutinefunction(layer) or inspect.iscoroutinefunction(type(layer).__call__):
             self.async_middleware.append(cast("AsyncMiddleware", layer))
         else:
@@ -210,27 +213,26 @@ class App:
         return layer
 
     def on_startup(self, hook: Hook) -> Hook:
-        """Call this, async or plain, before the first task; on the handlers' event loop, and in each child process.
+        """Call a sync or async function before the first task, in the worker and in each child process.
 
-        When it raises, the worker does not start. Should a loop be given up because a handler blocks it, the hooks
-        run again for its successor.
+        If it raises, the worker does not start. Hooks run again when a blocked event loop is replaced.
         """
         self._start_hooks.append(hook)
         return hook
 
     def on_shutdown(self, hook: Hook) -> Hook:
-        """Call this after the last task, where `on_startup` was called; in reverse order. A killed child skips it."""
+        """Call a function after the last task. Hooks run in reverse order; a killed child skips them."""
         self._stop_hooks.append(hook)
         return hook
 
     def lifespan(self, factory: Lifespan) -> Lifespan:
-        """Both at once: an async context manager, entered before the first task and left after the last."""
+        """Enter an async context manager before the first task and exit it after the last."""
         self._lifespans.append(factory)
         return factory
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """What start-up and shut-down hooks enclose. For the worker; and for a test that calls handlers itself."""
+        """Run the startup hooks on entry and the shutdown hooks on exit. For workers and tests."""
         async with AsyncExitStack() as stack:
             for hook in self._stop_hooks:
                 stack.push_async_callback(_call_hook, hook)
@@ -240,22 +242,22 @@ class App:
                 await stack.enter_async_context(factory())
             yield
 
-    # ------------------------------------------------------------ sending
+    # Sending
 
     @property
     def client(self) -> Client:
-        """The blocking client of this App; made on first use, safe in any thread."""
-        with self._making:
+        """The App's blocking client. Created on first use; thread-safe."""
+        with self._client_lock:
             if self._client is None:
-                from tq.client.sync import Client  # not at import: a worker's child never sends
+                from tq.client.sync import Client  # deferred: most worker processes never send
 
                 self._client = Client(**self.dialing())
             return self._client
 
     @property
     def async_client(self) -> AsyncClient:
-        """The async client of this App; made on first use, good on any event loop."""
-        with self._making:
+        """The App's async client. Created on first use; works on any event loop."""
+        with self._client_lock:
             if self._async_client is None:
                 from tq.client.aio import AsyncClient
 
@@ -263,9 +265,10 @@ class App:
             return self._async_client
 
     def submit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
-        """Submit calls made with `.prepare(...)`, of any functions, in order and in as few requests as they fit.
+        """Submit calls built with `.prepare(...)`, in order and in as few requests as possible.
 
-        Up to 10,000 go all or none; of more, an error says how many were accepted. Raises as `send`.
+        Up to 10,000 calls are atomic. For larger batches, an error reports how many were accepted. Raises the
+        same errors as `send`.
         """
         prepared = list(calls)
         return self._handles(prepared, self.client.submit_tasks([each.task for each in prepared]))
@@ -276,36 +279,36 @@ class App:
         return self._handles(prepared, await self.async_client.submit_tasks([each.task for each in prepared]))
 
     def handle(self, task_id: str, *, is_raw: bool = False) -> Handle[Any]:
-        """The handle of a task submitted elsewhere. is_raw: its result stays bytes."""
+        """Return a handle for an existing task. With `is_raw`, its result is returned as bytes."""
         return Handle(self, task_id, is_raw=is_raw)
 
     def new_id(self) -> str:
-        """A fresh task id as UUID text."""
+        """Return a new task id as a UUID string."""
         return ids.to_text(self._new_id())
 
     def close(self) -> None:
-        """Close the blocking client, if there is one. The App can be used again."""
-        with self._making:
+        """Close the blocking client. The App reconnects if it is used again."""
+        with self._client_lock:
             client, self._client = self._client, None
         if client is not None:
             client.close()
 
     async def aclose(self) -> None:
-        """Close the async client's connections of this event loop."""
-        with self._making:
+        """Close the async client's connections on the running event loop."""
+        with self._client_lock:
             client, self._async_client = self._async_client, None
         if client is not None:
             await client.close()
 
     def _handles(self, prepared: list[Prepared[R]], task_ids: list[str]) -> list[Handle[R]]:
-        # The broker's ids and not the prepared ones: a unique key may have given a task that was there already.
+        # Use the broker's ids: a unique key may have matched an existing task.
         return [
             Handle(self, task_id, is_raw=each.is_raw)
             for each, task_id in zip(prepared, task_ids, strict=True)
         ]
 
     def dialing(self) -> Dialing:
-        """Where and how its clients connect, and its worker where nobody says otherwise."""
+        """Return the addresses, API key and TLS setting that the App's clients use."""
         tls = self._tls
         if tls is None:
             from tq.client.tls import context_of_environment
@@ -319,7 +322,7 @@ class App:
 
 
 class Decorator(Protocol):
-    """What `app.task(...)` with options gives: it keeps the function's parameters and result."""
+    """The return type of `app.task(...)`. Preserves the function's parameter and result types."""
 
     @overload
     def __call__(

@@ -1,7 +1,7 @@
-"""What a handler may know and say about the task it runs: `current()`.
+"""The context of the running task, returned by `current()`.
 
-A context variable, not a parameter, so that signatures stay clean and typed. It holds in async handlers and the
-tasks they start, in threads and in child processes alike.
+It is a context variable so that task signatures need no extra parameter. It is available in every executor
+and in asyncio tasks that a handler creates.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from tq.telemetry.logs import Logger, get_logger
 from tq.telemetry.trace_context import trace_of
 
 WAITED_MS_MAX = 1_000
-"""A handler that waited no longer for its process still meets its time limit here well before the broker ends it."""
+"""Longest wait for a child process that the lease's slack covers. After a longer one the lease is extended.
+"""
 
 
 class Reporter(Protocol):
-    """Where a running task's news go. Safe to call from any thread."""
+    """Receives progress and deadline extensions from running tasks. Must be thread-safe."""
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None: ...
 
@@ -32,12 +33,12 @@ class Reporter(Protocol):
 
 
 class TaskContext:
-    """One attempt of one task, seen from inside its handler."""
+    """A handler's view of the current attempt."""
 
     __slots__ = ("_clock", "_deadline_ms", "_delivery", "_is_extended", "_reporter", "_stop_reason")
 
     def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
-        """now_ms: the clock's monotonic time; the time limit counts from then, or from `begin`."""
+        """The timeout counts from `now_ms` (monotonic time), or from a later call to `begin`."""
         self._delivery = delivery
         self._reporter = reporter
         self._clock = clock
@@ -47,7 +48,7 @@ class TaskContext:
 
     @property
     def task_id(self) -> str:
-        """UUID text."""
+        """The task id as a UUID string."""
         return ids.to_text(self._delivery.task_id)
 
     @property
@@ -60,7 +61,7 @@ class TaskContext:
 
     @property
     def attempt(self) -> int:
-        """1 is the first."""
+        """The attempt number, starting at 1."""
         return self._delivery.attempt
 
     @property
@@ -69,61 +70,62 @@ class TaskContext:
 
     @property
     def metadata(self) -> dict[str, str]:
-        """What the submitter attached. A copy: changing it changes nothing."""
+        """A copy of the metadata that the task was submitted with."""
         return dict(self._delivery.metadata)
 
     @property
     def trace(self) -> dict[str, str]:
-        """`traceparent` and `tracestate` of whoever submitted the task, as headers for calls this handler makes.
+        """The submitter's `traceparent` and `tracestate`, as headers for outgoing calls. May be empty.
 
-        Empty when there is none. In a program that uses OpenTelemetry the handler runs in a span of its own, a child
-        of that one; inject its context instead.
+        With OpenTelemetry the handler runs in its own child span; inject that span's context instead.
         """
         return trace_of(self._delivery.metadata)
 
     @property
     def token(self) -> int:
-        """The fencing token: grows with every lease of this task. Send it along to a store that refuses smaller
-        ones, and a worker that was thought dead cannot overwrite what its successor wrote."""
+        """The fencing token, which increases with every lease of this task.
+
+        A store that rejects lower tokens cannot be overwritten by a stale worker.
+        """
         return self._delivery.token
 
     @property
     def created_ms(self) -> int:
-        """When the task was submitted, wall milliseconds UTC by the broker's clock."""
+        """Submission time by the broker's clock, in milliseconds since the Unix epoch."""
         return self._delivery.created_ms
 
     @property
     def remaining(self) -> float:
-        """Seconds until the time limit stops this attempt; 0.0 once it is over."""
+        """Seconds until this attempt times out, or 0.0 if it already has."""
         return max(0, self._deadline_ms - self._clock.monotonic_ms()) / 1000
 
     @property
     def deadline_ms(self) -> int:
-        """When the time limit stops this attempt, on the monotonic clock in milliseconds."""
+        """The attempt's deadline, in milliseconds on the monotonic clock."""
         return self._deadline_ms
 
     @property
     def cancelled(self) -> bool:
-        """Has this attempt been told to stop: cancelled, out of time, lease lost, worker going down?
+        """Whether this attempt must stop because of a cancel, timeout, lost lease or worker shutdown.
 
-        For plain functions in threads, which should look now and then; an async handler gets CancelledError.
+        Sync handlers should poll this. Async handlers receive CancelledError.
         """
         return bool(self._stop_reason)
 
     def check_cancelled(self) -> None:
-        """Leave the handler now if this attempt has been told to stop (raises Stopped, which nothing need catch)."""
+        """Raise `Stopped` if this attempt must stop. The handler need not catch it."""
         if self._stop_reason:
             raise Stopped(self._stop_reason)
 
     def progress(self, fraction: float, text: str = "") -> None:
-        """Tell how far it is, 0.0 to 1.0, and what it does. Cheap: only the latest goes out, with the next heartbeat."""
+        """Report progress from 0.0 to 1.0. Only the latest value is sent, with the next heartbeat."""
         permille = min(1000, max(0, round(fraction * 1000)))
-        # Half a surrogate cannot be encoded; found here, it does no harm where heartbeats are made.
+        # Replace lone surrogates now; they would make the heartbeat impossible to encode.
         sendable = text[:PROGRESS_CHARS_MAX].encode("utf-8", "replace").decode()
         self._reporter.report_progress(self._delivery, permille, sendable)
 
     def extend(self, duration: Duration) -> None:
-        """Move the deadline to so long from now, here and at the broker; at most 30 days."""
+        """Move the deadline and the lease to `duration` from now, at most 30 days."""
         ms = min(duration_ms(duration, "extend"), TIMEOUT_MS_MAX)
         self._deadline_ms = self._clock.monotonic_ms() + ms
         self._is_extended = True
@@ -131,10 +133,10 @@ class TaskContext:
 
     @property
     def logger(self) -> Logger:
-        """A logger that says which task, type and attempt with every line."""
+        """A logger that adds the task id, task type and attempt to every line."""
         return get_logger("task").bind(task_id=self.task_id, task_type=self.task_type, attempt=self.attempt)
 
-    # What follows is the worker's side of it.
+    # The remaining members are for the worker.
 
     @property
     def delivery(self) -> Delivery:
@@ -142,7 +144,7 @@ class TaskContext:
 
     @property
     def limit(self) -> str:
-        """The time limit in words."""
+        """A description of the timeout, for error messages."""
         return (
             "extended time limit"
             if self._is_extended
@@ -150,9 +152,9 @@ class TaskContext:
         )
 
     def begin(self) -> None:
-        """Count the time limit from now: the handler starts.
+        """Restart the timeout because the handler starts now.
 
-        The broker counts from the delivery, and is told when that was long ago.
+        The broker counts from delivery, so the lease is extended after a long wait.
         """
         timeout_ms, before_ms = self._delivery.timeout_ms, self._deadline_ms
         self._deadline_ms = self._clock.monotonic_ms() + timeout_ms
@@ -160,19 +162,19 @@ class TaskContext:
             self._reporter.request_extension(self._delivery, min(lease_ms(timeout_ms), TIMEOUT_MS_MAX))
 
     def mark_stopped(self, reason: str) -> None:
-        """Raise the flag that `cancelled` shows."""
+        """Make `cancelled` true."""
         self._stop_reason = reason or "stopped"
 
 
 CURRENT: ContextVar[TaskContext] = ContextVar("tq_current_task")
-"""Set by the lanes around each handler."""
+"""Set by the executors around each handler call."""
 
 
 def current() -> TaskContext:
-    """The task that runs here. Raises RuntimeError outside of a handler, a plain local call included."""
+    """Return the running task's context. Raises RuntimeError outside a task, including in a direct call."""
     try:
         return CURRENT.get()
     except LookupError:
         raise RuntimeError(
-            "no task runs here; tq.current() works inside a handler that a worker runs"
+            "no task is running; tq.current() works inside a handler that a worker runs"
         ) from None

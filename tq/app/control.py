@@ -1,4 +1,4 @@
-"""What a handler says besides a result or an error: not now, not this time, never."""
+"""Exceptions that control what happens to a task after an attempt."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from tq.retry import DELAY_MS_MAX
 
 
 class Snooze(Exception):
-    """Run this task again after a delay, as if this attempt had not been. Costs no retry.
+    """Run the task again after a delay, without using a retry.
 
-    Return it or raise it; both mean the same. Raising keeps the handler's return type clean.
-    Raises BadRequest for more than a year.
+    Raise it or return it; raising keeps it out of the function's return type. Raises BadRequest if the delay
+    exceeds a year.
     """
 
     def __init__(self, delay: Duration) -> None:
@@ -20,9 +20,9 @@ class Snooze(Exception):
 
 
 class RetryLater(Exception):
-    """This attempt failed; try again after `after` instead of the delay of the retry policy. Spends a retry.
+    """Fail this attempt and retry after `after`, or by the retry policy if None. Uses a retry.
 
-    after: None leaves the delay to the retry policy. text: the error that the task's history shows.
+    `text` is the error recorded in the task's history.
     """
 
     def __init__(self, text: str = "", *, after: Duration | None = None) -> None:
@@ -31,13 +31,13 @@ class RetryLater(Exception):
 
 
 class Fatal(Exception):
-    """Trying again is useless: straight to dead letter, whatever retries are left."""
+    """Dead-letter the task immediately, even if it has retries left."""
 
 
 class Stopped(BaseException):
-    """Thrown into a handler's thread to stop it: its time is up, or it was cancelled.
+    """Raised in a handler's thread when the attempt times out or is cancelled.
 
-    Not an `Exception`, so that `except Exception` in a handler does not swallow it.
+    It derives from BaseException so that `except Exception` does not swallow it.
     """
 
 

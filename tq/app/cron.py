@@ -1,4 +1,4 @@
-"""The moments that a line of a crontab names."""
+"""Cron expressions and their due times."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ _SECOND = timedelta(seconds=1)
 
 
 class Cron:
-    """expression: minute, hour, day of the month, month, day of the week, as crontab(5) has them. tz: such as Europe/Paris.
+    """A five-field crontab(5) expression in an IANA time zone such as Europe/Paris.
 
-    When clocks are set forward, what would have been at a fixed time of the lost hour comes right after it; when they are set back, a
-    fixed time of the hour that comes twice comes once. A minute or an hour with `*` goes by the clock. Raises BadRequest for what is
-    no such line or time zone, and for what never comes.
+    When daylight saving skips an hour, fixed times in it are due right after the change. Fixed times in a
+    repeated hour are due once. Expressions with `*` as the minute or hour follow the clock.
+
+    Raises BadRequest for an invalid expression or time zone, or a date that never occurs.
     """
 
     def __init__(self, expression: str, tz: str = "UTC") -> None:
@@ -32,17 +33,17 @@ class Cron:
             next(CronSim(expression, datetime.now(self._zone)))
         except CronSimError as error:
             raise BadRequest(
-                f"cron {expression!r}: {error}; it has five fields, such as '0 3 * * *' for every day at 3:00"
+                f"cron {expression!r}: {error}; expected five fields, such as '0 3 * * *' for every day at 3:00"
             ) from None
         except StopIteration:
             raise BadRequest(f"cron {expression!r}: there is no such day") from None
 
     def after(self, ms: int) -> int:
-        """The first moment after this one; both in milliseconds since 1970."""
+        """Return the first due time after `ms`. Both are milliseconds since the Unix epoch."""
         return to_epoch_ms(next(CronSim(self.expression, self._local(ms))), "cron")
 
     def latest(self, ms: int) -> int:
-        """The last moment that is not after this one."""
+        """Return the last due time at or before `ms`."""
         return to_epoch_ms(next(CronSim(self.expression, self._local(ms) + _SECOND, reverse=True)), "cron")
 
     def __str__(self) -> str:
@@ -61,5 +62,5 @@ def _zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):
         raise BadRequest(
-            f"tz: this machine knows no time zone {name!r}; one is called Europe/Paris, and Debian has them in tzdata"
+            f"tz: no time zone {name!r} is installed; use an IANA name such as Europe/Paris, or install tzdata"
         ) from None

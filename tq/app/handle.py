@@ -1,40 +1,50 @@
-"""A submitted task in the hands of whoever sent it."""
+"""The caller's reference to a submitted task."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
 
 from tq.app.serialization import unpack_result
 from tq.client.durations import Duration
 
 if TYPE_CHECKING:
-    from tq.app.app import App
+    from tq.client.aio import AsyncClient
     from tq.client.info import TaskInfo
+    from tq.client.sync import Client
 
 R = TypeVar("R")
 
 
+class ClientProvider(Protocol):
+    """The part of an App that a handle uses."""
+
+    @property
+    def client(self) -> Client: ...
+
+    @property
+    def async_client(self) -> AsyncClient: ...
+
+
 class Handle(Generic[R]):
-    """One task, by id; R is what its function returns. Cheap, and as good in another process: `App.handle(id)`."""
+    """A reference to a task whose function returns R. `App.handle(id)` creates one in any process."""
 
     __slots__ = ("_app", "_id", "_is_raw")
 
-    def __init__(self, app: App, task_id: str, *, is_raw: bool = False) -> None:
-        """is_raw: the result stays bytes."""
+    def __init__(self, app: ClientProvider, task_id: str, *, is_raw: bool = False) -> None:
+        """With `is_raw`, the result is returned as bytes."""
         self._app = app
         self._id = task_id
         self._is_raw = is_raw
 
     @property
     def id(self) -> str:
-        """UUID text."""
+        """The task id as a UUID string."""
         return self._id
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Wait for the end and give the return value. timeout: None waits as long as it takes.
+        """Wait for the task and return its result. Tuples are returned as lists.
 
-        Tuples come back as lists: results travel as msgpack.
-        Raises TaskFailed with the task's error when it ended without a result, TimeoutError.
+        Raises TaskFailed if the task ended without a result, or TimeoutError. By default there is no timeout.
         """
         return self._value(self._app.client.wait_for_result(self._id, timeout))
 
@@ -43,7 +53,7 @@ class Handle(Generic[R]):
         return self._value(await self._app.async_client.wait_for_result(self._id, timeout))
 
     def info(self) -> TaskInfo:
-        """Everything the broker tells of it. Raises TaskNotFound once it has been forgotten."""
+        """Return the task's details. Raises TaskNotFound if it has been deleted."""
         return self._app.client.get_task(self._id)
 
     async def ainfo(self) -> TaskInfo:
@@ -51,7 +61,7 @@ class Handle(Generic[R]):
         return await self._app.async_client.get_task(self._id)
 
     def status(self) -> str:
-        """The outside word: pending, in_progress, completed, failed (a retry is due), dead_letter, ..."""
+        """Return the status: pending, in_progress, completed, failed (awaiting a retry), dead_letter, ..."""
         return self.info().status
 
     async def astatus(self) -> str:
@@ -59,7 +69,7 @@ class Handle(Generic[R]):
         return (await self.ainfo()).status
 
     def cancel(self, *, force: bool = False) -> None:
-        """End it. force: also when it runs already. Raises InvalidStatus when it runs (without force) or has ended."""
+        """Cancel the task. Raises InvalidStatus if it has finished, or is running and `force` is false."""
         self._app.client.cancel_task(self._id, force=force)
 
     async def acancel(self, *, force: bool = False) -> None:
@@ -67,7 +77,7 @@ class Handle(Generic[R]):
         await self._app.async_client.cancel_task(self._id, force=force)
 
     def _value(self, result: bytes) -> R:
-        # The function's annotation is the promise; whether it is kept cannot be seen from bytes.
+        # R comes from the function's annotation and is not checked at run time.
         return cast("R", result if self._is_raw else unpack_result(result))
 
     def __eq__(self, other: object) -> bool:

@@ -1,4 +1,4 @@
-"""Code around handlers, onion-wise: the first one added is the outermost.
+"""Middleware wraps handler calls. The first one added is the outermost.
 
     @app.middleware
     async def timed(call, ctx):
@@ -8,8 +8,8 @@
         finally:
             ctx.logger.info("took", seconds=time.monotonic() - started)
 
-An `async def` wraps async handlers, a plain `def` wraps plain ones; who wants both adds both. What a middleware
-raises is the task's error, what it returns is the handler's result.
+An `async def` wraps async handlers and a `def` wraps sync handlers; add one of each to cover both. A
+middleware's exception becomes the task's error, and its return value the task's result.
 """
 
 from __future__ import annotations
@@ -27,14 +27,12 @@ SyncMiddleware: TypeAlias = Callable[[SyncCall, TaskContext], object]
 
 
 def wrap_async(layers: Sequence[AsyncMiddleware], call: AsyncCall, context: TaskContext) -> AsyncCall:
-    """The call with all layers around it."""
     for layer in reversed(layers):
         call = partial(layer, call, context)
     return call
 
 
 def wrap_sync(layers: Sequence[SyncMiddleware], call: SyncCall, context: TaskContext) -> SyncCall:
-    """The call with all layers around it."""
     for layer in reversed(layers):
         call = partial(layer, call, context)
     return call

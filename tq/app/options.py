@@ -1,4 +1,4 @@
-"""What may be said of a task beyond its arguments: when, how urgent, how long, how often again."""
+"""Task options: scheduling, priority, timeout and retries."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ from tq.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE
 
 @dataclass(frozen=True)
 class Retry:
-    """How long to wait before the next attempt.
+    """The backoff between attempts. `max_retries` sets their number.
 
-    strategy: exponential base x factor^(n-1); fixed base; linear base x n; custom the n-th of `delays`.
-    cap: no delay is longer. jitter: 0 to 1; 0.1 spreads a delay over 90 % to 110 % of itself.
-    delays: giving them means custom. How often is `max_retries`, beside it.
+    strategy: the n-th delay is `base * factor**(n-1)` (exponential), `base` (fixed), `base * n` (linear) or
+    the n-th of `delays` (custom).
+    cap: the longest delay.
+    jitter: 0 to 1. With 0.1, a delay varies between 90% and 110% of its value.
+    delays: implies the custom strategy.
     """
 
     strategy: Literal["exponential", "fixed", "linear", "custom"] = "exponential"
@@ -32,14 +34,14 @@ class Retry:
     delays: Sequence[Duration] = ()
 
     def policy(self) -> RetryPolicy:
-        """The same in milliseconds. Raises BadRequest for what makes no sense."""
+        """Convert to the broker's representation. Raises BadRequest for invalid values."""
         strategy = "custom" if self.delays else self.strategy
         if strategy not in STRATEGIES:
             raise BadRequest(f"retry: {strategy!r} is not one of {', '.join(STRATEGIES)}")
         if strategy == "custom" and not 1 <= len(self.delays) <= CUSTOM_DELAYS_MAX:
             raise BadRequest(f"retry: custom needs 1 to {CUSTOM_DELAYS_MAX} delays")
         if not 0 <= self.jitter <= 1 or not 1 <= self.factor <= 100:
-            raise BadRequest("retry: jitter goes from 0 to 1, factor from 1 to 100")
+            raise BadRequest("retry: jitter must be between 0 and 1, and factor between 1 and 100")
         return RetryPolicy(
             strategy=STRATEGIES.index(strategy),
             base_ms=duration_ms(self.base, "retry base"),
@@ -51,14 +53,14 @@ class Retry:
 
 
 class HasId(Protocol):
-    """A handle, or whatever else knows a task id."""
+    """Any object with a task id, such as a Handle."""
 
     @property
     def id(self) -> str: ...
 
 
 class OptionChanges(TypedDict, total=False):
-    """The keywords of `.options(...)`; `SubmitOptions` says what each means."""
+    """Keyword arguments of `.options(...)`. See `SubmitOptions`."""
 
     delay: Duration | None
     schedule_at: Timestamp | None
@@ -76,7 +78,7 @@ class OptionChanges(TypedDict, total=False):
 
 
 class TaskDefaults(TypedDict, total=False):
-    """The keywords of `@app.task(...)` that `.options(...)` may change for one call."""
+    """Keyword arguments of `@app.task(...)` that `.options(...)` can override."""
 
     queue: str
     priority: PriorityLike
@@ -89,13 +91,15 @@ class TaskDefaults(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class SubmitOptions:
-    """One task's options.
+    """The options of one task.
 
-    delay: counted from the broker's clock at arrival. schedule_at: a moment; one of the two.
-    expires: a duration from now, or a moment; not started by then, the task ends as expired.
-    unique_key: while a task with this key lives, or for unique_ttl since its submit, sending the key again
-        gives that task. dependencies: ids or handles of tasks that must complete first.
-    task_id: UUID text; sending an id again gives the task that exists.
+    delay, schedule_at: the earliest start, as a duration from arrival at the broker or as a timestamp.
+    Mutually exclusive.
+    expires: a duration from now or a timestamp. The task expires if it has not started by then.
+    unique_key: sending the key again returns the existing task while that is unfinished, or for `unique_ttl`
+    after its submission.
+    dependencies: ids or handles of tasks that must complete first.
+    task_id: a UUID string. Sending the same id again returns the existing task.
     """
 
     delay: Duration | None = None
@@ -113,25 +117,25 @@ class SubmitOptions:
     task_id: str | None = None
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
-        """A copy with these changed. Raises BadRequest for a name that is no option."""
+        """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
         unknown = changes.keys() - OPTION_NAMES
         if unknown:
             raise BadRequest(
-                f"{', '.join(sorted(unknown))}: no such option; there are {', '.join(sorted(OPTION_NAMES))}"
+                f"{', '.join(sorted(unknown))}: no such option; valid options: {', '.join(sorted(OPTION_NAMES))}"
             )
         changed = replace(self, **changes)
         if changes.get("unique_ttl") is not None and not changed.unique_key:
-            raise BadRequest("unique_ttl is given without a unique_key")
+            raise BadRequest("unique_ttl requires a unique_key")
         return changed
 
     def at(self, due_ms: int) -> SubmitOptions:
-        """The same for a run at this moment, from which `expires` counts."""
+        """Return a copy scheduled at `due_ms`, with `expires` counted from then."""
         return replace(self, schedule_at=from_epoch_ms(due_ms), expires=_expiry(self.expires, due_ms))
 
     def task(self, task_type: str, payload: bytes, *, new_id: str, clock: Clock) -> Task:
-        """The task as a client takes it. new_id: used unless the options carry an id. Raises BadRequest."""
+        """Build the client's Task, using `new_id` unless `task_id` is set. Raises BadRequest."""
         if isinstance(self.dependencies, str):
-            raise BadRequest("dependencies is a text; it is a list of task ids or handles")
+            raise BadRequest("dependencies must be a list of task ids or handles, not a string")
         return Task(
             task_type,
             payload,
@@ -155,8 +159,8 @@ OPTION_NAMES = frozenset(field.name for field in fields(SubmitOptions))
 
 
 def _expiry(expires: Duration | Timestamp | None, from_ms: int) -> Timestamp | None:
-    """A moment; a duration counts from there."""
-    # Every ISO 8601 date has hyphens and no duration has.
+    """Resolve `expires` to a timestamp, counting a duration from `from_ms`."""
+    # ISO 8601 dates contain hyphens; durations do not.
     if expires is None or isinstance(expires, datetime) or (isinstance(expires, str) and "-" in expires):
         return expires
     return from_epoch_ms(from_ms + duration_ms(expires, "expires"))

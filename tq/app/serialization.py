@@ -1,4 +1,4 @@
-"""Arguments and results as bytes: msgpack, checked where they are made and not where they are read."""
+"""msgpack serialization of task arguments and results. Values are validated when they are encoded."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tq.errors import BadRequest, PayloadTooLarge
 from tq.task import PAYLOAD_BYTES_MAX
 
 DEPTH_MAX = 64
-"""Nesting deeper than this is a cycle or a mistake; it bounds the search for what cannot be encoded."""
+"""Depth limit of the search for an unserializable value. Deeper nesting is reported as a likely cycle."""
 _PLAIN = (type(None), bool, float, str, bytes)
 
 
 def pack_arguments(args: tuple[object, ...], kwargs: dict[str, object], *, of: str) -> bytes:
-    """The payload for a call: msgpack of [args, kwargs]. Tuples arrive as lists.
+    """Encode a call to the task named `of` as msgpack `[args, kwargs]`. Tuples decode as lists.
 
-    Raises BadRequest naming the argument that cannot travel, PayloadTooLarge above 10 MiB.
+    Raises BadRequest naming an unserializable argument, or PayloadTooLarge above 10 MiB.
     """
     try:
         packed = cast("bytes", msgpack.packb((args, kwargs)))
@@ -27,13 +27,14 @@ def pack_arguments(args: tuple[object, ...], kwargs: dict[str, object], *, of: s
         raise BadRequest(f"{of}: {_first_problem(named) or error}") from error
     if len(packed) > PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge(
-            f"{of}: the arguments take {len(packed)} bytes, more than {PAYLOAD_BYTES_MAX}; send an address instead"
+            f"{of}: the arguments take {len(packed)} bytes, more than {PAYLOAD_BYTES_MAX}; "
+            "store the data elsewhere and send a reference"
         )
     return packed
 
 
 def unpack_arguments(payload: bytes) -> tuple[list[object], dict[str, object]]:
-    """The arguments of `pack_arguments`. Raises BadRequest when the payload is something else."""
+    """Decode the output of `pack_arguments`. Raises BadRequest for any other payload."""
     try:
         args, kwargs = cast("Any", _unpack(payload)) if payload else ((), {})
         if (
@@ -45,12 +46,12 @@ def unpack_arguments(payload: bytes) -> tuple[list[object], dict[str, object]]:
     except (ValueError, TypeError):
         pass
     raise BadRequest(
-        "the payload is not msgpack of [args, kwargs]; whoever submits this type as bytes needs a raw handler (app.handler)"
+        "the payload is not msgpack of [args, kwargs]; use a raw handler (app.handler) for other formats"
     )
 
 
 def pack_result(value: object) -> bytes:
-    """The bytes of a return value. Raises BadRequest saying what in it cannot travel, PayloadTooLarge above 10 MiB."""
+    """Encode a return value. Raises BadRequest if it is unserializable, or PayloadTooLarge above 10 MiB."""
     try:
         packed = cast("bytes", msgpack.packb(value))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -59,29 +60,30 @@ def pack_result(value: object) -> bytes:
 
 
 def checked_result(result: object) -> bytes:
-    """A raw handler's result as it is. Raises BadRequest when it is not bytes, PayloadTooLarge above 10 MiB."""
+    """Validate a raw result. Raises BadRequest unless it is bytes, or PayloadTooLarge above 10 MiB."""
     if not isinstance(result, bytes | bytearray | memoryview):
         raise BadRequest(f"the result is {type(result).__name__}; a raw handler returns bytes")
     if len(result) > PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge(
-            f"the result takes {len(result)} bytes, more than {PAYLOAD_BYTES_MAX}; store it elsewhere and return its address"
+            f"the result takes {len(result)} bytes, more than {PAYLOAD_BYTES_MAX}; "
+            "store it elsewhere and return a reference"
         )
     return bytes(result)
 
 
 def unpack_result(result: bytes) -> object:
-    """What `pack_result` packed. Raises BadRequest when these bytes are something else."""
+    """Decode the output of `pack_result`. Raises BadRequest for any other bytes."""
     try:
         return _unpack(result)
     except (ValueError, TypeError) as error:
-        raise BadRequest("the result is not msgpack; a raw handler made it: read it as bytes") from error
+        raise BadRequest("the result is not msgpack; pass is_raw=True for a raw handler's result") from error
 
 
 def _unpack(data: bytes) -> object:
     try:
         return cast("object", msgpack.unpackb(data, strict_map_key=False))
     except TypeError:
-        # A key that was a tuple has come as a list, and a list is no key.
+        # A tuple key was decoded as a list, which is unhashable.
         return cast("object", msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=_with_tuple_keys))
 
 
@@ -107,7 +109,7 @@ def _problems(path: str, value: object, depth_left: int) -> Iterator[str]:
         yield f"{path} is nested more than {DEPTH_MAX} deep or contains itself"
     elif isinstance(value, int):
         if not -(2**63) <= value < 2**64:
-            yield f"{path} is an integer of more than 64 bits; send it as text"
+            yield f"{path} is an integer of more than 64 bits; send it as a string"
     elif isinstance(value, list | tuple):
         for position, item in enumerate(value):
             yield from _problems(f"{path}[{position}]", item, depth_left - 1)
@@ -117,6 +119,6 @@ def _problems(path: str, value: object, depth_left: int) -> Iterator[str]:
             yield from _problems(f"{path}[{key!r}]", item, depth_left - 1)
     else:
         yield (
-            f"{path} is {type(value).__name__}, which cannot travel; "
+            f"cannot serialize {path} ({type(value).__name__}); "
             "use None, bool, int, float, str, bytes, list, tuple or dict"
         )

@@ -1,21 +1,19 @@
-"""What `@app.task` makes of a function: called, it runs here; sent, it becomes a task."""
+"""The object that `@app.task` returns: call it to run the function locally, or send it as a task."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Generic, ParamSpec, TypeVar, Unpack, cast
+from typing import Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
 from tq.app.definition import Definition
 from tq.app.handle import Handle
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.serialization import pack_arguments
 from tq.client.task import Task
+from tq.clock import Clock
 from tq.errors import BadRequest
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 P = ParamSpec("P")
 C = TypeVar("C")
@@ -23,7 +21,7 @@ R = TypeVar("R")
 
 
 class Prepared(Generic[R]):
-    """A call that is ready to go: arguments checked and encoded, id made. `App.submit_many` sends many at once."""
+    """A validated, serialized call with its task id, ready for `App.submit_many`."""
 
     __slots__ = ("is_raw", "task")
 
@@ -32,42 +30,55 @@ class Prepared(Generic[R]):
         self.is_raw = is_raw
 
 
-class Sender(Generic[P, R]):
-    """A function's sending side, with options; `.options` gives another one. Immutable."""
+class Submitter(Protocol):
+    """The part of an App that a sender uses."""
 
-    def __init__(self, app: App, definition: Definition, options: SubmitOptions) -> None:
+    clock: Clock
+
+    def new_id(self) -> str: ...
+
+    def submit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]: ...
+
+    async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]: ...
+
+
+class Sender(Generic[P, R]):
+    """Sends calls of one function with fixed options. Immutable."""
+
+    def __init__(self, app: Submitter, definition: Definition, options: SubmitOptions) -> None:
         self._app = app
         self._definition = definition
         self._options = options
         self._signature = inspect.signature(definition.function)
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
-        """The same with these options changed; `SubmitOptions` says what each means."""
+        """Return a sender with these options overridden. See `SubmitOptions`."""
         return Sender(self._app, self._definition, self._options.merged(changes))
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Submit the call; returns once the broker has it safe.
+        """Submit the call and return once the broker has stored it.
 
-        Raises BadRequest for arguments that do not fit the signature or cannot travel, PayloadTooLarge, QueueFull,
-        BrokerUnavailable (it did not happen), OutcomeUnknown (it may have: send again with the same task_id).
+        Raises BadRequest if the arguments do not match the signature or cannot be serialized,
+        PayloadTooLarge, QueueFull, BrokerUnavailable (not submitted) or OutcomeUnknown (possibly submitted;
+        resend with the same `task_id`).
         """
         return self._app.submit_many([self._prepare(args, kwargs)])[0]
 
     delay = send
-    """For those who come from Celery."""
+    """Celery's name for `send`."""
 
     async def asend(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
         return (await self._app.asubmit_many([self._prepare(args, kwargs)]))[0]
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
-        """Check and encode a call without sending it; for `App.submit_many`. Raises BadRequest, PayloadTooLarge."""
+        """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
         return self._prepare(args, kwargs)
 
     def send_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
-        """Submit one task per tuple of positional arguments, all or none, in one round trip.
+        """Submit one task per tuple of positional arguments, as one batch.
 
-        For keyword arguments, or different functions at once: `app.submit_many([f.prepare(...), ...])`.
+        For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """
         return self._app.submit_many([self._prepare(args, {}) for args in calls])
 
@@ -87,15 +98,18 @@ class Sender(Generic[P, R]):
 
 
 class TaskFunction(Sender[P, R], Generic[P, C, R]):
-    """A function that is a task. P: its parameters. C: what calling it gives. R: what its task results in; for an
-    `async def`, C is the coroutine and R what it returns."""
+    """A function registered as a task.
 
-    def __init__(self, app: App, definition: Definition) -> None:
+    P is its parameters, C the type of a direct call and R the task's result type. For an `async def`, C is
+    the coroutine and R the value it returns.
+    """
+
+    def __init__(self, app: Submitter, definition: Definition) -> None:
         super().__init__(app, definition, definition.options)
         functools.update_wrapper(cast("Callable[..., object]", self), definition.function)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
-        """Run it here and now, without any broker."""
+        """Call the function in this process, without the broker."""
         return cast("C", self._definition.function(*args, **kwargs))
 
     @property
@@ -105,7 +119,6 @@ class TaskFunction(Sender[P, R], Generic[P, C, R]):
 
     @property
     def definition(self) -> Definition:
-        """How a worker runs it."""
         return self._definition
 
     def __repr__(self) -> str:

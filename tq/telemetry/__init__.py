@@ -1,1 +1,1 @@
-"""The telemetry package."""
+"""Logging, tracing and the metrics endpoint, shared by brokers and workers."""

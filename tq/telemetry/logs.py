@@ -1,19 +1,13 @@
-"""Logs: one event, one sentence, some fields, on one line.
+"""Structured logging, with one event per line, and rate limiting of repeated events.
 
     log = get_logger("broker")
     log.info("ready", "broker is ready", addresses={"tcp": "127.0.0.1:6379"})
 
-Rules of the file:
-- A call below the configured level costs one comparison; nothing is formatted.
-- A field named in WITHHELD never reaches the output, at any depth: payloads and secrets do not belong in logs.
-- Logging never raises and never stops the process: a line that cannot be written is counted and given up.
-- Loggers may be made before `configure` is called, at import too; they follow it. Until then warnings and
-  errors go to stderr as text, which suits programs that only use the client.
-
-Bounds what one event may write to the log: ten thousand failures a second are one problem, not as many lines.
-
-The first lines of an event in a second are written. The rest is counted, and told in one line at the end of the second,
-with the kinds it was about. Nothing is lost without being counted.
+- A call below the configured level costs one comparison.
+- Fields named in WITHHELD are redacted at any depth, to keep payloads and secrets out of logs.
+- Logging never raises. A line that cannot be written is counted and dropped.
+- Loggers can be created before `configure`. Until then, warnings and errors go to stderr as text, which suits
+  programs that only use the client.
 """
 
 from __future__ import annotations
@@ -35,18 +29,18 @@ if TYPE_CHECKING:
     import structlog
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
-"""The words that `configure` takes, and their weight."""
+"""The level names that `configure` accepts, with their `logging` numbers."""
 FORMATS = ("text", "json")
 
 WITHHELD = frozenset(
     {"payload", "payload_json", "result", "token", "api_key", "password", "secret", "authorization"}
 )
 DEPTH_MAX = 4
-"""Fields nested deeper are shown by their repr: a log line is not a data structure."""
+"""Values nested deeper are logged as their repr."""
 ITEMS_MAX = 100
-"""A longer list or map in a field is cut, and says so."""
+"""Longer lists and maps are truncated with a marker."""
 TEXT_CHARS_MAX = 16 * 1024
-"""A longer text in a field is cut, and says so."""
+"""Longer strings are truncated with a marker."""
 
 _LEADING = ("timestamp", "level", "message", "event", "component")
 
@@ -54,7 +48,7 @@ Level = Literal["debug", "info", "warning", "error", "critical"]
 
 
 class Logger:
-    """Speaks for one component. Cheap to make, safe to share between threads."""
+    """The logger of one component. Cheap to create and thread-safe."""
 
     __slots__ = ("_component", "_fields")
 
@@ -63,64 +57,63 @@ class Logger:
         self._fields = fields
 
     def bind(self, **fields: object) -> Logger:
-        """The same logger with fields that go with every line, such as task_id."""
+        """Return a logger that adds these fields to every line."""
         return Logger(self._component, {**self._fields, **fields})
 
     def is_enabled(self, level: Level) -> bool:
-        """Would a line of this level be written? For callers whose fields are dear to work out."""
-        return LEVELS[level] >= _outlet.level
+        """Whether this level is logged. Use it to skip computing expensive fields."""
+        return LEVELS[level] >= _output.level
 
     def debug(self, event: str, message: str = "", /, **fields: object) -> None:
-        if _outlet.level <= 10:
+        if _output.level <= 10:
             self._write("debug", event, message, fields)
 
     def info(self, event: str, message: str = "", /, **fields: object) -> None:
-        if _outlet.level <= 20:
+        if _output.level <= 20:
             self._write("info", event, message, fields)
 
     def warning(self, event: str, message: str = "", /, **fields: object) -> None:
-        if _outlet.level <= 30:
+        if _output.level <= 30:
             self._write("warning", event, message, fields)
 
     def error(self, event: str, message: str = "", /, **fields: object) -> None:
         """exc_info=True, or an exception, adds the traceback as the field `exception`."""
-        if _outlet.level <= 40:
+        if _output.level <= 40:
             self._write("error", event, message, fields)
 
     def critical(self, event: str, message: str = "", /, **fields: object) -> None:
-        if _outlet.level <= 50:
+        if _output.level <= 50:
             self._write("critical", event, message, fields)
 
     def _write(self, level: str, event: str, message: str, fields: Mapping[str, object]) -> None:
         line = {**self._fields, **fields}
         line.update(level=level, message=message or event, component=self._component)
         line.pop("event", None)
-        _outlet.write(event, line)
+        _output.write(event, line)
 
 
 def get_logger(component: str) -> Logger:
-    """The logger of a part of the system; its name becomes the field `component`."""
+    """Return a logger whose lines have this `component` field."""
     return Logger(component, {})
 
 
 def configure(level: str, format: str, stream: TextIO | None = None, *, clock: Clock | None = None) -> None:
-    """Say once per process what is written and how; a later call replaces an earlier one.
+    """Configure logging for the process, replacing any earlier configuration.
 
-    level: a key of LEVELS; format: one of FORMATS. stream: stdout unless given.
-    Lines of the standard library's `logging` from `warning` up (asyncio's complaints, other libraries) and
-    Python's own warnings come out in the same shape, with the logger's name as component.
-    Raises ValueError for a word it does not know.
+    `stream` defaults to stdout. Python warnings, and `logging` records at WARNING and above, are written in
+    the same format with the logger's name as the component. Raises ValueError for a level not in LEVELS or a
+    format not in FORMATS.
     """
     if level not in LEVELS:
         raise ValueError(f"log level {level!r} is not one of {', '.join(LEVELS)}")
     if format not in FORMATS:
         raise ValueError(f"log format {format!r} is not one of {', '.join(FORMATS)}")
-    _outlet.open(LEVELS[level], format, stream or sys.stdout, clock or SystemClock())
+    _output.open(LEVELS[level], format, stream or sys.stdout, clock or SystemClock())
     _take_over_standard_logging(LEVELS[level])
 
 
 class _Sink:
-    """A stream that may go away. structlog calls `msg` with a finished line."""
+    """Writes structlog's rendered lines to a stream that may fail or close."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream: TextIO | None = stream
@@ -132,41 +125,41 @@ class _Sink:
             self.lines_lost += 1
             return
         try:
-            # Lone surrogates and characters outside a small encoding must not cost the line.
+            # Escape characters that the stream cannot encode.
             text = line.encode(self._encoding, "backslashreplace").decode(self._encoding)
-            # One write for one line, so that lines of several threads do not mix.
+            # A single write keeps lines from different threads apart.
             self._stream.write(text + "\n")
             self._stream.flush()
         except (BrokenPipeError, ValueError):
-            # The reader is gone or the file is closed, for good. ValueError is what a closed file raises.
+            # Permanent failure: the reader exited, or the file is closed (ValueError).
             self.lines_lost += 1
-            self._let_go()
+            self._detach()
         except OSError:
-            # A full disk or a pipe that is full for the moment: this line is lost, the next may pass.
+            # Possibly temporary, such as a full disk or pipe.
             self.lines_lost += 1
 
-    def _let_go(self) -> None:
+    def _detach(self) -> None:
         stream, self._stream = self._stream, None
         try:
-            # Python flushes stdout once more at exit and would end with status 120 on a broken pipe.
+            # Python flushes stdout at exit, and a broken pipe would change the exit code to 120.
             descriptor = stream.fileno() if stream else -1
             null = os.open(os.devnull, os.O_WRONLY)
             os.dup2(null, descriptor)
             os.close(null)
         except (OSError, ValueError):
-            # Not a real file, or closed already: then nothing is left to flush.
+            # Not a real file, or already closed, so there is nothing to flush.
             return
 
 
-class _Outlet:
-    """Where lines go: the one thing in tq that a process sets once and every module sees."""
+class _LogOutput:
+    """The process-wide log level and destination."""
 
     def __init__(self) -> None:
         self.level = LEVELS["warning"]
         self._logger: structlog.BoundLoggerBase | None = None
 
     def open(self, level: int, format: str, stream: TextIO, clock: Clock) -> None:
-        # structlog brings Rich along, 100 ms; importing it here spares every start of a command line that.
+        # Deferred: structlog imports Rich, which would add 100 ms to every CLI start.
         import structlog
 
         def stamp(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
@@ -178,7 +171,7 @@ class _Outlet:
             processors=[
                 stamp,
                 structlog.processors.ExceptionRenderer(),
-                _tidy,
+                _normalize,
                 _as_json if format == "json" else _as_text,
             ],
             wrapper_class=structlog.BoundLoggerBase,
@@ -193,15 +186,15 @@ class _Outlet:
         self._logger._proxy_to_logger("msg", event, **line)
 
 
-_outlet = _Outlet()
+_output = _LogOutput()
 
 
 def _iso_ms(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _tidy(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Plain JSON values only, nothing withheld, the leading fields first."""
+def _normalize(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    """Convert values to JSON types, redact fields and put the standard fields first."""
     rest = {key: value for key, value in line.items() if key not in _LEADING}
     return {key: _plain(line[key], key, DEPTH_MAX) for key in _LEADING} | _plain_map(rest, DEPTH_MAX)
 
@@ -218,19 +211,23 @@ def _plain(value: object, key: str, depth: int) -> object:
     if value is None or isinstance(value, bool | int):
         return value
     if isinstance(value, str):
-        return _cut(value)
+        return _truncate(value)
     if isinstance(value, float):
-        # JSON has no word for these, and half of the readers of logs choke on them.
+        # JSON has no NaN or infinity, and many log parsers reject them.
         return value if math.isfinite(value) else str(value)
     if isinstance(value, bytes):
-        return ids.to_text(value) if len(value) == ids.ID_BYTES and key.endswith("_id") else _cut(value.hex())
+        return (
+            ids.to_text(value)
+            if len(value) == ids.ID_BYTES and key.endswith("_id")
+            else _truncate(value.hex())
+        )
     if isinstance(value, BaseException):
-        return _cut(f"{type(value).__name__}: {value}")
+        return _truncate(f"{type(value).__name__}: {value}")
     if isinstance(value, Mapping) and depth > 0:
         return _plain_map(value, depth)
     if isinstance(value, list | tuple | set | frozenset) and depth > 0:
         return _plain_list(list(value), key, depth)
-    return _cut(_repr(value))
+    return _truncate(_repr(value))
 
 
 def _plain_list(values: list[object], key: str, depth: int) -> list[object]:
@@ -242,11 +239,11 @@ def _plain_list(values: list[object], key: str, depth: int) -> list[object]:
 def _repr(value: object) -> str:
     try:
         return repr(value)
-    except Exception:  # noqa: BLE001  somebody else's __repr__ may raise anything; a log line must not
+    except Exception:  # noqa: BLE001  logging must survive any __repr__
         return f"<{type(value).__name__} whose repr fails>"
 
 
-def _cut(text: str) -> str:
+def _truncate(text: str) -> str:
     return (
         text
         if len(text) <= TEXT_CHARS_MAX
@@ -259,18 +256,18 @@ def _as_json(_logger: object, _method: str, line: MutableMapping[str, Any]) -> s
 
 
 def _as_text(_logger: object, _method: str, line: MutableMapping[str, Any]) -> str:
-    """`12:00:00.123Z INFO    broker: broker is ready [ready] addresses={...}`, for people."""
+    """Render as `12:00:00.123Z INFO    broker: broker is ready [ready] addresses={...}`."""
     timestamp, level, message, event, component = (str(line[key]) for key in _LEADING)
     fields = "".join(
-        f" {key}={_word(value)}" for key, value in line.items() if key not in (*_LEADING, "exception")
+        f" {key}={_text_value(value)}" for key, value in line.items() if key not in (*_LEADING, "exception")
     )
-    # A line break in a message could forge a line of its own.
+    # Escape line breaks so that a message cannot forge a log line.
     message = message.replace("\r", "\\r").replace("\n", "\\n")
     text = f"{timestamp} {level.upper():<8} {component}: {message} [{event}]{fields}"
     return f"{text}\n{line['exception']}" if line.get("exception") else text
 
 
-def _word(value: object) -> str:
+def _text_value(value: object) -> str:
     return (
         value
         if isinstance(value, str) and value and value.isprintable() and " " not in value
@@ -279,11 +276,11 @@ def _word(value: object) -> str:
 
 
 class _FromStandardLogging(logging.Handler):
-    """Lines of the standard library's logging, in our shape."""
+    """Writes standard `logging` records in tq's format."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if isinstance(record.args, tuple):
-            # grpcio logs a header that is no text, as it came: it may be a key.
+            # grpcio logs undecodable headers verbatim, and one may be an API key.
             record.args = tuple(map(_withheld, record.args))
         try:
             message = record.getMessage()
@@ -296,7 +293,7 @@ class _FromStandardLogging(logging.Handler):
 
 
 def _withheld(value: object) -> object:
-    """Bytes that a library would show: nobody knows what they are."""
+    """Redact bytes, whose content may be secret."""
     return f"<{len(value)} bytes>" if isinstance(value, bytes | bytearray) else value
 
 
@@ -304,32 +301,35 @@ def _take_over_standard_logging(level: int) -> None:
     root = logging.getLogger()
     for handler in [each for each in root.handlers if isinstance(each, _FromStandardLogging)]:
         root.removeHandler(handler)
-    # Below warning, libraries tell their own story, not ours.
+    # Library records below WARNING are noise for operators.
     root.addHandler(_FromStandardLogging(max(level, logging.WARNING)))
     logging.captureWarnings(True)
 
 
 LINES_MAX = 10
-"""Lines of one event in one window; more of the same teach nobody anything."""
+"""Lines logged per event and window."""
 WINDOW_MS = 1_000
 KINDS_MAX = 20
-"""Kinds told by name in the line for the rest; further ones share `other`."""
+"""Kinds named in a summary line. The rest are counted as `other`."""
 
 ThrottledLevel = Literal["warning", "error"]
 
 
 class LogThrottle:
-    """Keeps the count of one part's lines. Not safe between threads. `turn` is to be called now and then."""
+    """Limits each event to LINES_MAX lines per window and logs a count of the rest.
+
+    Not thread-safe. The owner must call `tick` periodically.
+    """
 
     def __init__(self, log: Logger, now_ms: int) -> None:
-        """now_ms: monotonic, as for `turn`."""
+        """`now_ms` is monotonic time."""
         self._log = log
         self._since_ms = now_ms
         self._written: Counter[str] = Counter()
         self._withheld: dict[tuple[ThrottledLevel, str], Counter[str]] = {}
 
     def allows(self, level: ThrottledLevel, event: str, kind: str) -> bool:
-        """Whether the line may be written; if not, it has been counted. kind: a task type, or the like."""
+        """Whether to log this line. If not, it is counted under `kind`, such as its task type."""
         if self._written[event] < LINES_MAX:
             self._written[event] += 1
             return True
@@ -338,7 +338,7 @@ class LogThrottle:
         return False
 
     def tick(self, now_ms: int) -> None:
-        """Begin a new window once the last one is over, and tell what it withheld."""
+        """If the window has ended, log what it suppressed and start a new one."""
         if now_ms - self._since_ms < WINDOW_MS:
             return
         window_ms, self._since_ms = now_ms - self._since_ms, now_ms

@@ -1,7 +1,7 @@
-"""Metrics as Prometheus reads them, and a door for `GET /metrics` and nothing else; for brokers and workers.
+"""Prometheus rendering, and a minimal HTTP server for `GET /metrics` on brokers and workers.
 
-The door is a few lines on the caller's event loop, for those who run no HTTP server: keep-alive, both text formats,
-and a bound on everything a stranger may do (connections, size of a request, time).
+The server runs on the caller's event loop. It supports keep-alive and both text formats, and limits
+connections, request size and request time.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 OPEN_METRICS_TYPE = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 REQUEST_BYTES_MAX = 8 * 1024
 REQUEST_WAIT_S = 5.0
-"""A request that has begun is complete by then."""
+"""Timeout for a request, from its first byte."""
 IDLE_WAIT_S = 130.0
-"""Between two requests of one connection: twice the longest scrape interval that is usual."""
+"""Idle timeout between requests: twice the longest common scrape interval."""
 CONNECTIONS_MAX = 32
-"""Scrapers come by ones and twos. One more takes the place of whoever has been silent for longest."""
+"""At this limit, a new connection evicts the one that has been idle longest."""
 
 
 class MetricsPage(NamedTuple):
@@ -34,47 +34,48 @@ class MetricsPage(NamedTuple):
 
 
 class ScrapeRejection(NamedTuple):
-    """Why somebody gets no page. status: 401, 403 or 503."""
+    """The HTTP status and message of a rejected request."""
 
     status: HTTPStatus
     text: str
 
 
 ScrapeAuthorizer: TypeAlias = Callable[[str, str], Awaitable[ScrapeRejection | None]]
-"""(value of the header `Authorization`, the caller's host) -> a refusal, or None for whoever may scrape."""
+"""Takes the Authorization header and the client's host. Returns None to allow the scrape."""
 
 
 def render(registry: CollectorRegistry) -> bytes:
-    """Everything the registry holds, in the plain text format, `CONTENT_TYPE`."""
+    """Render the registry in the Prometheus text format."""
     return generate_latest(registry)
 
 
 def page_for(registry: CollectorRegistry, accept: str) -> MetricsPage:
-    """The same in the format that the header `Accept` prefers: OpenMetrics, or the plain text format."""
+    """Render the registry as OpenMetrics if the Accept header lists it, otherwise in the text format."""
     if "application/openmetrics-text" in accept:
         body: bytes = generate_open_metrics(registry)  # type: ignore[no-untyped-call]
         return MetricsPage(OPEN_METRICS_TYPE, body)
     return MetricsPage(CONTENT_TYPE, render(registry))
 
 
-_GONE = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
+_CONNECTION_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
 
 
 class MetricsServer:
-    """Listens on a port of its own. `open`, then `close`."""
+    """Serves `/metrics` on a dedicated port."""
 
     def __init__(self, registry: CollectorRegistry, gate: ScrapeAuthorizer | None = None) -> None:
-        """gate: None = everybody may scrape."""
+        """Without an authorizer, every client may scrape."""
         self._registry = registry
-        self._gate = gate
+        self._authorizer = gate
         self._server: asyncio.Server | None = None
         self._writers: dict[asyncio.StreamWriter, None] = {}
 
     async def open(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> tuple[str, int]:
-        """Listen; returns the address, with the system's choice for port 0. Raises OSError."""
+        """Listen and return the bound address. Port 0 picks a free port. Raises OSError."""
         self._server = await asyncio.start_server(
             self._serve,
-            *(host, port),
+            host,
+            port,
             limit=REQUEST_BYTES_MAX,
             ssl=tls,
             ssl_handshake_timeout=None if tls is None else REQUEST_WAIT_S,
@@ -84,12 +85,12 @@ class MetricsServer:
 
     @property
     def port(self) -> int:
-        """Where it listens. It must be open."""
+        """The bound port. Valid after `open`."""
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
     def close(self) -> None:
-        """Stop listening and hang up on everybody."""
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
         for writer in tuple(self._writers):
@@ -100,17 +101,17 @@ class MetricsServer:
             self._writers.pop(longest := next(iter(self._writers)))
             longest.transport.abort()
         self._writers[writer] = None
-        # Ended with its loop, it has nothing left to do: over TLS a peer may take its time to hang up. asyncio takes a handler
-        # that was cancelled for a defect.
-        with suppress(*_GONE, asyncio.CancelledError):
-            while await self._exchange(reader, writer):
-                # To the end of the line: it has spoken last.
+        # A TLS peer may still be closing when the loop shuts down, and asyncio would log the cancelled
+        # handler as an error.
+        with suppress(*_CONNECTION_ERRORS, asyncio.CancelledError):
+            while await self._serve_request(reader, writer):
+                # Mark it as the most recently used.
                 self._writers[writer] = self._writers.pop(writer, None)
         self._writers.pop(writer, None)
         writer.close()
 
-    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """One request and its answer; whether another may follow."""
+    async def _serve_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+        """Serve one request and return whether to keep the connection open."""
         async with asyncio.timeout(IDLE_WAIT_S):
             first = await reader.readexactly(1)
         async with asyncio.timeout(REQUEST_WAIT_S):
@@ -118,7 +119,7 @@ class MetricsServer:
             line, _, rest = head.decode("latin-1").partition("\r\n")
             headers = _headers_of(rest)
             method, _, target = line.partition(" ")
-            # A body is not read, so what follows it would not be a request.
+            # Request bodies are never read, so the connection cannot be reused after one.
             is_last = (
                 headers.get("connection", "").lower() == "close"
                 or not line.endswith(" HTTP/1.1")
@@ -126,45 +127,49 @@ class MetricsServer:
                 or bool(headers.keys() & {"content-length", "transfer-encoding"})
             )
             path = target.partition(" ")[0].partition("?")[0]
-            refusal = _lost(method, path) or await self._refusal(headers, writer)
-            if refusal is not None:
-                # What HEAD asks for has no body, refused or not.
+            rejection = _check_route(method, path) or await self._authorize(headers, writer)
+            if rejection is not None:
+                # A HEAD response has no body, even for errors.
                 has_body = method != "HEAD"
-                answer = _answer(refusal.status, _told(refusal.text), is_last=is_last, has_body=has_body)
+                response = _response(
+                    rejection.status, _text_page(rejection.text), is_last=is_last, has_body=has_body
+                )
             else:
                 page = page_for(self._registry, headers.get("accept", ""))
-                answer = _answer(HTTPStatus.OK, page, is_last=is_last, has_body=method == "GET")
-            writer.write(answer)
+                response = _response(HTTPStatus.OK, page, is_last=is_last, has_body=method == "GET")
+            writer.write(response)
             await writer.drain()
         return not is_last
 
-    async def _refusal(self, headers: dict[str, str], writer: asyncio.StreamWriter) -> ScrapeRejection | None:
-        if self._gate is None:
+    async def _authorize(
+        self, headers: dict[str, str], writer: asyncio.StreamWriter
+    ) -> ScrapeRejection | None:
+        if self._authorizer is None:
             return None
         address = writer.get_extra_info("peername")
-        return await self._gate(headers.get("authorization", ""), str(address[0]) if address else "")
+        return await self._authorizer(headers.get("authorization", ""), str(address[0]) if address else "")
 
 
-def _lost(method: str, path: str) -> ScrapeRejection | None:
-    """The refusal of a request for anything but the metrics."""
+def _check_route(method: str, path: str) -> ScrapeRejection | None:
+    """Reject anything other than GET or HEAD /metrics."""
     if method not in ("GET", "HEAD"):
-        return ScrapeRejection(HTTPStatus.METHOD_NOT_ALLOWED, "GET /metrics is all there is")
+        return ScrapeRejection(HTTPStatus.METHOD_NOT_ALLOWED, "only GET /metrics is supported")
     if path != "/metrics":
-        return ScrapeRejection(HTTPStatus.NOT_FOUND, "GET /metrics is all there is")
+        return ScrapeRejection(HTTPStatus.NOT_FOUND, "only GET /metrics is supported")
     return None
 
 
 def _headers_of(lines: str) -> dict[str, str]:
-    """Names in lower case; what is not a header is passed over."""
+    """Parse headers with lowercased names, skipping malformed lines."""
     parts = (line.partition(":") for line in lines.splitlines())
     return {name.strip().lower(): value.strip() for name, colon, value in parts if colon}
 
 
-def _told(text: str) -> MetricsPage:
+def _text_page(text: str) -> MetricsPage:
     return MetricsPage("text/plain; charset=utf-8", f"{text}\n".encode())
 
 
-def _answer(status: HTTPStatus, page: MetricsPage, *, is_last: bool, has_body: bool = True) -> bytes:
+def _response(status: HTTPStatus, page: MetricsPage, *, is_last: bool, has_body: bool = True) -> bytes:
     challenge = "WWW-Authenticate: Bearer\r\n" if status is HTTPStatus.UNAUTHORIZED else ""
     head = (
         f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {page.content_type}\r\n{challenge}"

@@ -1,7 +1,7 @@
-"""W3C trace context as a task carries it: two entries of its metadata, checked before they are believed.
+"""Parses and validates the W3C trace context stored in task metadata, without OpenTelemetry.
 
-Pure, and without OpenTelemetry: doors put the headers of a request into the metadata of what it submits, workers show
-them to handlers. What makes spans of them is `tq.telemetry.tracing`. See https://www.w3.org/TR/trace-context/.
+The APIs copy request headers into the metadata, workers expose them to handlers, and `tracing` creates the
+spans. See https://www.w3.org/TR/trace-context/.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 TRACEPARENT, TRACESTATE = "traceparent", "tracestate"
-"""Names of the headers, and of the entries of the metadata."""
+"""The header names, also used as metadata keys."""
 TRACESTATE_CHARS_MAX = 512
 TRACESTATE_MEMBERS_MAX = 32
-"""A longer one may be dropped, says the standard, and is."""
+"""A longer tracestate is dropped, as the standard allows."""
 
 _VERSION_00 = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
-# A later version may say more behind these fields, and is read as far as we know it.
+# Later versions may append fields, which are ignored.
 _LATER = re.compile(r"(?!00|ff)[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?", re.DOTALL)
 _MEMBER = re.compile(
     r"(?:[a-z][a-z0-9_\-*/]{0,255}|[a-z0-9][a-z0-9_\-*/]{0,240}@[a-z][a-z0-9_\-*/]{0,13})"
@@ -26,7 +26,7 @@ _MEMBER = re.compile(
 
 
 class TraceParent(NamedTuple):
-    """The span that asked for the work. trace_id: 32 hex digits; span_id: 16; flags: bit 0 = it is recorded."""
+    """The parent span. `trace_id` has 32 hex digits and `span_id` 16. Bit 0 of `flags` means sampled."""
 
     trace_id: str
     span_id: str
@@ -38,7 +38,7 @@ class TraceParent(NamedTuple):
 
 
 def parse_traceparent(text: str) -> TraceParent | None:
-    """What the header says; None for what the standard tells to ignore, and so never an error."""
+    """Parse the header, or return None if it is invalid."""
     found = _VERSION_00.fullmatch(text) or _LATER.fullmatch(text)
     if found is None:
         return None
@@ -53,7 +53,7 @@ def format_traceparent(parent: TraceParent) -> str:
 
 
 def checked_tracestate(text: str) -> str:
-    """The header as it may be passed on, without spaces around its members; empty for one that is no good."""
+    """Return the header without whitespace around its members, or "" if it is invalid."""
     members = [member.strip(" \t") for member in text.split(",")]
     members = [member for member in members if member]
     whole = ",".join(members)
@@ -68,7 +68,7 @@ def checked_tracestate(text: str) -> str:
 
 
 def trace_metadata(traceparent: str | None, tracestate: str | None = None) -> dict[str, str]:
-    """The entries of metadata that two headers make; none when the first is missing or no good."""
+    """Convert the headers to metadata entries. Empty if `traceparent` is missing or invalid."""
     parent = parse_traceparent(traceparent) if traceparent else None
     if parent is None:
         return {}
@@ -78,7 +78,7 @@ def trace_metadata(traceparent: str | None, tracestate: str | None = None) -> di
 
 
 def trace_of(metadata: Mapping[str, str]) -> dict[str, str]:
-    """The two entries of a task's metadata, checked: what may be handed on to others."""
+    """Return the validated trace entries of a task's metadata."""
     if TRACEPARENT not in metadata:
         return {}
     return trace_metadata(metadata[TRACEPARENT], metadata.get(TRACESTATE))

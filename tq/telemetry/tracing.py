@@ -1,13 +1,10 @@
-"""OpenTelemetry spans around submitting and running tasks, for programs that use OpenTelemetry.
+"""OpenTelemetry spans for submitting and running tasks.
 
-Rules of the file:
-- A program uses OpenTelemetry when it has imported it. Whoever does not pays one look-up in `sys.modules`: nothing is
-  imported for them, and nothing need be installed. Other libraries import it too: where nobody has set up who records,
-  and no trace is under way, there is nothing to do, and it is not done; and as that is asked for every task, the
-  question costs next to nothing, too (`is_tracing`).
-- The trace travels in the task's metadata (`tq.telemetry.trace_context`). With the API alone nothing is recorded, and the caller's
-  context is passed on all the same.
-- Spans hold names, ids and outcomes. Payloads, results and texts of errors are not for everybody who may read traces.
+- OpenTelemetry is optional. Unless the application has imported it, the cost is one `sys.modules` lookup.
+- Other libraries import it too, so spans are also skipped when there is no tracer provider and no active
+  trace. `is_tracing` runs for every task and must stay cheap.
+- The trace context is stored in task metadata (see `trace_context`). It propagates even without an SDK.
+- Spans contain names, ids and outcomes, but no payloads, results or error messages.
 """
 
 from __future__ import annotations
@@ -37,20 +34,20 @@ OutcomeRecorder: TypeAlias = Callable[[int], None]
 
 
 def is_tracing() -> bool:
-    """Whether spans are recorded, or a trace is under way that has to be passed on."""
+    """Whether spans are being recorded, or there is an active trace to propagate."""
     trace = sys.modules.get(_LIBRARY)
     if trace is None:
         return False
-    # Who records is a variable of the library's; its public answer looks into the environment first, each time, which
-    # costs more than all else here. Where a release has no such variable, the library itself is asked.
+    # The public get_tracer_provider() reads the environment on each call, which would dominate the cost.
+    # Check the private variable first, and fall back to the public call if a release lacks it.
     if (getattr(trace, "_TRACER_PROVIDER", trace) is not None or _is_provider_named()) and _is_recorded():
         return True
-    return bool(sys.modules[_CONTEXTS].get_current()) and _is_under_way()
+    return bool(sys.modules[_CONTEXTS].get_current()) and _has_active_span()
 
 
 @cache
 def _is_provider_named() -> bool:
-    """Whether the environment says who records. Read once: a program is started with it."""
+    """Whether the environment names a tracer provider. Read once."""
     return _PROVIDER_VARIABLE in os.environ
 
 
@@ -60,32 +57,32 @@ def _is_recorded() -> bool:
     return not isinstance(get_tracer_provider(), ProxyTracerProvider)
 
 
-def _is_under_way() -> bool:
+def _has_active_span() -> bool:
     from opentelemetry.trace import get_current_span
 
     return get_current_span().get_span_context().is_valid
 
 
 def submit_span(tasks: tuple[TaskSpec, ...]) -> AbstractContextManager[tuple[TaskSpec, ...]]:
-    """A producer span around a submit; gives the tasks with the trace in their metadata.
+    """Open a producer span and yield the tasks with its context in their metadata.
 
-    A task that carries a trace of its own keeps it.
+    A task that already has a trace context keeps it.
     """
-    return _submitting(tasks) if tasks and is_tracing() else nullcontext(tasks)
+    return _submit_span(tasks) if tasks and is_tracing() else nullcontext(tasks)
 
 
 def run_span(delivery: Delivery) -> AbstractContextManager[OutcomeRecorder]:
-    """A consumer span around one attempt, child of the one that submitted the task; to be told how it ended.
+    """Make a consumer span, a child of the submit span, current for one attempt.
 
-    It is the current span inside, so what the handler does hangs on it.
+    Yields a function that records the outcome.
     """
     if _LIBRARY in sys.modules and (is_tracing() or trace_of(delivery.metadata)):
-        return _running(delivery)
-    return _UNHEARD
+        return _run_span(delivery)
+    return _NO_SPAN
 
 
 @contextmanager
-def _submitting(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
+def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
     from opentelemetry.trace import SpanKind, get_tracer
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -100,7 +97,7 @@ def _submitting(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
     if len(tasks) == 1:
         attributes["messaging.message.id"] = ids.to_text(first.task_id)
     else:
-        # Queue and type are the first task's: a batch has no others of its own.
+        # A batch reports the queue and type of its first task.
         attributes["messaging.batch.message_count"] = len(tasks)
     tracer = get_tracer(SYSTEM, VERSION)
     with tracer.start_as_current_span(SUBMIT_SPAN, kind=SpanKind.PRODUCER, attributes=attributes):
@@ -112,9 +109,9 @@ def _submitting(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
 def with_trace_headers(
     tasks: Sequence[TaskSpec], traceparent: str | None, tracestate: str | None
 ) -> tuple[TaskSpec, ...]:
-    """The tasks with the trace context of the request that brought them, from its two headers; for doors.
+    """Copy a request's trace headers into the metadata of its tasks.
 
-    A task that carries a trace of its own keeps it. What is no good is ignored, as the standard says.
+    A task that already has a trace context keeps it. Invalid headers are ignored, as the standard requires.
     """
     return _with_trace(tasks, trace_metadata(traceparent, tracestate))
 
@@ -125,11 +122,11 @@ def _with_trace(tasks: Sequence[TaskSpec], carrier: dict[str, str]) -> tuple[Tas
 
 def _with_its_trace(task: TaskSpec, carrier: dict[str, str]) -> TaskSpec:
     if not task.metadata:
-        return task._replace(metadata=carrier)  # one map for the whole batch: nobody writes to it
+        return task._replace(metadata=carrier)  # shared by the batch and never mutated
     if TRACEPARENT in task.metadata:
         return task
     merged = {**task.metadata, **carrier}
-    # A task is not refused for the sake of its trace.
+    # Drop the trace context if it would push the metadata over its limits.
     return task._replace(metadata=merged) if _fits(merged) else task
 
 
@@ -139,7 +136,7 @@ def _fits(metadata: dict[str, str]) -> bool:
 
 
 @contextmanager
-def _running(delivery: Delivery) -> Iterator[OutcomeRecorder]:
+def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
     from opentelemetry.trace import SpanKind, StatusCode, get_tracer
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -153,7 +150,7 @@ def _running(delivery: Delivery) -> Iterator[OutcomeRecorder]:
         "tq.attempt": delivery.attempt,
     }
     tracer = get_tracer(SYSTEM, VERSION)
-    # An empty context when there is none: what the lane's thread did before is not what asked for this task.
+    # Without a trace this is an empty context, so the span never inherits from the thread's last task.
     parent = TraceContextTextMapPropagator().extract(trace_of(delivery.metadata))
     with tracer.start_as_current_span(
         RUN_SPAN,
@@ -165,18 +162,18 @@ def _running(delivery: Delivery) -> Iterator[OutcomeRecorder]:
     ) as span:
 
         def ended(cause: int) -> None:
-            word = Cause(cause).name.lower()
-            span.set_attribute("tq.outcome", word)
+            outcome = Cause(cause).name.lower()
+            span.set_attribute("tq.outcome", outcome)
             if cause in _FAILURES:
-                span.set_attribute("error.type", word)
-                span.set_status(StatusCode.ERROR, word)
+                span.set_attribute("error.type", outcome)
+                span.set_status(StatusCode.ERROR, outcome)
 
         yield ended
 
 
-def _unheard(_cause: int) -> None:
-    """Nobody traces."""
+def _ignore_outcome(_cause: int) -> None:
+    """Discard the outcome when tracing is off."""
 
 
-_UNHEARD: AbstractContextManager[OutcomeRecorder] = nullcontext(_unheard)
-"""One for all attempts: it holds nothing of any of them."""
+_NO_SPAN: AbstractContextManager[OutcomeRecorder] = nullcontext(_ignore_outcome)
+"""Stateless, so all attempts share it."""

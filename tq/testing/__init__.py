@@ -1,14 +1,14 @@
-"""For tests of programs that use tq: the real broker's machine in memory, on a clock that you move. A pytest plugin.
+"""A pytest plugin that provides a real broker with in-memory storage and a virtual clock.
 
     def test_receipt_goes_out_after_an_hour(tq_app):
         send_receipt.options(delay="1h").send(order_id=1)
-        tq_app.drain()                               # nothing is ready yet
+        tq_app.drain()                               # nothing is due yet
         tq_app.advance("1h")
-        tq_app.drain()                               # runs it here, as a worker would
+        tq_app.drain()                               # runs the task in this process
         tq_app.assert_done(send_receipt, order_id=1)
 
-The fixtures are there once tq is installed. Nothing is mocked below the connection: submits are validated, arguments
-travel as bytes, retries, schedules, dependencies and unique keys do what they do in production.
+Installing tq registers the fixtures. Validation, serialization, retries, schedules, dependencies and unique
+keys behave as in production.
 """
 
 from __future__ import annotations
@@ -25,10 +25,9 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def tq_broker() -> Iterator[MemoryBroker]:
-    """A broker in memory that listens on `tq_broker.address`; its time moves by `tq_broker.advance`."""
-    from tq.testing.memory_broker import (
-        MemoryBroker,
-    )  # a test run without tq's fixtures need not load a broker
+    """An in-memory broker at `tq_broker.address`. Move its clock with `tq_broker.advance`."""
+    # Deferred, because pytest loads this plugin in every test run.
+    from tq.testing.memory_broker import MemoryBroker
 
     with MemoryBroker() as broker:
         yield broker
@@ -36,14 +35,14 @@ def tq_broker() -> Iterator[MemoryBroker]:
 
 @pytest.fixture
 def tq_app(tq_broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[AppUnderTest]:
-    """Every App talks to a broker in memory while the test runs, whatever address it was made with."""
+    """Connect every App to the in-memory broker for this test, regardless of its configured address."""
     from tq.app.app import App
     from tq.testing.app_under_test import AppUnderTest
 
     under_test = AppUnderTest(tq_broker)
     monkeypatch.setattr(App, "client", property(under_test.client_of))
     monkeypatch.setattr(App, "async_client", property(under_test.async_client_of))
-    # The setter takes what an App made within the test brings along.
+    # The setter ignores the clock that App.__init__ assigns.
     monkeypatch.setattr(
         App, "clock", property(lambda _: tq_broker.clock, lambda _, clock: None), raising=False
     )

@@ -1,4 +1,4 @@
-"""What the fixture `tq_app` gives: every App of the test talks to a broker in memory, and tasks run when told to."""
+"""The object behind the `tq_app` fixture."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ from tq.worker.attempt import AttemptResult
 from tq.worker.invoke import invoke_async, invoke_sync
 
 RUNS_MAX = 10_000
-"""Tasks one `drain` runs before it says that there is no end to them."""
+"""`drain` assumes an infinite loop after this many tasks."""
 PAGE = 1_000
 
 AnyTask = TaskFunction[Any, Any, Any]
 CallPlain: TypeAlias = "Callable[[Callable[[], AttemptResult]], Awaitable[AttemptResult]]"
-"""Calls a plain function where no event loop runs, in a copy of the context."""
+"""Calls a sync function outside any running event loop, in a copy of the context."""
 
 
 class Sent(NamedTuple):
-    """One task as the broker has it. result: None until it has completed."""
+    """A submitted task with decoded arguments. `result` is None until it completes."""
 
     task_id: str
     task_type: str
@@ -50,7 +50,7 @@ class Sent(NamedTuple):
 
 
 class AppUnderTest:
-    """Sending goes to a broker in memory; nothing runs before `drain`, and no time passes before `advance`."""
+    """Sends tasks to an in-memory broker. Tasks run only in `drain`, and time moves only in `advance`."""
 
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
@@ -60,12 +60,12 @@ class AppUnderTest:
 
     @property
     def address(self) -> str:
-        """host:port of the broker, for clients of your own."""
+        """The broker's `host:port`."""
         return self._broker.address
 
     @property
     def clock(self) -> Clock:
-        """The broker's time."""
+        """The broker's virtual clock."""
         return self._broker.clock
 
     @property
@@ -76,60 +76,61 @@ class AppUnderTest:
         return self._client
 
     def serve(self, app: App) -> None:
-        """Let `drain` run this App's tasks. Apps that send are found by themselves."""
+        """Let `drain` run this App's tasks. Apps that send a task are registered automatically."""
         self._apps[id(app)] = app
 
     def client_of(self, app: App) -> Client:
-        """Stands in for `App.client`."""
+        """Replaces `App.client`."""
         self.serve(app)
         return self.client
 
     def async_client_of(self, app: App) -> AsyncClient:
-        """Stands in for `App.async_client`: one for each event loop."""
+        """Replaces `App.async_client`, with one client per event loop."""
         self.serve(app)
         loop = asyncio.get_running_loop()
         if loop not in self._async_clients:
             self._async_clients[loop] = AsyncClient(self.address)
         return self._async_clients[loop]
 
-    # ------------------------------------------------------------ time and work
+    # Running tasks
 
     def advance(self, duration: Duration) -> None:
-        """Let time pass at once ("90s", "5m", "2h", seconds or a timedelta): what falls due becomes ready."""
+        """Move the clock forward by seconds, a timedelta or a string such as "5m"."""
         self._broker.advance(duration)
 
     def drain(self) -> list[Sent]:
-        """Run every task that is ready, and those they send, one after the other; returns those that ran, in order.
+        """Run all due tasks and the tasks they send, one at a time. Return them in the order they ran.
 
-        Handlers run in this thread, with their App's middleware and hooks, and their ends are settled as a worker settles
-        them. A retry waits for `advance`. Time limits are not kept: time stands still.
-        Raises RuntimeError when there is no end to them, or within a running event loop (then `await adrain()`).
+        Handlers run in this thread with their App's middleware and hooks. A retry needs `advance` first.
+        Timeouts are not enforced, because the clock does not move.
+
+        Raises RuntimeError after RUNS_MAX tasks, or inside a running event loop (use `adrain` there).
         """
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return self._drain_here()
+            return self._drain_blocking()
         raise RuntimeError("an event loop is running here: use `await tq_app.adrain()`")
 
     async def adrain(self) -> list[Sent]:
-        """`drain` for async tests. Plain functions run in another thread: here is a running event loop."""
+        """`drain` for async tests. Sync handlers run in another thread."""
         return await self._drain(asyncio.to_thread)
 
-    async def _drain(self, call_plain: CallPlain) -> list[Sent]:
+    async def _drain(self, call_sync: CallPlain) -> list[Sent]:
         async with AsyncExitStack() as stack:
             for app in self._apps.values():
                 await stack.enter_async_context(app.running())
-            link = await ClientConnection.open(self.address, role="worker", name="tq.testing")
+            connection = await ClientConnection.open(self.address, role="worker", name="tq.testing")
             try:
-                return await self._run_all(link, call_plain)
+                return await self._run_all(connection, call_sync)
             finally:
-                link.close()
-                await link.wait_closed()
+                connection.close()
+                await connection.wait_closed()
 
-    # ------------------------------------------------------------ what was sent, what became of it
+    # Inspecting tasks
 
     def tasks(self, task: AnyTask | str = "", *, status: str = "") -> list[Sent]:
-        """What was sent, oldest first; of this task (a function, or a task type), with this status only."""
+        """List submitted tasks, oldest first, optionally filtered by function or task type and status."""
         name = task if isinstance(task, str) else task.name
         found: list[TaskInfo] = []
         cursor = 0
@@ -142,15 +143,15 @@ class AppUnderTest:
         return [self._sent(each.task_id) for each in reversed(found)]
 
     def assert_sent(self, task: AnyTask, /, *args: object, **kwargs: object) -> Sent:
-        """The first task of this function sent with these arguments (others may be left out); AssertionError if none."""
+        """Return the first task sent with these arguments, or fail. Omitted arguments match anything."""
         return self._assert_any(task, args, kwargs, status="")
 
     def assert_done(self, task: AnyTask, /, *args: object, **kwargs: object) -> Sent:
-        """The same of those that have completed."""
+        """Like `assert_sent`, but the task must have completed."""
         return self._assert_any(task, args, kwargs, status="completed")
 
     def close(self) -> None:
-        """Hang up. Async clients on loops that still run are closed by `await aclose()`."""
+        """Close the blocking client. Use `aclose` for the async client of a running loop."""
         if self._client is not None:
             self._client.close()
 
@@ -160,56 +161,56 @@ class AppUnderTest:
         if client is not None:
             await client.close()
 
-    # ------------------------------------------------------------ inside
+    # Internals
 
-    def _drain_here(self) -> list[Sent]:
-        """The loop rests while a plain function runs: that may start one of its own, as it may in a worker."""
+    def _drain_blocking(self) -> list[Sent]:
+        """Stop the loop while a sync handler runs, so that it can start its own as it could in a worker."""
         with asyncio.Runner() as runner:
             loop = runner.get_loop()
             waiting: list[tuple[Callable[[], AttemptResult], asyncio.Future[AttemptResult]]] = []
 
-            async def call_plain(call: Callable[[], AttemptResult]) -> AttemptResult:
+            async def call_sync(call: Callable[[], AttemptResult]) -> AttemptResult:
                 waiting.append((partial(copy_context().run, call), loop.create_future()))
                 loop.stop()
                 return await waiting[-1][1]
 
-            draining = loop.create_task(self._drain_alone(call_plain))
+            draining = loop.create_task(self._drain_and_close(call_sync))
             draining.add_done_callback(lambda _: loop.stop())
             while not draining.done():
                 loop.run_forever()
                 while waiting:
-                    call, ending = waiting.pop()
-                    ending.set_result(call())
+                    call, result = waiting.pop()
+                    result.set_result(call())
             return draining.result()
 
-    async def _drain_alone(self, call_plain: CallPlain) -> list[Sent]:
+    async def _drain_and_close(self, call_sync: CallPlain) -> list[Sent]:
         try:
-            return await self._drain(call_plain)
+            return await self._drain(call_sync)
         finally:
             await self.aclose()
 
-    async def _run_all(self, link: ClientConnection, call_plain: CallPlain) -> list[Sent]:
+    async def _run_all(self, connection: ClientConnection, call_sync: CallPlain) -> list[Sent]:
         ran: list[Sent] = []
         for _ in range(RUNS_MAX):
-            homes = self._homes()
-            if not homes:
+            registry = self._registry()
+            if not registry:
                 return ran
-            await link.request(_registration(homes))
-            claimed = await link.request(Claim(1))
+            await connection.request(_registration(registry))
+            claimed = await connection.request(Claim(1))
             assert isinstance(claimed, Claimed)
             if claimed.tasks:
                 delivery = claimed.tasks[0]
-                ending = await self._invoke(*homes[delivery.task_type], delivery, call_plain)
-                await link.request(Settle((SettleItem(delivery.task_id, delivery.token, *ending),)))
-            # Those that tasks sent may be of an App that was not known: register anew, with what there is now.
-            await link.request(Deregister())
+                result = await self._invoke(*registry[delivery.task_type], delivery, call_sync)
+                await connection.request(Settle((SettleItem(delivery.task_id, delivery.token, *result),)))
+            # Register again for each task: it may have sent a task of an App not seen before.
+            await connection.request(Deregister())
             if not claimed.tasks:
                 return ran
             ran.append(self._sent(ids.to_text(delivery.task_id)))
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
-    def _homes(self) -> dict[str, tuple[App, Definition]]:
-        """task type -> where its handler lives."""
+    def _registry(self) -> dict[str, tuple[App, Definition]]:
+        """Map each task type to its App and definition."""
         return {
             name: (app, definition)
             for app in self._apps.values()
@@ -217,18 +218,18 @@ class AppUnderTest:
         }
 
     async def _invoke(
-        self, app: App, definition: Definition, delivery: Delivery, call_plain: CallPlain
+        self, app: App, definition: Definition, delivery: Delivery, call_sync: CallPlain
     ) -> AttemptResult:
-        context = TaskContext(delivery, _Unheard(), self.clock, self.clock.monotonic_ms())
+        context = TaskContext(delivery, _NullReporter(), self.clock, self.clock.monotonic_ms())
         if definition.is_coroutine:
-            # A task of its own, so that what it sets in context variables ends with it.
+            # A separate asyncio task isolates the handler's context variables.
             return await asyncio.create_task(invoke_async(app, definition, context, delivery.payload))
-        return await call_plain(partial(invoke_sync, app, definition, context, delivery.payload))
+        return await call_sync(partial(invoke_sync, app, definition, context, delivery.payload))
 
     def _sent(self, task_id: str) -> Sent:
         info = self.client.get_task(task_id, with_payload=True)
-        home = self._homes().get(info.task_type)
-        is_raw = home is not None and home[1].is_raw
+        entry = self._registry().get(info.task_type)
+        is_raw = entry is not None and entry[1].is_raw
         payload = info.payload or b""
         args, kwargs = ((payload,), {}) if is_raw else unpack_arguments(payload)
         result = info.result
@@ -257,8 +258,8 @@ class AppUnderTest:
         raise AssertionError("\n  ".join([f"{what}; there are:", *map(_line, all_sent)]))
 
 
-class _Unheard:
-    """Where news of running tasks go when nobody watches."""
+class _NullReporter:
+    """A Reporter that discards progress and extensions."""
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
         return
@@ -267,10 +268,10 @@ class _Unheard:
         return
 
 
-def _registration(homes: dict[str, tuple[App, Definition]]) -> Register:
-    queues = {"default"} | {definition.options.queue for _, definition in homes.values()}
+def _registration(registry: dict[str, tuple[App, Definition]]) -> Register:
+    queues = {"default"} | {definition.options.queue for _, definition in registry.values()}
     return Register(
-        ids.new_id(), "tq.testing", tuple(sorted(queues)), tuple(sorted(homes)), 0, version=VERSION
+        ids.new_id(), "tq.testing", tuple(sorted(queues)), tuple(sorted(registry)), 0, version=VERSION
     )
 
 

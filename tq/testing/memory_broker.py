@@ -1,4 +1,4 @@
-"""A whole broker in a thread of this process: the real machine, engine and TCP door, on memory and a clock you move."""
+"""A real broker in a thread of this process, with in-memory storage and a virtual clock."""
 
 from __future__ import annotations
 
@@ -24,21 +24,20 @@ from tq.errors import BrokerUnavailable
 
 START_SECONDS = 10.0
 CALL_SECONDS = 60.0
-"""Longest wait for the broker's thread: it never waits for a disk, so this only bounds a defect."""
+"""Timeout for calls into the broker's thread. It does no disk I/O, so only a bug can reach this."""
 FEED_EVENTS = 1_000
 
 T = TypeVar("T")
 
 
 class MemoryBroker:
-    """`with MemoryBroker() as broker: Client(broker.address)`.
+    """An in-memory broker: `with MemoryBroker() as broker: Client(broker.address)`.
 
-    What it answers is what a real broker answers; it keeps nothing, and its time stands still until `advance`.
-    May be used from any thread.
+    It persists nothing, and its clock moves only in `advance`. Thread-safe.
     """
 
     def __init__(self) -> None:
-        # Wall time when made, so that schedules worked out from today's date mean what they say.
+        # Start at the current time, so that schedules computed from today's date work.
         self.clock = ManualClock(SystemClock().now_ms())
         self.address = ""
         """host:port, once started."""
@@ -59,22 +58,22 @@ class MemoryBroker:
         self.stop()
 
     def start(self) -> None:
-        """Return once it listens, on a port of the system's choice on 127.0.0.1. Raises what kept it from it."""
+        """Start listening on a free port of 127.0.0.1. Re-raises any startup error."""
         self._thread.start()
         self._is_ready.wait(START_SECONDS)
         self._raise_failure()
 
     def stop(self) -> None:
-        """Return once it is gone, with everything it held. Raises what it broke on, if it did."""
+        """Stop the broker and discard its data. Re-raises any error that it failed with."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stop.set)
             self._thread.join(CALL_SECONDS)
         self._raise_failure()
 
     def advance(self, duration: Duration) -> None:
-        """Let so much time pass at once: seconds, a timedelta, or text such as "90s", "5m", "2h".
+        """Move the clock forward by seconds, a timedelta or a string such as "5m".
 
-        Returns once what fell due has been done: schedules, retries, time limits, expiries, retention.
+        Returns after all due schedules, retries, timeouts, expiries and retention have been processed.
         """
         ms = duration_ms(duration, "duration")
 
@@ -84,14 +83,13 @@ class MemoryBroker:
 
         self._in_thread(pass_time())
 
-    # ------------------------------------------------------------ inside
+    # Internals
 
     def _run(self) -> None:
-        """The thread."""
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_until_complete(self._serve())
-        except BaseException as error:  # noqa: BLE001  handed to whoever started or stops it
+        except BaseException as error:  # noqa: BLE001  re-raised by start or stop
             self._failure = error
         finally:
             self._loop.close()
@@ -104,21 +102,21 @@ class MemoryBroker:
         self._backend = backend = NativeBackend(
             MemoryStore(), MemoryLog(), disk, self.clock, self._loop, EngineSettings(), self._fatal, feed
         )
-        # Connections live by real time: a test that moves the clock by a day has not been silent for a day.
+        # Connections use real time, so that advancing the clock does not trigger idle timeouts.
         admission, observer = Admission(Limits()), Observer()
         service = Service(backend, OpenAccess(), admission, observer, self._fatal)
-        door = TcpServer(service, admission, observer, SystemClock(), node_id="memory")
+        server = TcpServer(service, admission, observer, SystemClock(), node_id="memory")
         try:
             await backend.start()
-            host, port = await door.open("127.0.0.1", 0)
+            host, port = await server.open("127.0.0.1", 0)
             self.address = f"{host}:{port}"
             self._is_ready.set()
             await self._stop.wait()
         finally:
-            door.stop_accepting()
+            server.stop_accepting()
             await backend.stop()
-            door.close_connections(BrokerUnavailable("the test is over"))
-            await door.cut()
+            server.close_connections(BrokerUnavailable("the test is over"))
+            await server.cut()
             await disk.stop()
 
     def _fatal(self, error: BaseException) -> None:

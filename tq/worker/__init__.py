@@ -1,1 +1,1 @@
-"""Running tasks: the `App` that names them and the worker that serves them."""
+"""The `tq-worker` process, which runs the tasks of an App."""

@@ -1,7 +1,4 @@
-"""One attempt in progress, as the worker keeps it between delivery and settle.
-
-How one attempt ended, in the words the broker takes; from a handler's value or from what it raised.
-"""
+"""The state of a running attempt, and its result as built from a return value or an exception."""
 
 from __future__ import annotations
 
@@ -17,12 +14,12 @@ from tq.errors import TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
 
-# Plain integers: these are compared for every task, and an enum member costs a look-up each time.
+# Plain ints, because they are compared for every task and enum lookups are slower.
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)
 
 
 class AttemptResult(NamedTuple):
-    """cause: a `tq.task.Cause` as int. delay_ms: -1 leaves it to the task's retry policy."""
+    """The outcome to settle. `cause` is a `tq.task.Cause`; a `delay_ms` of -1 uses the retry policy."""
 
     cause: int
     result: bytes = b""
@@ -31,7 +28,7 @@ class AttemptResult(NamedTuple):
 
 
 def result_from_value(definition: Definition, value: object) -> AttemptResult:
-    """What a handler returned. A value that cannot be encoded, or is too large, is the task's error."""
+    """Convert a return value. An unserializable or oversized value fails the attempt."""
     if isinstance(value, Snooze):
         return AttemptResult(SNOOZED, delay_ms=value.delay_ms)
     try:
@@ -43,16 +40,16 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
 
 
 def result_from_exception(error: BaseException) -> AttemptResult:
-    """What a handler raised: any exception at all, SystemExit and KeyboardInterrupt too, is only its own end."""
+    """Convert a handler's exception. Even SystemExit and KeyboardInterrupt fail only the attempt."""
     if isinstance(error, Snooze):
         return AttemptResult(SNOOZED, delay_ms=error.delay_ms)
     if isinstance(error, Stopped):
-        # Its own stop is turned into timeout or cancellation by the consumer. A stop meant for another task that
-        # ran on the same loop costs this one nothing.
+        # If this attempt was the target, the consumer replaces the cause. If the stop was meant for another
+        # task on the same loop, this one is requeued without using a retry.
         return AttemptResult(RELEASED, error=f"stopped: {error}", delay_ms=0)
     if isinstance(error, GeneratorExit):
-        # The collector ends an abandoned handler so, at any moment. A traceback is made with `ast.parse`, and on Python 3.11
-        # that breaks a parse which is under way (CPython issue 106905).
+        # The garbage collector can close an abandoned coroutine at any time. Formatting a traceback calls
+        # `ast.parse`, which on Python 3.11 corrupts a parse in progress (CPython issue 106905).
         return AttemptResult(ERROR, error="GeneratorExit")
     text = error_text(error)
     if isinstance(error, RetryLater):
@@ -61,18 +58,17 @@ def result_from_exception(error: BaseException) -> AttemptResult:
 
 
 def error_text(error: BaseException) -> str:
-    """Type and message on the first line, then the traceback from the handler's own code on, cut to
-    ERROR_CHARS_MAX with a note where it was cut."""
+    """Format the error stored with a task: type and message first, then the handler's traceback."""
     try:
         headline = traceback.format_exception_only(error)[-1].strip()
         frames = "".join(traceback.format_exception(type(error), error, _own_frames(error.__traceback__)))
-    except Exception as broken:  # noqa: BLE001  a handler's exception may fail in its own __str__
+    except Exception as broken:  # noqa: BLE001  the exception's __str__ may raise
         return f"{type(error).__name__} (its text cannot be shown: {type(broken).__name__})"
     return truncate_error(f"{headline}\n\n{frames}".rstrip())
 
 
 def truncate_error(text: str) -> str:
-    """At most ERROR_CHARS_MAX characters; what is left out is said. Half a surrogate becomes a question mark."""
+    """Shorten to ERROR_CHARS_MAX by cutting the middle, and replace lone surrogates with `?`."""
     if len(text) > ERROR_CHARS_MAX:
         note = f"\n... {len(text) - ERROR_CHARS_MAX} characters left out ...\n"
         half = (ERROR_CHARS_MAX - len(note) - 10) // 2
@@ -81,7 +77,7 @@ def truncate_error(text: str) -> str:
 
 
 def _own_frames(frames: TracebackType | None) -> TracebackType | None:
-    """Without the worker's own frames on top, which tell the reader of the error nothing."""
+    """Skip the worker's own frames at the top of a traceback."""
     last = frames
     while frames is not None and frames.tb_frame.f_globals.get("__name__") == "tq.worker.invoke":
         frames = frames.tb_next
@@ -89,13 +85,15 @@ def _own_frames(frames: TracebackType | None) -> TracebackType | None:
 
 
 class RunningAttempt:
-    """Belongs to the main loop, but for `vehicle` and `stop_seen`, which its lane writes.
+    """An attempt between delivery and settle.
 
-    key: (task_id, token); two leases of one task are two runs.
-    stop_cause: a Cause once it was told to stop, else -1. stop_ms: when, on the monotonic clock.
-    ended: its slot is free; whatever its handler still does is nobody's business.
-    vehicle: what it runs in: an asyncio task, a thread, a child process. None while it waits for one.
-    stop_seen: the event loop it runs on got as far as hearing of the stop.
+    Owned by the main loop, except that the executor writes `runner` and `stop_seen`.
+
+    key: (task_id, token). Two leases of one task are separate attempts.
+    stop_cause, stop_ms: why it was asked to stop (a Cause, or -1) and when (monotonic).
+    ended: the slot is free, even if the handler is still running.
+    runner: the event loop, thread or child process that runs it, or None while it waits for one.
+    stop_seen: its event loop has processed the stop request, so the loop is not blocked.
     """
 
     __slots__ = (
@@ -126,7 +124,7 @@ class RunningAttempt:
         self.runner: object = None
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
-        """Note why it must stop. A lost lease overrides everything, else the first reason stands."""
+        """Record a stop request. The first cause wins, except that a lost lease overrides any other."""
         if self.stop_cause >= 0 and cause != LEASE_LOST:
             return
         self.stop_ms = self.stop_ms or now_ms
@@ -134,16 +132,16 @@ class RunningAttempt:
         self.stop_reason = reason
         self.context.mark_stopped(reason)
 
-    def final_result(self, ending: AttemptResult) -> AttemptResult:
-        """The ending to settle with: when it was told to stop, that is why it ended, however it looks.
+    def final_result(self, result: AttemptResult) -> AttemptResult:
+        """Return the result to settle. A stop request overrides the handler's own result.
 
-        Only a release gives way to a result: work that was finished in time need not be done again.
+        The exception is a task that completes while being requeued, which need not run again.
         """
         cause = self.stop_cause
-        if cause < 0 or (cause == RELEASED and ending.cause == DONE):
-            return ending
-        if cause == TIMEOUT and ending.error:
-            return AttemptResult(TIMEOUT, error=truncate_error(f"{self.stop_reason}\n\n{ending.error}"))
+        if cause < 0 or (cause == RELEASED and result.cause == DONE):
+            return result
+        if cause == TIMEOUT and result.error:
+            return AttemptResult(TIMEOUT, error=truncate_error(f"{self.stop_reason}\n\n{result.error}"))
         if cause in (TIMEOUT, CANCELLED, LEASE_LOST):
             return AttemptResult(cause, error=self.stop_reason)
         return AttemptResult(cause, error=self.stop_reason, delay_ms=0)

@@ -1,9 +1,9 @@
-"""The handlers a worker has when it is given no App: to try a set-up, and to test it. All of bytes to bytes.
+"""Raw handlers that `tq-worker` serves when it is given no App, for trying out an installation.
 
-echo      the payload
-sleep     seconds as text; gives the payload back after so long
+echo      returns the payload
+sleep     waits for the number of seconds in the payload, then returns the payload
 compute   JSON {"operation": "add", "a": 1, "b": 2} -> JSON {"result": 3}
-fail      raises, with the payload as text
+fail      raises, with the payload as the message
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ Number: TypeAlias = int | float
 
 SLEEP_S_MAX = 86_400.0
 POWER_BITS_MAX = 10_000
-"""2 to the 10,000th has 3,011 digits; far larger ones would take minutes and memory."""
+"""Limit on the size of a power (3,011 digits). Much larger ones take minutes to compute."""
 
 
 class HandlerFailed(Exception):
-    """What `fail` raises."""
+    """Raised by `fail`."""
 
 
 def make_app() -> App:
@@ -39,12 +39,11 @@ def make_app() -> App:
 
 
 async def echo(payload: bytes) -> bytes:
-    """The payload."""
     return payload
 
 
 async def sleep(payload: bytes) -> bytes:
-    """Wait so many seconds, 0 to a day, and give the payload back. Raises ValueError when it is no number."""
+    """Sleep for up to a day and return the payload. Raises ValueError unless it is a number of seconds."""
     text = payload.decode("utf-8", "replace").strip()
     try:
         seconds = float(text)
@@ -57,7 +56,7 @@ async def sleep(payload: bytes) -> bytes:
 
 
 async def compute(payload: bytes) -> bytes:
-    """Work out one operation on two numbers. Raises ValueError saying what is wrong with the request."""
+    """Apply an operation to two numbers. Raises ValueError for an invalid request."""
     try:
         request = json.loads(payload)
     except ValueError as error:

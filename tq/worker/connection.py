@@ -1,7 +1,7 @@
-"""The worker's connection to whichever node leads: dial, register, beat, and again when it is lost.
+"""The worker's connection to the leader: registration, heartbeats and reconnection.
 
-Work goes on while there is no connection: the same session registers again, with what it holds, and keeps its leases
-as long as it is back within the broker's grace.
+Tasks keep running while the worker is disconnected. It registers again with the same session id and keeps its
+leases if it returns within the broker's grace period.
 """
 
 from __future__ import annotations
@@ -37,17 +37,19 @@ from tq.worker.result_sender import LeaseKey, Requester
 log = get_logger("worker")
 
 REGISTER_TIMEOUT_S = 10.0
-"""An election fits; a node that does not answer within it is left for another."""
+"""Long enough for an election. After it, the worker tries another node."""
 MISSED_HEARTBEATS_MAX = 2
-"""A heartbeat unanswered for so many intervals: the connection is dead, whatever TCP thinks."""
+"""The connection is considered dead when a heartbeat gets no reply for this many intervals."""
 DEREGISTER_TIMEOUT_S = 2.0
 PING_S, PING_ANSWER_S = 1.5, 2.0
-"""Where there are other nodes to go to: how often a silent one is asked whether it is still there, and how long it has
-to answer. Together well within the grace in which another leader keeps this worker's leases."""
+"""Ping interval and timeout when there are several nodes.
+
+Their sum is well within the grace period for which a new leader keeps this worker's leases.
+"""
 
 
 class WorkerIdentity(NamedTuple):
-    """Who registers. session_id: new for each start of the process, so that no two starts are ever confused."""
+    """The worker's registration details. `session_id` is new for every process start."""
 
     session_id: bytes
     worker_id: str
@@ -60,19 +62,17 @@ class WorkerIdentity(NamedTuple):
 
 
 class ConnectOptions(NamedTuple):
-    """Where to connect and how."""
-
     addresses: tuple[Address, ...]
     api_key: str
     tls: ssl.SSLContext | None
 
 
 class ConnectionListener(Protocol):
-    """What the uplink serves: the worker."""
+    """The worker's callbacks for connection events."""
 
     def held_leases(self) -> list[LeaseKey]: ...
 
-    def on_registered(self, wire: Requester, lost: list[LeaseKey]) -> None: ...
+    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None: ...
 
     def on_disconnected(self) -> None: ...
 
@@ -82,112 +82,111 @@ class ConnectionListener(Protocol):
 
     def on_drain(self, push: Drain) -> None: ...
 
-    def send_heartbeat(self, wire: Requester, deadline: float) -> asyncio.Future[Reply]: ...
+    def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]: ...
 
 
 class BrokerConnection:
     def __init__(
         self,
         identity: WorkerIdentity,
-        dialing: ConnectOptions,
+        connect: ConnectOptions,
         capacity: int,
-        session: ConnectionListener,
+        listener: ConnectionListener,
         rng: random.Random,
     ) -> None:
         self._identity = identity
-        self._dialing = dialing
+        self._connect_options = connect
         self._capacity = capacity
-        self._session = session
+        self._listener = listener
         self._rng = rng
-        self._rotation = NodeSelector(dialing.addresses)
-        self._link: ClientConnection | None = None
+        self._rotation = NodeSelector(connect.addresses)
+        self._connection: ClientConnection | None = None
         self._lost: asyncio.Future[TqError] | None = None
         self._has_registered = False
         self._is_leaving = False
         self._pause_s = 0.0
         self._seen = SendBufferProbe()
-        self._gets_on = False
+        self._was_progressing = False
         self._redirects = 0
         self.reconnects = 0
 
     @property
     def is_registered(self) -> bool:
-        return self._link is not None
+        return self._connection is not None
 
     async def run(self) -> None:
-        """Be connected, until cancelled or `say_goodbye`. Raises the broker's refusal when it comes before the first
-        registration."""
+        """Stay connected until cancelled or deregistered. Raises if the first registration is rejected."""
         while not self._is_leaving:
             address = self._rotation.current
             try:
-                link = await self._register(address)
+                connection = await self._register(address)
             except TqError as error:
                 await asyncio.sleep(self._after_failure(address, error))
                 continue
-            reason = await self._stay(link)
+            reason = await self._serve(connection)
             if self._is_leaving:
                 return
-            log.warning("disconnected", f"{reason.text}; running tasks go on", address=str(address))
-            self._session.on_disconnected()
+            log.warning("disconnected", f"{reason.text}; running tasks continue", address=str(address))
+            self._listener.on_disconnected()
             await asyncio.sleep(self._pause_s)
             self._pause_s = 0.0
 
     def is_progressing(self, seen: SendBufferProbe) -> bool:
-        """Whether what is on its way to the broker, or from there, has moved since `seen` was asked with last."""
-        return self._link is not None and self._link.is_progressing(seen)
+        """Whether bytes have moved to or from the broker since the last call with `seen`."""
+        return self._connection is not None and self._connection.is_progressing(seen)
 
     def set_capacity(self, capacity: int) -> None:
-        """Tell the broker, now or with the next registration."""
+        """Send the new capacity now, or with the next registration."""
         self._capacity = capacity
-        if self._link is not None:
-            self._link.request(SetCapacity(capacity)).add_done_callback(self._note_failure)
+        if self._connection is not None:
+            self._connection.request(SetCapacity(capacity)).add_done_callback(self._note_failure)
 
     async def caught_up(self) -> bool:
-        """Whether everything the broker had ready for this worker, when asked, has been delivered by now.
+        """Whether every task that was ready for this worker at the time of the call has been delivered.
 
-        A change of capacity takes the way of every command: tasks that were ready before it are leased before it is
-        answered, and those leased along with it are delivered before a second one is.
+        SetCapacity goes through the log. Tasks that were ready before it are leased before its reply, and
+        tasks leased in the same entry are delivered before the reply to a second one.
         """
-        link = self._link
+        connection = self._connection
         try:
             for _ in range(2):
-                if link is None:
+                if connection is None:
                     return False
-                await link.request(SetCapacity(self._capacity))
+                await connection.request(SetCapacity(self._capacity))
         except TqError:
             return False
-        return link is self._link
+        return connection is self._connection
 
     async def deregister(self) -> None:
-        """Deregister: what is still held goes back uncharged. Waits at most GOODBYE_WAIT_S."""
+        """Close the session, which requeues any remaining leases without using a retry."""
         self._is_leaving = True
-        link, self._link = self._link, None
-        if link is None:
+        connection, self._connection = self._connection, None
+        if connection is None:
             return
         with suppress(TqError, TimeoutError):
             async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
-                await link.request(Deregister())
-        link.close()
-        await link.wait_closed()
+                await connection.request(Deregister())
+        connection.close()
+        await connection.wait_closed()
 
-    # ------------------------------------------------------------ one connection
+    # Internals
 
     async def _register(self, address: Address) -> ClientConnection:
         lost: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
-        link = await ClientConnection.open(
+        connection = await ClientConnection.open(
             address,
             role="worker",
-            token=self._dialing.api_key,
+            token=self._connect_options.api_key,
             name=self._identity.worker_id,
-            tls=self._dialing.tls,
+            tls=self._connect_options.tls,
             on_push=self._on_push,
             on_closed=lambda error: None if lost.done() else lost.set_result(error),
         )
         identity = self._identity
-        holds, capacity = self._session.held_leases(), self._capacity
+        holds, capacity = self._listener.held_leases(), self._capacity
         try:
             async with asyncio.timeout(REGISTER_TIMEOUT_S):
-                reply = await link.request(
+                reply = await connection.request(
                     Register(
                         session_id=identity.session_id,
                         worker_id=identity.worker_id,
@@ -202,21 +201,21 @@ class BrokerConnection:
                     )
                 )
         except TimeoutError as error:
-            link.close()
+            connection.close()
             raise NotLeader(f"{address} did not answer the registration") from error
         except BaseException:
-            link.close()
+            connection.close()
             raise
         assert isinstance(reply, Registered)
-        self._on_registered(link, lost, reply)
+        self._on_registered(connection, lost, reply)
         if capacity != self._capacity:
-            self.set_capacity(self._capacity)  # it was changed while nobody could be told
-        return link
+            self.set_capacity(self._capacity)  # it changed during registration
+        return connection
 
     def _on_registered(
-        self, link: ClientConnection, lost: asyncio.Future[TqError], reply: Registered
+        self, connection: ClientConnection, lost: asyncio.Future[TqError], reply: Registered
     ) -> None:
-        self._link, self._lost = link, lost
+        self._connection, self._lost = connection, lost
         self._rotation.connected()
         self._redirects = 0
         event = "reconnected" if self._has_registered else "ready"
@@ -224,85 +223,87 @@ class BrokerConnection:
         self._has_registered = True
         log.info(
             event,
-            f"registered with {link.address}, {self._capacity} slots",
+            f"registered with {connection.address}, {self._capacity} slots",
             worker_id=self._identity.worker_id,
-            address=str(link.address),
+            address=str(connection.address),
             queues=self._identity.queues,
             task_types=self._identity.task_types,
             capacity=self._capacity,
         )
-        self._session.on_registered(link, list(reply.lost))
+        self._listener.on_registered(connection, list(reply.lost))
 
-    async def _stay(self, link: ClientConnection) -> TqError:
-        """Beat until the link is lost; says why it was."""
+    async def _serve(self, connection: ClientConnection) -> TqError:
+        """Send heartbeats until the connection is lost, and return the reason."""
         assert self._lost is not None
         interval_s = self._identity.heartbeat_ms / 1000
-        look_s = interval_s if len(self._dialing.addresses) == 1 else min(interval_s, PING_S)
+        poll_s = interval_s if len(self._connect_options.addresses) == 1 else min(interval_s, PING_S)
         loop = asyncio.get_running_loop()
         beat_at = loop.time() + interval_s
         try:
             while True:
-                await asyncio.wait([self._lost], timeout=look_s)
+                await asyncio.wait([self._lost], timeout=poll_s)
                 if self._lost.done():
                     return self._lost.result()
-                self._gets_on = link.is_progressing(self._seen)
-                if loop.time() + look_s / 2 < beat_at:
-                    self._ping(link, loop.time() + PING_ANSWER_S)
+                self._was_progressing = connection.is_progressing(self._seen)
+                if loop.time() + poll_s / 2 < beat_at:
+                    self._ping(connection, loop.time() + PING_ANSWER_S)
                     continue
                 beat_at = loop.time() + interval_s
-                beat = self._session.send_heartbeat(link, loop.time() + MISSED_HEARTBEATS_MAX * interval_s)
-                beat.add_done_callback(lambda done: self._on_beat(link, done))
+                beat = self._listener.send_heartbeat(
+                    connection, loop.time() + MISSED_HEARTBEATS_MAX * interval_s
+                )
+                beat.add_done_callback(lambda done: self._on_heartbeat_reply(connection, done))
         finally:
-            self._link = None
+            self._connection = None
 
-    def _ping(self, link: ClientConnection, deadline: float) -> None:
-        """A node that does not answer may have lost the lead without knowing: look for the one that has it."""
+    def _ping(self, connection: ClientConnection, deadline: float) -> None:
+        """Switch nodes if this one does not reply: it may have lost leadership without noticing."""
 
         def answered(done: asyncio.Future[Reply]) -> None:
-            if done.cancelled() or done.exception() is None or not link.is_open:
+            if done.cancelled() or done.exception() is None or not connection.is_open:
                 return
-            if not self._is_under_way(link):
-                log.warning("broker_silent", f"{link.address} does not answer; looking for another node")
-                self._rotation.leave(link.address)
-                link.close()
+            if not self._is_reply_delayed(connection):
+                log.warning("broker_silent", f"{connection.address} is not responding; trying another node")
+                self._rotation.leave(connection.address)
+                connection.close()
 
-        link.request(Ping(), deadline).add_done_callback(answered)
+        connection.request(Ping(), deadline).add_done_callback(answered)
 
-    def _on_beat(self, link: ClientConnection, done: asyncio.Future[Reply]) -> None:
-        """A beat that was refused or not answered ends the connection; the next registration sets things right."""
+    def _on_heartbeat_reply(self, connection: ClientConnection, done: asyncio.Future[Reply]) -> None:
+        """Reconnect if a heartbeat was rejected or timed out."""
         error = None if done.cancelled() else done.exception()
-        if error is None or not link.is_open:
+        if error is None or not connection.is_open:
             return
-        if isinstance(error, OutcomeUnknown) and self._is_under_way(link):
+        if isinstance(error, OutcomeUnknown) and self._is_reply_delayed(connection):
             return
-        log.warning("heartbeat_failed", f"the heartbeat got no good answer: {error}")
-        link.close()
+        log.warning("heartbeat_failed", f"heartbeat failed: {error}")
+        connection.close()
 
-    def _is_under_way(self, link: ClientConnection) -> bool:
-        """Whether an answer that stays out may be: over a slow line it waits behind a large result, or task."""
-        return self._gets_on or link.is_progressing(self._seen)
+    def _is_reply_delayed(self, connection: ClientConnection) -> bool:
+        """Whether a missing reply may be queued behind a large payload on a slow network."""
+        return self._was_progressing or connection.is_progressing(self._seen)
 
     def _on_push(self, push: Push) -> None:
         if isinstance(push, Deliver):
-            if not self._is_leaving:  # else it goes back with the goodbye, and must not have begun
-                self._session.on_deliver(push.tasks)
+            if not self._is_leaving:  # deregistering requeues them, so they must not start
+                self._listener.on_deliver(push.tasks)
         elif isinstance(push, Abort):
-            self._session.on_abort(push)
+            self._listener.on_abort(push)
         elif isinstance(push, Drain):
-            self._session.on_drain(push)
+            self._listener.on_drain(push)
         elif isinstance(push, Draining):
             log.info("broker_draining", push.reason or "the broker is stopping")
             self._pause_s = push.retry_after_ms / 1000
             self._rotation.leave(self._rotation.current)
 
     def _after_failure(self, address: Address, error: TqError) -> float:
-        """Where to go next, and after how many seconds."""
+        """Choose the next address and return the seconds to wait before trying it."""
         if error.outcome is Outcome.REJECTED and not self._has_registered:
             raise error
         if isinstance(error, NotLeader) and error.leader:
             self._rotation.redirect(address, error.leader)
             self._redirects += 1
-            # A fresh hint is worth following at once; a second one may be two nodes pointing at each other.
+            # Follow the first redirect at once. Further ones may be two nodes pointing at each other.
             return 0.0 if self._redirects == 1 else back_off_s(self._redirects, self._rng)
         pause_s = max(self._rotation.failed(address, self._rng), error.retry_after_ms / 1000)
         if pause_s > 0:
@@ -312,6 +313,6 @@ class BrokerConnection:
         return pause_s
 
     def _note_failure(self, done: asyncio.Future[Reply]) -> None:
-        """The capacity travels with the next registration again; there is nothing more to do. After the goodbye there is none."""
+        """Log a failed SetCapacity. The next registration carries the capacity, so no retry is needed."""
         if not done.cancelled() and done.exception() is not None and not self._is_leaving:
-            log.warning("capacity_not_set", f"the broker did not take the new capacity: {done.exception()}")
+            log.warning("capacity_not_set", f"could not change the worker's capacity: {done.exception()}")

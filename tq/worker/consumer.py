@@ -1,9 +1,8 @@
-"""Deliveries in, endings out: keeps every run between the two, its time limit and its stop.
+"""Tracks attempts from delivery to result, and enforces timeouts and cancellation.
 
-Rules of this file:
-- Everything happens on the main loop, and nothing of it waits for user code.
-- A run leaves `_runs` exactly once, in `_end`: because its handler ended, or because it was told to stop and did not.
-- A slot is free when its run has left; the broker sees that by the settle, so that nothing is ever hoarded.
+- Everything runs on the main loop and never waits for user code.
+- An attempt leaves `_runs` exactly once, in `_end`: its handler either finished or was abandoned.
+- Settling an attempt frees its slot at the broker, so the worker never holds more tasks than slots.
 """
 
 from __future__ import annotations
@@ -35,15 +34,15 @@ from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.result_sender import LeaseKey, ResultSender
 
 SWEEP_S = 0.1
-"""How often time limits are looked at. One pass over the runs costs less than a timer for each of them."""
+"""Interval between timeout checks. One pass over all attempts is cheaper than a timer for each."""
 LATE_MS = 200
-"""A look at the runs that comes so much late finds a process that stood still: no handler had that time to leave in."""
+"""A sweep this late means that the process was stalled, so stopping handlers get that time back."""
 SLOW_MS = 10_000
-"""A task that ran longer is worth a warning."""
+"""Attempts that take longer log a warning."""
 ABANDONED_MAX = 100
-"""So many handlers given up that still hold a thread each: time for a fresh process."""
+"""The worker exits for a restart when this many abandoned handlers still hold threads."""
 RELEASE_UNKNOWN_MS = 5_000
-"""A task of a type this worker does not serve (the broker should not send one) goes back for so long."""
+"""Requeue delay for a task whose type this worker does not serve. The broker should never send one."""
 
 
 class Consumer:
@@ -53,38 +52,35 @@ class Consumer:
         *,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
-        settler: ResultSender,
-        upkeep: HeartbeatSender,
+        results: ResultSender,
+        heartbeats: HeartbeatSender,
         on_idle: Callable[[], None],
         on_exhausted: Callable[[], None],
         worker_id: str,
     ) -> None:
-        """on_idle: called whenever the last run has left. on_exhausted: ABANDONED_MAX is reached.
-
-        worker_id: stands in every line of the log.
-        """
+        """`on_idle` is called whenever the last attempt ends, and `on_exhausted` at ABANDONED_MAX."""
         self._registry = registry
         self._loop = loop
         self._clock = clock
-        self._settler = settler
-        self._upkeep = upkeep
+        self._results = results
+        self._heartbeats = heartbeats
         self._on_idle = on_idle
         self._on_exhausted = on_exhausted
         self._log = get_logger("worker").bind(worker_id=worker_id)
-        self._flood = LogThrottle(self._log, clock.monotonic_ms())
-        self._lanes: Mapping[str, Executor] = {}
+        self._throttle = LogThrottle(self._log, clock.monotonic_ms())
+        self._executors: Mapping[str, Executor] = {}
         self._runs: dict[LeaseKey, RunningAttempt] = {}
         self._sweeper: asyncio.TimerHandle | None = None
         self._swept_ms = 0
         self.ended: Counter[tuple[str, int]] = Counter()
-        """(task type, cause) -> how many attempts ended so."""
+        """Finished attempts by (task type, cause)."""
         self.run_ms: Counter[str] = Counter()
-        """task type -> milliseconds its attempts took together."""
+        """Total run time by task type."""
         self.retried = 0
         self.dead_lettered = 0
 
     def ended_by(self, cause: int) -> int:
-        """How many attempts of any type ended so. From any thread."""
+        """Count the attempts that ended with this cause. Thread-safe."""
         return sum(self.ended[name, cause] for name in self._registry)
 
     @property
@@ -93,16 +89,16 @@ class Consumer:
 
     @property
     def abandoned(self) -> int:
-        """Handlers given up that still hold a thread or a loop."""
-        return sum(lane.abandoned for lane in self._lanes.values())
+        """The number of abandoned handlers that still hold a thread or an event loop."""
+        return sum(executor.abandoned for executor in self._executors.values())
 
     def keys(self) -> Iterable[LeaseKey]:
-        """Of every run under way."""
+        """Return the leases of all running attempts."""
         return self._runs.keys()
 
-    def open(self, lanes: Mapping[str, Executor]) -> None:
-        """Begin. lanes: by kind; their Finished is this consumer's `finished`."""
-        self._lanes = lanes
+    def open(self, executors: Mapping[str, Executor]) -> None:
+        """Start sweeping. The executors, keyed by kind, must report to this consumer's `finished`."""
+        self._executors = executors
         self._swept_ms = self._clock.monotonic_ms()
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
@@ -110,70 +106,70 @@ class Consumer:
         if self._sweeper is not None:
             self._sweeper.cancel()
 
-    # ------------------------------------------------------------ from the broker
+    # Broker events
 
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
-        """Start these. One that is here already, running or waiting to be settled, is passed over."""
+        """Start the tasks, skipping any that are already running or waiting to be settled."""
         now_ms = self._clock.monotonic_ms()
-        unsettled = set(self._settler.keys()) if self._settler.count else ()
+        unsettled = set(self._results.keys()) if self._results.count else ()
         for delivery in deliveries:
             key = (delivery.task_id, delivery.token)
             if key in self._runs or key in unsettled:
                 continue
             definition = self._registry.get(delivery.task_type)
             if definition is None:
-                self._send_back(delivery)
+                self._requeue_unknown(delivery)
                 continue
             run = RunningAttempt(
-                delivery, definition, TaskContext(delivery, self._upkeep, self._clock, now_ms), now_ms
+                delivery, definition, TaskContext(delivery, self._heartbeats, self._clock, now_ms), now_ms
             )
             self._runs[key] = run
-            self._lanes[definition.lane].start(run)
+            self._executors[definition.lane].start(run)
 
     def abort(self, push: Abort) -> None:
-        """Somebody cancelled these."""
+        """Stop cancelled tasks."""
         for task_id, token, reason in push.items:
             run = self._runs.get((task_id, token))
             if run is not None:
                 self._stop(run, CANCELLED, reason or "cancelled")
 
     def on_leases_lost(self, keys: Iterable[LeaseKey]) -> None:
-        """Others hold these now: stop them; how they end does not count."""
+        """Stop attempts whose leases were lost. The broker will ignore their results."""
         for key in keys:
             run = self._runs.get(key)
             if run is not None:
-                if self._flood.allows("warning", "lease_lost", run.delivery.task_type):
+                if self._throttle.allows("warning", "lease_lost", run.delivery.task_type):
                     text = "a running task's lease was lost; stopping it"
                     self._log.warning("lease_lost", text, task_id=run.context.task_id)
                 self._stop(run, LEASE_LOST, "its lease was lost")
 
     def release_all(self, reason: str) -> None:
-        """Stop everything and hand it back, uncharged."""
+        """Stop all attempts and requeue their tasks without using a retry."""
         for run in list(self._runs.values()):
             self._stop(run, RELEASED, reason)
 
-    # ------------------------------------------------------------ from the lanes
+    # Executor events
 
-    def finished(self, run: RunningAttempt, ending: AttemptResult) -> None:
-        """A handler has ended by itself, perhaps after it was given up."""
+    def finished(self, run: RunningAttempt, result: AttemptResult) -> None:
+        """Record a handler's result, unless the attempt was already abandoned."""
         if not run.ended:
-            self._end(run, run.final_result(ending))
+            self._end(run, run.final_result(result))
 
-    # ------------------------------------------------------------ inside
+    # Internals
 
-    def _end(self, run: RunningAttempt, ending: AttemptResult) -> None:
+    def _end(self, run: RunningAttempt, result: AttemptResult) -> None:
         run.ended = True
         del self._runs[run.key]
-        self._upkeep.discard(run.key)
+        self._heartbeats.discard(run.key)
         took_ms = self._clock.monotonic_ms() - run.started_ms
         name = run.definition.name
-        self.ended[name, ending.cause] += 1
+        self.ended[name, result.cause] += 1
         self.run_ms[name] += took_ms
-        if ending.cause != DONE or took_ms > SLOW_MS:
-            self._report(run, ending, took_ms)
-        # Also when its lease is lost: the broker keeps the slot of what it took away until it hears of the end.
+        if result.cause != DONE or took_ms > SLOW_MS:
+            self._report(run, result, took_ms)
+        # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
         task_id, token = run.key
-        self._settler.add(SettleItem(task_id, token, *ending))
+        self._results.add(SettleItem(task_id, token, *result))
         if not self._runs:
             self._on_idle()
 
@@ -181,14 +177,14 @@ class Consumer:
         was_stopped = run.stop_cause >= 0
         run.mark_stopped(cause, reason, self._clock.monotonic_ms())
         if not was_stopped:
-            self._lanes[run.definition.lane].stop(run)
+            self._executors[run.definition.lane].stop(run)
 
     def _sweep(self) -> None:
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
         now_ms = self._clock.monotonic_ms()
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
-        self._flood.tick(now_ms)
+        self._throttle.tick(now_ms)
         for run in list(self._runs.values()):
             if run.stop_cause >= 0:
                 if late_ms > LATE_MS:
@@ -197,7 +193,7 @@ class Consumer:
                     self._abandon(run)
             elif run.context.deadline_ms <= now_ms:
                 name, limit = run.definition.name, run.context.limit
-                if run.runner is None:  # its handler has not begun, and pays nothing for that
+                if run.runner is None:  # never started, so it uses no retry
                     self._stop(
                         run, RELEASED, f"no {run.definition.lane} was ready for {name} within its {limit}"
                     )
@@ -206,31 +202,31 @@ class Consumer:
 
     def _abandon(self, run: RunningAttempt) -> None:
         if run.ended:
-            return  # handed back a moment ago, together with the run that blocked its loop
+            return  # just requeued along with the attempt that blocked its loop
         self._log.error(
             "handler_abandoned",
-            f"{run.definition.name} was told to stop and did not; its slot is free, its {run.definition.lane} is not",
+            f"{run.definition.name} did not stop and was abandoned; its slot is free but it may still run",
             task_id=run.context.task_id,
         )
-        self._lanes[run.definition.lane].abandon(run)
+        self._executors[run.definition.lane].abandon(run)
         if not run.ended:
             self._end(run, run.final_result(AttemptResult(run.stop_cause, error=run.stop_reason, delay_ms=0)))
         if self.abandoned >= ABANDONED_MAX:
             self._on_exhausted()
 
-    def _send_back(self, delivery: Delivery) -> None:
-        if self._flood.allows("error", "unknown_type", delivery.task_type):
+    def _requeue_unknown(self, delivery: Delivery) -> None:
+        if self._throttle.allows("error", "unknown_type", delivery.task_type):
             text = f"the broker sent a task of type {delivery.task_type!r}, which is not served here"
             self._log.error("unknown_type", text)
         error = f"the worker does not know the type {delivery.task_type!r}"
-        self._settler.add(
+        self._results.add(
             SettleItem(delivery.task_id, delivery.token, RELEASED, error=error, delay_ms=RELEASE_UNKNOWN_MS)
         )
 
-    def _report(self, run: RunningAttempt, ending: AttemptResult, took_ms: int) -> None:
-        """A count and a line for what went wrong: an error when it was the last attempt, a warning when a retry follows.
+    def _report(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
+        """Count and log a failed or slow attempt. The last attempt logs an error, earlier ones a warning.
 
-        What a handler's exception says is not told, only its type: it may quote the payload. It is in the task.
+        The exception's message is omitted because it may quote the payload. It is stored with the task.
         """
         delivery, name = run.delivery, run.definition.name
         fields: dict[str, object] = {
@@ -239,22 +235,22 @@ class Consumer:
             "attempt": delivery.attempt,
             "duration_ms": took_ms,
         }
-        word = _WORD.get(ending.cause)
-        if word is None:
-            if took_ms > SLOW_MS and self._flood.allows("warning", "task_slow", name):
+        verb = _FAILURE_VERBS.get(result.cause)
+        if verb is None:
+            if took_ms > SLOW_MS and self._throttle.allows("warning", "task_slow", name):
                 self._log.warning("task_slow", f"{name} took {took_ms / 1000:.1f} s", **fields)
             return
-        is_last = ending.cause == FATAL or delivery.attempt > delivery.max_retries
+        is_last = result.cause == FATAL or delivery.attempt > delivery.max_retries
         self.dead_lettered += is_last
         self.retried += not is_last
-        if self._flood.allows("error" if is_last else "warning", "task_failed", name):
-            found = _ERROR_TYPE.match(ending.error) if ending.cause in (ERROR, FATAL) else None
+        if self._throttle.allows("error" if is_last else "warning", "task_failed", name):
+            found = _ERROR_TYPE.match(result.error) if result.cause in (ERROR, FATAL) else None
             what = f": {found[0]}" if found else ""
             (self._log.error if is_last else self._log.warning)(
-                "task_failed", f"{name} {word}{what}", **fields
+                "task_failed", f"{name} {verb}{what}", **fields
             )
 
 
-_WORD = {ERROR: "raised", TIMEOUT: "timed out", CRASH: "crashed", FATAL: "failed for good"}
+_FAILURE_VERBS = {ERROR: "raised", TIMEOUT: "timed out", CRASH: "crashed", FATAL: "failed permanently"}
 _ERROR_TYPE = re.compile(r"[A-Za-z_][\w.]*(?=:|\n|$)")
-"""The type of the exception, at the beginning of an error's text."""
+"""Matches the exception type at the start of a stored error."""

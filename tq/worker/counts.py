@@ -1,4 +1,4 @@
-"""The numbers of one worker at one moment."""
+"""A snapshot of a worker's counters."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ from typing import NamedTuple
 
 
 class WorkerCounts(NamedTuple):
-    """What a worker did and does.
+    """A worker's current state and totals.
 
-    slots: its concurrency. abandoned: handlers given up that still hold a thread or a loop. unsettled: endings the
-    broker has not answered for. connected: 1 while registered. The last four count attempts by how they ended here.
+    abandoned: handlers that failed to stop and still hold a thread or an event loop.
+    unsettled: results that the broker has not acknowledged.
+    connected: 1 while registered.
+
+    The last four fields count attempts by outcome.
     """
 
     slots: int

@@ -1,4 +1,4 @@
-"""Calling a handler: arguments in, middleware around, an Ending out. Never raises, whatever the handler does."""
+"""Calls a handler with its arguments, context and middleware. Always returns a result and never raises."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ async def invoke_async(
 ) -> AttemptResult:
     """Run an async handler in the current asyncio task.
 
-    CancelledError too becomes an Ending: whoever cancelled knows why and replaces the cause.
+    CancelledError also becomes a result. The consumer then replaces its cause with the reason for the stop.
     """
     CURRENT.set(context)
-    ending: AttemptResult | None = None
+    result: AttemptResult | None = None
     try:
         with run_span(context.delivery) as ended:
-            ending = await _run_async(app, definition, context, payload)
-            ended(ending.cause)
-    except BaseException as error:  # noqa: BLE001  not the handler's: a stop at the last moment, or somebody's tracer
-        return ending or result_from_exception(error)
-    return ending
+            result = await _run_async(app, definition, context, payload)
+            ended(result.cause)
+    except BaseException as error:  # noqa: BLE001  a late stop, or an error in the tracer
+        return result or result_from_exception(error)
+    return result
 
 
 async def _run_async(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
@@ -45,7 +45,7 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
         if app.async_middleware:
             call = wrap_async(app.async_middleware, call, context)
         return result_from_value(definition, await call())
-    except BaseException as error:  # noqa: BLE001  the handler's error, whatever it is, is the task's and not the worker's
+    except BaseException as error:  # noqa: BLE001  any exception fails only the task
         return result_from_exception(error)
 
 
@@ -57,14 +57,14 @@ def invoke_sync(app: App, definition: Definition, context: TaskContext, payload:
         except BaseException as error:  # noqa: BLE001  a Stopped that hits the loop instead of the handler
             return result_from_exception(error)
     CURRENT.set(context)
-    ending: AttemptResult | None = None
+    result: AttemptResult | None = None
     try:
         with run_span(context.delivery) as ended:
-            ending = _run_sync(app, definition, context, payload)
-            ended(ending.cause)
+            result = _run_sync(app, definition, context, payload)
+            ended(result.cause)
     except BaseException as error:  # noqa: BLE001  as above
-        return ending or result_from_exception(error)
-    return ending
+        return result or result_from_exception(error)
+    return result
 
 
 def _run_sync(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
@@ -85,10 +85,10 @@ def _bound(definition: Definition, payload: bytes) -> Callable[[], object]:
 
 
 def run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
-    """Turn a loop that outlives its handlers until this task is done, whatever others on it raise.
+    """Run the loop until `task` is done.
 
-    A SystemExit stops the loop it is raised on. From a task that a handler started it reaches whoever awaits that task all
-    the same, and is nobody else's end.
+    SystemExit in an asyncio task that a handler created stops the loop. It still reaches the code awaiting
+    that task, so the loop is simply resumed.
     """
     while not task.done():
         with suppress(SystemExit, KeyboardInterrupt):

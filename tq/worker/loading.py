@@ -1,4 +1,4 @@
-"""From `MODULE:APP` to the App."""
+"""Imports the App named by `MODULE:APP`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ DEFAULT_ATTRIBUTE = "app"
 
 
 def load_app(path: str) -> App:
-    """Import MODULE and take APP from it (`app` when left out): an App, or a function that makes one.
+    """Import MODULE and return APP (default `app`), which is an App or a function that returns one.
 
-    Raises BadRequest saying what is wrong with the path. What the module itself raises while it is imported goes
-    through: its traceback is what its author needs.
+    Raises BadRequest for an invalid path. Exceptions from importing the module propagate with their
+    traceback.
     """
     module_name, _, attributes = path.partition(":")
     if not module_name:
@@ -24,7 +24,7 @@ def load_app(path: str) -> App:
         found: object = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is None or not (module_name + ".").startswith(error.name + "."):
-            raise  # the module is there, something that it imports is not
+            raise  # the module exists, but one of its imports is missing
         raise BadRequest(
             f"no module {error.name!r}; looked in {', '.join(p or '.' for p in sys.path[:5])}"
         ) from error

@@ -1,4 +1,4 @@
-"""The program `tq-worker`. Imports what it needs when it needs it, so that --version and --help answer at once."""
+"""The `tq-worker` command. Imports are deferred to keep --version and --help fast."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ BUILTIN_APP = "tq.worker.builtin:make_app"
 EXIT_USAGE = 2
 EXIT_UNREACHABLE = 1
 EXIT_WAIT_S = 5.0
-"""How long threads that handlers started, and whatever else the app does at the end of a program, may hold up the exit."""
+"""How long leftover threads and the application's exit handlers may delay the exit."""
 
 SWITCH_INTERVAL_S = 0.0005
-"""How long a thread may keep the interpreter while another wants it. With Python's default of 5 ms a handler that
-computes would delay every delivery, settle and heartbeat by that much."""
+"""The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much."""
 
 EXAMPLES = """\
 examples:
@@ -33,17 +32,21 @@ examples:
   tq-worker shop.tasks:app --concurrency 100     the tasks of `app` in the module shop.tasks
   tq-worker shop.tasks:app --broker-addr b1:6379,b2:6379 --queues mail,default
   tq-worker shop.tasks:app --burst               stop when the queues are empty
-  tq-worker shop.tasks:app --check               can the app be loaded and the broker be reached?
+  tq-worker shop.tasks:app --check               check that the App loads and a broker accepts it
 
-Each flag has a twin in the environment: TQ_CONCURRENCY=100 is --concurrency 100, TQ_APP is MODULE:APP. A flag beats
-the environment, the environment beats the file.
+Settings can also come from environment variables: TQ_CONCURRENCY=100 is --concurrency 100, and TQ_APP is
+MODULE:APP. Flags override the environment, which overrides the file.
 
-SIGTERM or SIGINT, once: take no new work, finish what runs within the grace, hand back the rest at no charge.
-Twice: hand it back now.
+On SIGTERM or SIGINT the worker stops taking tasks and waits for running ones until the shutdown timeout.
+It then requeues the rest without using a retry. A second signal requeues them immediately.
 
-exit codes: 0 drained or done (--check: all is well), 1 --check found a fault, 2 usage or configuration,
-70 the app fails at import or start, 75 start it again (too many stuck handlers, or the broker did not take the
-last results), 77 the broker refuses this worker
+exit codes:
+  0   drained or finished, or --check passed
+  1   --check failed
+  2   invalid usage or configuration
+  70  the App failed to import or start
+  75  restart needed: too many stuck handlers, or the last results were not acknowledged
+  77  the broker rejected this worker
 """
 
 
@@ -70,22 +73,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    """Flags and their meanings come from the configuration's own table; values are checked there, all at once."""
+    """Build the parser from the settings. Values are validated later, when the configuration is loaded."""
     from tq.config import WorkerConfig, flags_of
 
     parser = argparse.ArgumentParser(
         prog="tq-worker",
-        description="Run the tasks of an App, as many at a time as there are slots.",
+        description="Run the tasks of a tq App.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     parser.add_argument(
-        "app", nargs="?", metavar="MODULE:APP", help="The App to serve. Without: the built-in handlers."
+        "app", nargs="?", metavar="MODULE:APP", help="The App to serve (default: the built-in handlers)."
     )
-    parser.add_argument("--config", metavar="FILE", help="YAML file with the settings. Twin: TQ_CONFIG.")
+    parser.add_argument("--config", metavar="FILE", help="YAML configuration file (default: $TQ_CONFIG).")
     parser.add_argument(
-        "--broker", action="append", metavar="HOST:PORT", help="One more broker; may be given several times."
+        "--broker", action="append", metavar="HOST:PORT", help="Add a broker address. Repeatable."
     )
     for flag in flags_of(WorkerConfig).values():
         # argparse takes % for a placeholder.
@@ -97,7 +100,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--check",
         action="store_true",
-        help="Load the app, reach a broker, and exit: 0 when both work, else 1.",
+        help="Load the App and connect to a broker, then exit with 0 on success or 1 on failure.",
     )
     parser.add_argument("--version", action="version", version=f"tq-worker {VERSION}")
     return parser
@@ -120,7 +123,7 @@ def _load_and_run(app_path: str, config: WorkerConfig, only_check: bool) -> int:
     except TqError as error:
         log.critical("cannot_load", error.text, app=app_path)
         return EXIT_UNREACHABLE if only_check else EXIT_USAGE
-    except Exception as error:  # noqa: BLE001  whatever the user's module raises; its traceback goes to the log
+    except Exception as error:  # noqa: BLE001  the user's module may raise anything
         log.critical("cannot_load", f"{app_path} cannot be imported: {error!r}", exc_info=error)
         return EXIT_UNREACHABLE if only_check else EXIT_FAILED
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -138,19 +141,19 @@ async def _check(app: App, config: WorkerConfig) -> int:
     from tq.worker.settings import connect_options
 
     try:
-        dialing = connect_options(config.worker, app)
+        connect = connect_options(config.worker, app)
     except TqError as error:
         get_logger("worker").error("check_failed", error.text)
         return EXIT_UNREACHABLE
     problems: list[str] = []
-    for address in dialing.addresses:
+    for address in connect.addresses:
         try:
-            link = await ClientConnection.open(
-                address, role="worker", token=dialing.api_key, name="check", tls=dialing.tls
+            connection = await ClientConnection.open(
+                address, role="worker", token=connect.api_key, name="check", tls=connect.tls
             )
-            await link.request(Ping())
-            link.close()
-            await link.wait_closed()
+            await connection.request(Ping())
+            connection.close()
+            await connection.wait_closed()
         except TqError as error:
             problems.append(f"{address}: {error.text}")
         else:
@@ -176,12 +179,12 @@ async def _serve(app: App, app_path: str, config: WorkerConfig) -> int:
         return EXIT_USAGE
     _install_signals(asyncio.get_running_loop(), worker)
     exit_code = await worker.run()
-    # A thread that cannot be stopped must not keep the process: what matters has been answered for.
+    # All results are settled, so a stuck thread must not keep the process alive.
     sys.stdout.flush()
     sys.stderr.flush()
     if worker.counts.abandoned:
         os._exit(exit_code)
-    # Python waits for the threads of asyncio.to_thread, however long they take.
+    # Python would otherwise wait indefinitely for asyncio.to_thread threads.
     last = threading.Timer(EXIT_WAIT_S, os._exit, (exit_code,))
     last.daemon = True
     last.start()

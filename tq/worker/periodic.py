@@ -1,10 +1,8 @@
-"""Keeps the next run of every periodic task with the broker.
+"""Submits the next run of every periodic task.
 
-Rules of the file:
-- Every worker of the App submits that run, and it is one task: its id follows from its type, queue and moment. So no scheduler has to be
-  kept alive, and there is never one too many.
-- The run waits at the broker. If no worker is up at its moment, it happens when one is; what would have come after it until then is
-  left out.
+- Every worker submits the run, with an id derived from its type, queue and due time. The broker deduplicates
+  them, so no scheduler process is needed.
+- If no worker is up at the due time, the run stays queued until one starts. Later missed runs are skipped.
 """
 
 from __future__ import annotations
@@ -30,18 +28,18 @@ if TYPE_CHECKING:
 log = get_logger("worker")
 
 LEAD_MS = 15_000
-"""So long before a moment the run after it is submitted: whoever stops right at the moment leaves no gap."""
+"""The following run is submitted this long before a due time, so that stopping at that time leaves no gap."""
 SLEEP_S_MAX = 30.0
-"""Longest time without a look at the clock, which may be set meanwhile."""
+"""Longest sleep between checks, because the wall clock may be adjusted."""
 JITTER_S = 5.0
-"""Workers do not all come at once."""
+"""Spreads out the submissions of different workers."""
 RETRY_S = 5.0
 _NO_ARGUMENTS = pack_arguments((), {}, of="a periodic task")
 _RUNS = uuid.UUID("6f1d9a3e-6c0b-5d0e-9a53-3f5a5b1c7e42")
 
 
 class PeriodicTask:
-    """One periodic task. kept_ms: the moment of the last run that the broker has; 0 = it is not known."""
+    """`submitted_until_ms` is the due time of the last submitted run, or 0 if unknown."""
 
     def __init__(self, definition: Definition, cron: Cron) -> None:
         self.definition = definition
@@ -49,11 +47,11 @@ class PeriodicTask:
         self.submitted_until_ms = 0
 
     def missing(self, now_ms: int) -> list[int]:
-        """The moments whose runs the broker has to get now."""
+        """Return the due times that should be submitted now."""
         found = [self.submitted_until_ms or now_ms]
         while found[-1] <= now_ms + LEAD_MS:
             due_ms = self.cron.after(found[-1])
-            # Of those that were missed the last one is made up for.
+            # Of several missed runs, submit only the latest.
             found.append(max(due_ms, self.cron.latest(now_ms)) if due_ms <= now_ms else due_ms)
         return found[1:]
 
@@ -62,26 +60,26 @@ class PeriodicSubmitter:
     def __init__(
         self, definitions: Iterable[Definition], connect: Callable[[], AsyncClient], clock: Clock
     ) -> None:
-        """definitions: those with a `cron` are kept. connect: makes a client, which is closed after each use."""
+        """Definitions without `cron` are ignored. `connect` creates a client for each submission."""
         self._entries = [PeriodicTask(each, each.cron) for each in definitions if each.cron is not None]
         self._connect = connect
         self._clock = clock
-        self._looked_ms = 0
-        self._said = ""
+        self._checked_ms = 0
+        self._last_error_code = ""
 
     async def run(self, rng: random.Random) -> None:
-        """Until cancelled."""
+        """Submit runs until cancelled."""
         while True:
             wait_s = await self.submit_due()
             await asyncio.sleep(min(wait_s, SLEEP_S_MAX) + rng.uniform(0, JITTER_S))
 
     async def submit_due(self) -> float:
-        """Submit what the broker has not got yet; in how many seconds there is more to do."""
+        """Submit missing runs and return the seconds until the next call is needed."""
         now_ms = self._clock.now_ms()
-        if now_ms < self._looked_ms:
+        if now_ms < self._checked_ms:
             for entry in self._entries:  # the clock was set back
                 entry.submitted_until_ms = 0
-        self._looked_ms = now_ms
+        self._checked_ms = now_ms
         missing = [(entry, due_ms) for entry in self._entries for due_ms in entry.missing(now_ms)]
         if missing:
             try:
@@ -89,14 +87,14 @@ class PeriodicSubmitter:
                     tasks = [self._task(entry, due_ms) for entry, due_ms in missing]
                     await client.submit_tasks(tasks, call_timeout=RETRY_S)
             except TqError as error:
-                if error.code != self._said:
-                    self._said = error.code
-                    text = f"periodic tasks are not submitted: {error.text}"
+                if error.code != self._last_error_code:
+                    self._last_error_code = error.code
+                    text = f"cannot submit periodic tasks: {error.text}"
                     log.warning("timetable", text, code=error.code)
                 return RETRY_S
             for entry, due_ms in missing:
                 entry.submitted_until_ms = due_ms
-        self._said = ""
+        self._last_error_code = ""
         return max((min(entry.submitted_until_ms for entry in self._entries) - LEAD_MS - now_ms) / 1000, 0)
 
     def _task(self, entry: PeriodicTask, due_ms: int) -> Task:

@@ -1,9 +1,8 @@
-"""One worker, from start to drain: the composition root of `tq.worker`.
+"""Assembles and runs one worker.
 
-    connect -> register -> deliveries -> lanes -> endings -> settles -> ... -> drain -> deregister
+    connect -> register -> deliveries -> executors -> results -> settles -> ... -> drain -> deregister
 
-The main loop belongs to the worker alone; handlers run elsewhere (`lanes`), so that nothing they do delays a heartbeat,
-a time limit or a stop.
+Handlers never run on the main loop, so they cannot block heartbeats, timeouts or cancellation.
 """
 
 from __future__ import annotations
@@ -48,22 +47,26 @@ EXIT_RESTART = 75
 EXIT_REFUSED = 77
 
 SETTLE_WAIT_S = 10.0
-"""How long a worker that goes waits for the broker's answer to its last endings; a broker's restart fits. As long as they get on
-it waits on: over a slow line large results take their time."""
+"""How long a stopping worker waits for its last results to be acknowledged. Covers a broker restart.
+
+The wait is repeated while bytes are moving, because large results are slow on a slow network.
+"""
 STOP_WAIT_S = 2.0
-"""How long handlers told to stop may take to be gone or given up; both happen within 0.7 s."""
+"""How long to wait for stopped handlers to finish or be abandoned. Either takes at most 0.7 s."""
 BURST_POLL_S = 0.1
-"""How often a worker that is to end with its queues looks whether it is idle; only then it asks the broker."""
+"""How often a burst worker checks whether it is idle. Only an idle worker queries the broker."""
 METRICS_HOST = "0.0.0.0"
-"""Whoever scrapes is another machine as a rule."""
+"""Prometheus usually runs on another host."""
 
 
 @dataclass(frozen=True)
 class WorkerOptions:
-    """How one worker works; see `tq-worker --help`. queues: empty = those the app's tasks name, and `default`.
+    """Worker settings; see `tq-worker --help`.
 
-    app_path: MODULE:APP, needed by tasks of kind `process`: their children import it again.
-    worker_id: empty = host and process id. metrics_port: None = no metrics, 0 = the system's choice.
+    queues: defaults to the queues of the App's tasks, plus `default`.
+    worker_id: defaults to the host name and process id.
+    app_path: MODULE:APP, which child processes import. Required for tasks of kind `process`.
+    metrics_port: None disables metrics, and 0 picks a free port.
     """
 
     concurrency: int = 4
@@ -78,20 +81,20 @@ class WorkerOptions:
 
 
 class Worker:
-    """Serves one App. `run` does everything; `drain` and `hand_back` end it, from signals or from code."""
+    """Serves one App. `run` returns after `drain` or `stop_now`."""
 
     def __init__(
         self,
         app: App,
         options: WorkerOptions,
-        dialing: ConnectOptions,
+        connect: ConnectOptions,
         *,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """Must be made on the loop that runs it. dialing: where the broker is.
+        """Call on the event loop that will run the worker.
 
-        Raises BadRequest for an app without tasks, or with process tasks and no app_path.
+        Raises BadRequest if the App has no tasks, or has process tasks and `app_path` is empty.
         """
         loop = asyncio.get_running_loop()
         self._options = options
@@ -99,49 +102,50 @@ class Worker:
         self._loop = loop
         self._clock = clock or SystemClock()
         self._rng = rng = rng or random.Random()
-        self._dialing = dialing
+        self._connect_options = connect
         self._registry = app.registry(options.kind)
         self._identity = _identity(self._registry, options)
-        self._settler = ResultSender(loop, rng, self._on_settled)
-        self._upkeep = HeartbeatSender(loop, self._clock, self._on_lost)
+        self._results = ResultSender(loop, rng, self._on_settled)
+        self._heartbeats = HeartbeatSender(loop, self._clock, self._on_lost)
         self._consumer = Consumer(
             self._registry,
             loop=loop,
             clock=self._clock,
-            settler=self._settler,
-            upkeep=self._upkeep,
+            results=self._results,
+            heartbeats=self._heartbeats,
             on_idle=self._on_idle,
             on_exhausted=self._on_exhausted,
             worker_id=self._identity.worker_id,
         )
-        self._lanes = self._make_lanes()
-        self._uplink = BrokerConnection(self._identity, dialing, options.concurrency, self, rng)
-        self._drain_asked = asyncio.Event()
-        self._hand_back_asked = asyncio.Event()
+        self._executors = self._make_executors()
+        self._connection = BrokerConnection(self._identity, connect, options.concurrency, self, rng)
+        self._drain_requested = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._idle = asyncio.Event()
         self._settled = asyncio.Event()
         self._metrics: MetricsServer | None = None
         self._exit_code = EXIT_OK
         self._delivered = 0
 
-    # ------------------------------------------------------------ from outside
+    # Control
 
     async def run(self) -> int:
-        """Work until told to stop; returns the exit code.
+        """Run until stopped and return the exit code.
 
-        EXIT_OK drained, or the queues are empty (burst). EXIT_FAILED a start-up hook or the app failed.
-        EXIT_AGAIN start it again: too many handlers had to be abandoned, or the last endings could not be delivered.
-        EXIT_REFUSED the broker does not take this worker.
+        - EXIT_OK: drained, or the queues are empty in burst mode.
+        - EXIT_FAILED: the App or a startup hook failed.
+        - EXIT_RESTART: too many handlers were abandoned, or the last results were not acknowledged.
+        - EXIT_REFUSED: the broker rejected the worker.
         """
-        asked = self._loop.create_task(self._drain_asked.wait())
+        asked = self._loop.create_task(self._drain_requested.wait())
         working = self._loop.create_task(self._work())
-        # A stop may come while a start-up hook hangs, or before any broker was reached: it counts then too.
+        # A stop must also work while a startup hook hangs or no broker is reachable.
         await asyncio.wait([working, asked], return_when=asyncio.FIRST_COMPLETED)
         if working.done():
             self._exit_code = _exit_code_of(working.exception())
         else:
             await self._drain()
-        await self._uplink.deregister()
+        await self._connection.deregister()
         for task in (working, asked):
             task.cancel()
         await asyncio.wait([working, asked])
@@ -152,13 +156,13 @@ class Worker:
         return self._exit_code
 
     def drain(self) -> None:
-        """Take no new work, finish what runs within the grace, hand back the rest, end."""
-        self._drain_asked.set()
+        """Stop taking tasks, wait for running ones for the grace period, requeue the rest and exit."""
+        self._drain_requested.set()
 
     def stop_now(self) -> None:
-        """Drain without the grace: stop what runs and hand it back now."""
-        self._drain_asked.set()
-        self._hand_back_asked.set()
+        """Drain without the grace period: stop running tasks and requeue them."""
+        self._drain_requested.set()
+        self._stop_requested.set()
 
     @property
     def counts(self) -> WorkerCounts:
@@ -166,31 +170,31 @@ class Worker:
             slots=self._options.concurrency,
             running=self._consumer.running,
             abandoned=self._consumer.abandoned,
-            settled=self._settler.settled,
-            lost=self._settler.lost,
-            unsettled=self._settler.count,
-            reconnects=self._uplink.reconnects,
-            connected=int(self._uplink.is_registered),
+            settled=self._results.settled,
+            lost=self._results.lost,
+            unsettled=self._results.count,
+            reconnects=self._connection.reconnects,
+            connected=int(self._connection.is_registered),
             completed=self._consumer.ended_by(DONE),
             retried=self._consumer.retried,
             dead_lettered=self._consumer.dead_lettered,
             requeued=self._consumer.ended_by(RELEASED),
         )
 
-    # ------------------------------------------------------------ the uplink's side (Session)
+    # ConnectionListener
 
     def held_leases(self) -> list[LeaseKey]:
-        return [*self._consumer.keys(), *self._settler.keys()]
+        return [*self._consumer.keys(), *self._results.keys()]
 
-    def on_registered(self, wire: Requester, lost: list[LeaseKey]) -> None:
+    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
         self._consumer.on_leases_lost(lost)
-        self._settler.discard(set(lost))
-        self._settler.connect(wire)
-        self._upkeep.connect(wire)
+        self._results.discard(set(lost))
+        self._results.connect(connection)
+        self._heartbeats.connect(connection)
 
     def on_disconnected(self) -> None:
-        self._settler.disconnect()
-        self._upkeep.disconnect()
+        self._results.disconnect()
+        self._heartbeats.disconnect()
 
     def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
         self._delivered += len(deliveries)
@@ -202,92 +206,103 @@ class Worker:
         self._consumer.abort(push)
 
     def on_drain(self, push: Drain) -> None:
-        log.info("drain_asked", push.reason or "the broker asks this worker to drain")
+        log.info("drain_asked", push.reason or "the broker requested a drain")
         self.drain()
 
-    def send_heartbeat(self, wire: Requester, deadline: float) -> asyncio.Future[Reply]:
-        return self._upkeep.send_heartbeat(wire, self._consumer.running, deadline)
+    def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
+        return self._heartbeats.send_heartbeat(connection, self._consumer.running, deadline)
 
-    # ------------------------------------------------------------ inside
+    # Internals
 
     async def _work(self) -> None:
-        """Open everything and be connected, until cancelled. Raises what the app's hooks or the broker say."""
+        """Start the executors and stay connected until cancelled. Raises hook and registration errors."""
         await self._open_metrics()
-        for lane in self._lanes.values():
-            await lane.open()
-        self._consumer.open(self._lanes)
+        for executor in self._executors.values():
+            await executor.open()
+        self._consumer.open(self._executors)
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._uplink.run())
+            group.create_task(self._connection.run())
             if self._options.burst:
                 group.create_task(self._watch_for_empty_queues())
             elif any(each.cron for each in self._app.definitions):
-                group.create_task(self._keep_timetable())
+                group.create_task(self._submit_periodic_tasks())
 
-    async def _keep_timetable(self) -> None:
+    async def _submit_periodic_tasks(self) -> None:
         """Submit periodic tasks, each time over a connection of its own."""
         from tq.client.aio import AsyncClient  # most workers never submit
         from tq.worker.periodic import PeriodicSubmitter
 
-        addresses, api_key, tls = self._dialing
+        addresses, api_key, tls = self._connect_options
 
-        def connect() -> AsyncClient:
+        def new_client() -> AsyncClient:
             return AsyncClient(
                 list(map(str, addresses)), api_key=api_key, tls=tls or False, name=self._identity.worker_id
             )
 
-        await PeriodicSubmitter(self._app.definitions, connect, self._clock).run(self._rng)
+        await PeriodicSubmitter(self._app.definitions, new_client, self._clock).run(self._rng)
 
-    def _make_lanes(self) -> Mapping[str, Executor]:
-        """The loop always, for the start-up hooks run on it; the others when a task needs them."""
+    def _make_executors(self) -> Mapping[str, Executor]:
+        """Create the executors that the tasks need, and always the async one, which runs the hooks."""
         kinds = {definition.lane for definition in self._registry.values()}
         finished = self._consumer.finished
-        lanes: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished)}
+        executors: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished)}
         if "thread" in kinds:
-            lanes["thread"] = ThreadExecutor(self._app, self._loop, finished)
+            executors["thread"] = ThreadExecutor(self._app, self._loop, finished)
         if "process" in kinds:
             if not self._options.app_path:
                 raise BadRequest(
-                    "tasks of kind 'process' need the app's path, MODULE:APP: their children import it"
+                    "tasks of kind 'process' need the app's path, MODULE:APP, for child processes to import"
                 )
             options = self._options
-            lanes["process"] = ProcessExecutor(
+            executors["process"] = ProcessExecutor(
                 options.app_path, options.kind, options.concurrency, self._loop, finished
             )
-        return lanes
+        return executors
 
     async def _drain(self) -> None:
-        log.info("draining", "no new work", running=self._consumer.running, grace_s=self._options.grace_s)
-        self._uplink.set_capacity(0)
+        log.info(
+            "draining",
+            "draining; no new tasks are accepted",
+            running=self._consumer.running,
+            grace_s=self._options.grace_s,
+        )
+        self._connection.set_capacity(0)
         grace_ends = self._loop.time() + self._options.grace_s
         await self._finish_runs(grace_ends)
         seen = SendBufferProbe()
-        while self._settler.count:
+        while self._results.count:
             self._settled.clear()
-            self._uplink.is_progressing(seen)  # how far they are now, for the second look
+            self._connection.is_progressing(seen)  # record the baseline for the check below
             try:
                 await asyncio.wait_for(self._settled.wait(), SETTLE_WAIT_S)
             except TimeoutError:
-                if self._uplink.is_progressing(seen) and not self._hand_back_asked.is_set():
+                if self._connection.is_progressing(seen) and not self._stop_requested.is_set():
                     continue
                 log.error(
-                    "unsettled", "the broker did not take the last endings", endings=self._settler.count
+                    "unsettled",
+                    "the broker did not acknowledge the last task results",
+                    endings=self._results.count,
                 )
                 self._exit_code = EXIT_RESTART
                 return
-            # The broker may have handed out more before it heard of the drain: that has the grace too. What comes after the grace goes
-            # back with the goodbye.
-            if self._loop.time() < grace_ends and not self._hand_back_asked.is_set():
+            # Tasks dispatched before the broker saw the drain get the grace period too. Any that arrive after
+            # it are requeued by deregistering.
+            if self._loop.time() < grace_ends and not self._stop_requested.is_set():
                 await self._finish_runs(grace_ends)
 
     async def _finish_runs(self, grace_ends: float) -> None:
-        """Wait for what runs, and hand back what does not end by then. grace_ends: on the loop's clock."""
-        while self._consumer.running and not self._hand_back_asked.is_set():
+        """Wait for running tasks until `grace_ends` (loop time), then requeue the rest."""
+        while self._consumer.running and not self._stop_requested.is_set():
             left_s = grace_ends - self._loop.time()
             if left_s <= 0:
                 break
-            await self._wait_idle(left_s, or_event=self._hand_back_asked)
+            await self._wait_idle(left_s, or_event=self._stop_requested)
         if self._consumer.running:
-            log.warning("handing_back", "what still runs goes back uncharged", running=self._consumer.running)
+            log.warning(
+                "handing_back",
+                "requeuing running tasks without using a retry",
+                running=self._consumer.running,
+            )
             self._consumer.release_all("the worker is stopping")
             await self._wait_idle(STOP_WAIT_S)
 
@@ -306,13 +321,13 @@ class Worker:
         return True
 
     async def _watch_for_empty_queues(self) -> None:
-        """Drain once nothing runs and the broker, asked, has nothing more."""
+        """Drain once the worker is idle and the broker has no ready tasks for it."""
         is_empty = False
         while not is_empty:
             await asyncio.sleep(BURST_POLL_S)
-            if self._uplink.is_registered and not self._consumer.running and not self._settler.count:
+            if self._connection.is_registered and not self._consumer.running and not self._results.count:
                 delivered = self._delivered
-                is_empty = await self._uplink.caught_up() and delivered == self._delivered
+                is_empty = await self._connection.caught_up() and delivered == self._delivered
         log.info("burst_done", "the queues are empty", delivered=self._delivered)
         self.drain()
 
@@ -326,17 +341,15 @@ class Worker:
         self._consumer.on_leases_lost(keys)
 
     def _on_exhausted(self) -> None:
-        if not self._drain_asked.is_set():
-            log.critical(
-                "exhausted", f"{ABANDONED_MAX} handlers had to be abandoned; this process needs a fresh start"
-            )
+        if not self._drain_requested.is_set():
+            log.critical("exhausted", f"{ABANDONED_MAX} handlers were abandoned; exiting for a restart")
             self._exit_code = EXIT_RESTART
             self.drain()
 
     async def _open_metrics(self) -> None:
         if self._options.metrics_port is None:
             return
-        # The library costs 100 ms of start: only for those who want metrics.
+        # Deferred: prometheus_client takes 100 ms to import.
         from tq.telemetry.metrics_server import MetricsServer
         from tq.worker.metrics import WorkerMetrics
 
@@ -348,18 +361,18 @@ class Worker:
         if self._metrics is not None:
             self._metrics.close()
         self._consumer.close()
-        for lane in self._lanes.values():
-            await lane.close()
+        for executor in self._executors.values():
+            await executor.close()
 
 
 def _exit_code_of(failure: BaseException | None) -> int:
-    """Why the worker stopped working, logged, as an exit code."""
+    """Log why the worker failed and return the matching exit code."""
     while isinstance(failure, BaseExceptionGroup):
         failure = failure.exceptions[0]
     if isinstance(failure, TqError) and failure.outcome is Outcome.REJECTED:
-        log.error("refused", f"the broker does not take this worker: {failure.text}", code=failure.code)
+        log.error("refused", f"the broker rejected this worker: {failure.text}", code=failure.code)
         return EXIT_REFUSED
-    log.error("cannot_work", f"the worker cannot work: {failure!r}", exc_info=failure)
+    log.error("cannot_work", f"the worker failed: {failure!r}", exc_info=failure)
     return EXIT_FAILED
 
 

@@ -1,4 +1,4 @@
-"""From the configuration's words to what a worker is made of."""
+"""Converts the `worker` configuration section to runtime options."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tq.worker.runtime import WorkerOptions
 
 
 def worker_options(section: WorkerSection, app_path: str) -> WorkerOptions:
-    """How the worker works. app_path: MODULE:APP, for the children of the process lane."""
     return WorkerOptions(
         concurrency=section.concurrency,
         kind=cast("Kind", section.kind),
@@ -30,8 +29,10 @@ def worker_options(section: WorkerSection, app_path: str) -> WorkerOptions:
 
 
 def connect_options(section: WorkerSection, app: App) -> ConnectOptions:
-    """Where it connects and how: as configured, and for the rest as the App's own clients do. Raises BadRequest for an
-    address or certificate that cannot be used."""
+    """Use the worker's connection settings, falling back to the App's for any that are unset.
+
+    Raises BadRequest for an invalid address or certificate.
+    """
     own = app.dialing()
     tls = _tls(section) or own["tls"]
     return ConnectOptions(

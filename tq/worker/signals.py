@@ -1,8 +1,8 @@
-"""Signals of a worker and of its children, and what the processes that handlers start make of them.
+"""Signal handling for the worker's children and for processes that handlers start.
 
-A forked process (a multiprocessing pool's) has its parent's signal handlers, and shares the pipe by which a signal wakes the
-parent's event loop: the SIGTERM that ends it would have drained the worker. A signal that is ignored stays ignored through
-fork and exec. So forks begin with the usual ends, and nothing is ignored here.
+A forked process, such as a multiprocessing pool member, inherits the signal handlers and the event loop's
+wakeup pipe, so a SIGTERM sent to it would drain the worker. Forks therefore get the default handlers back.
+SIG_IGN is never used, because it is inherited across fork and exec.
 """
 
 from __future__ import annotations
@@ -13,31 +13,31 @@ import threading
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _fork = threading.local()
-"""mask: what the forking thread had blocked before."""
+"""`mask` holds the forking thread's signal mask from before the fork."""
 
 
 def reset_signals_after_fork() -> None:
-    """From now on a process that is forked ends by SIGTERM and SIGINT. To be called once."""
-    os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_begin_anew)
+    """Restore default SIGTERM and SIGINT handling in every future fork. Call once."""
+    os.register_at_fork(before=_block_signals, after_in_parent=_restore_mask, after_in_child=_reset_in_child)
 
 
 def ignore_stop_signals() -> None:
-    """Do nothing at either, and let no system call end early for it. On the main thread."""
+    """Make SIGTERM and SIGINT no-ops that do not interrupt system calls. Call on the main thread."""
     for number in STOP_SIGNALS:
         signal.signal(number, lambda number, frame: None)
         signal.siginterrupt(number, False)
 
 
-def _hold() -> None:
+def _block_signals() -> None:
     _fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
 
-def _let_go() -> None:
+def _restore_mask() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _fork.mask)
 
 
-def _begin_anew() -> None:
+def _reset_in_child() -> None:
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    _let_go()
+    _restore_mask()

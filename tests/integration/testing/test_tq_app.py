@@ -1,4 +1,4 @@
-"""The fixture `tq_app`, used as its users use it."""
+"""The `tq_app` and `tq_broker` fixtures."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tq.testing.memory_broker import MemoryBroker
 
 app = App("nowhere.invalid:1")
 other = App("nowhere.invalid:2")
-heard: list[str] = []
-asked_in: list[int] = []
+hook_calls: list[str] = []
+thread_ids: list[int] = []
 
 
 @app.task(queue="mail")
@@ -38,7 +38,7 @@ def flaky() -> int:
 
 @app.task
 def bridge(name: str) -> str:
-    asked_in.append(threading.get_ident())
+    thread_ids.append(threading.get_ident())
     return asyncio.run(greet(name))
 
 
@@ -49,26 +49,26 @@ async def relay(name: str) -> str:
 
 
 @other.task
-def restless() -> None:
-    restless.send()
+def resend_forever() -> None:
+    resend_forever.send()
 
 
 @app.on_startup
-def listen() -> None:
-    heard.append("up")
+def record_startup() -> None:
+    hook_calls.append("up")
 
 
-def test_nothing_runs_before_drain_and_then_as_a_worker_would(tq_app: AppUnderTest) -> None:
+def test_tasks_run_only_in_drain(tq_app: AppUnderTest) -> None:
     handle = greet.send("Ada", polite=True)
     assert handle.status() == "pending"
-    heard.clear()
+    hook_calls.clear()
     assert [sent.result for sent in tq_app.drain()] == ["Dear Ada"]
     assert handle.result(timeout=5) == "Dear Ada"
-    assert heard == ["up"]
+    assert hook_calls == ["up"]
     assert tq_app.drain() == []
 
 
-def test_tasks_that_tasks_send_run_in_the_same_drain_whatever_app_they_are_of(tq_app: AppUnderTest) -> None:
+def test_drain_runs_subtasks_of_any_app(tq_app: AppUnderTest) -> None:
     shout.send("bob")
     relay.send("eve")
     assert [sent.task_type for sent in tq_app.drain()] == [shout.name, relay.name, greet.name, greet.name]
@@ -76,7 +76,7 @@ def test_tasks_that_tasks_send_run_in_the_same_drain_whatever_app_they_are_of(tq
     assert tq_app.assert_done(greet, "eve").kwargs == {}
 
 
-def test_delay_is_waited_for_by_moving_the_clock_and_not_the_wall(tq_app: AppUnderTest) -> None:
+def test_delay_follows_the_virtual_clock(tq_app: AppUnderTest) -> None:
     greet.options(delay="1h").send("Ada")
     tq_app.advance("59m")
     assert tq_app.drain() == []
@@ -84,7 +84,7 @@ def test_delay_is_waited_for_by_moving_the_clock_and_not_the_wall(tq_app: AppUnd
     assert [sent.result for sent in tq_app.drain()] == ["Hi Ada"]
 
 
-def test_times_of_an_app_are_the_fixtures_so_that_an_expiry_counts_from_its_now(tq_app: AppUnderTest) -> None:
+def test_expiry_follows_the_virtual_clock(tq_app: AppUnderTest) -> None:
     tq_app.advance("2h")
     greet.options(expires="1h").send("early")
     assert [sent.status for sent in tq_app.drain()] == ["completed"]
@@ -115,7 +115,7 @@ def test_task_without_retries_left_fails_for_its_waiter(tq_app: AppUnderTest) ->
     assert failed.error.startswith("ValueError: not yet\n")
 
 
-def test_assertions_name_what_there_is_when_they_fail(tq_app: AppUnderTest) -> None:
+def test_failed_assertions_list_the_tasks_sent(tq_app: AppUnderTest) -> None:
     greet.send("Ada")
     assert tq_app.assert_sent(greet, polite=False).args == ("Ada",)
     with pytest.raises(AssertionError, match=r"(?s)no .*greet is completed .*'Ada'\) pending"):
@@ -143,23 +143,21 @@ def test_plain_task_may_start_an_event_loop_as_it_may_in_a_worker(tq_app: AppUnd
 
     bridge.send("Ada")
     ran = tq_app.drain()
-    assert asked_in == [threading.get_ident()], "what belongs to the test's thread can be used in it"
+    assert thread_ids == [threading.get_ident()], "what belongs to the test's thread can be used in it"
     ran += asyncio.run(scenario())
     assert [(sent.error, sent.result) for sent in ran] == [("", "Hi Ada"), ("", "Hi Bob")]
-    with pytest.raises(RuntimeError, match="no task runs here"):
+    with pytest.raises(RuntimeError, match="no task is running"):
         current()
 
 
-def test_task_that_sends_itself_without_end_is_said_to(
-    tq_app: AppUnderTest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_drain_detects_an_infinite_chain(tq_app: AppUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tq.testing.app_under_test.RUNS_MAX", 20)
-    restless.send()
+    resend_forever.send()
     with pytest.raises(RuntimeError, match="does one send itself"):
         tq_app.drain()
 
 
-def test_more_tasks_than_a_page_holds_are_told_in_the_order_they_were_sent(
+def test_tasks_are_listed_in_order_across_pages(
     tq_app: AppUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tq.testing.app_under_test.PAGE", 3)
@@ -167,7 +165,7 @@ def test_more_tasks_than_a_page_holds_are_told_in_the_order_they_were_sent(
     assert [sent.args for sent in tq_app.tasks(greet)] == [(str(number),) for number in range(8)]
 
 
-def test_apps_are_themselves_again_after_the_test(request: pytest.FixtureRequest) -> None:
+def test_app_class_is_restored_after_the_test(request: pytest.FixtureRequest) -> None:
     assert "clock" not in vars(App)
     assert isinstance(vars(App)["client"].fget.__doc__, str), "the property of the class itself"
 

@@ -1,4 +1,4 @@
-"""Naming tasks, options, and everything that is wrong with them at the decorator."""
+"""Task names, options and validation at decoration time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def add(a: int, b: int) -> int:
     return a + b
 
 
-def test_a_plain_call_runs_the_function_here() -> None:
+def test_direct_call_runs_locally() -> None:
     assert add(1, b=2) == 3
     coroutine = send_mail("a@b.c")
     assert coroutine.cr_code is not None  # type: ignore[attr-defined]
@@ -58,7 +58,7 @@ def test_declared_options_and_changes_make_the_spec() -> None:
     assert spec.payload == b"\x92\x91\xa1x\x80"
 
 
-def test_options_can_be_chained_and_change_nothing_of_their_origin() -> None:
+def test_options_chain_without_mutating_the_original() -> None:
     urgent = send_mail.options(priority=255)
     assert urgent.options(queue="other").prepare("x").task.spec_with(b"")[3:5] == ("other", 255)
     assert send_mail.prepare("x").task.spec_with(b"").priority == 200
@@ -73,58 +73,58 @@ def test_options_can_be_chained_and_change_nothing_of_their_origin() -> None:
         (datetime(2030, 1, 1, tzinfo=UTC), 1_893_456_000_000),
     ],
 )
-def test_expires_takes_a_duration_from_now_or_a_moment(
+def test_expires_takes_a_duration_or_a_timestamp(
     expires: str | timedelta | datetime, expected_ms: int
 ) -> None:
     assert add.options(expires=expires).prepare(1, 2).task.spec_with(b"").expires_at_ms == expected_ms
 
 
-def test_retry_says_its_policy() -> None:
+def test_retry_converts_to_a_policy() -> None:
     assert Retry(delays=["1s", 2, timedelta(minutes=1)]).policy().delays_ms == (1_000, 2_000, 60_000)
     assert Retry(delays=[1]).policy().strategy == CUSTOM
     assert Retry(jitter=1, factor=1.5).policy()[1:5] == (5_000, 1_500, 3_600_000, 1_000)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
         ((1,), "missing a required argument: 'b'"),
         ((1, 2, 3), "too many positional arguments"),
     ],
 )
 def test_arguments_that_do_not_fit_the_signature_are_refused_at_send(
-    arguments: tuple[int, ...], words: str
+    arguments: tuple[int, ...], message: str
 ) -> None:
     with pytest.raises(BadRequest) as caught:
         add.prepare(*arguments)  # type: ignore[call-arg, arg-type]
-    assert words in caught.value.text
+    assert message in caught.value.text
     assert f"{__name__}.add(a: int, b: int)" in caught.value.text.replace("'int'", "int")
 
 
 def test_an_option_that_does_not_exist_is_named() -> None:
-    with pytest.raises(BadRequest, match="colour: no such option; there are delay"):
+    with pytest.raises(BadRequest, match="colour: no such option; valid options: delay"):
         add.options(colour="red")  # type: ignore[call-arg]
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ({"priority": 256}, "priority is 256"),
         ({"priority": "urgent"}, "priority is 'urgent'"),
         ({"timeout": "soon"}, "timeout is 'soon'"),
         ({"timeout": 0}, "timeout is 0"),
         ({"max_retries": -1}, "max_retries is -1"),
-        ({"retry": Retry(jitter=2)}, "jitter goes from 0 to 1"),
+        ({"retry": Retry(jitter=2)}, "jitter must be between 0 and 1"),
         ({"retry": Retry("sometimes")}, "'sometimes' is not one of"),  # type: ignore[arg-type]
         ({"retry": Retry("custom")}, "custom needs 1 to 100 delays"),
         ({"queue": ""}, "queue is ''"),
     ],
 )
-def test_a_wrong_declaration_is_refused_at_the_decorator(options: dict[str, object], words: str) -> None:
+def test_invalid_option_is_rejected_at_decoration(options: dict[str, object], message: str) -> None:
     with pytest.raises(BadRequest) as caught:
         App().task(name="t", **options)(add.definition.function)  # type: ignore[call-overload]
     assert caught.value.text.startswith("task 't': ")
-    assert words in caught.value.text
+    assert message in caught.value.text
 
 
 def test_a_unique_ttl_for_one_call_needs_a_unique_key() -> None:
@@ -134,10 +134,10 @@ def test_a_unique_ttl_for_one_call_needs_a_unique_key() -> None:
     assert (spec.unique_key, spec.unique_ttl_ms) == ("k", 60_000)
 
 
-def test_a_name_can_be_taken_once() -> None:
+def test_duplicate_name_is_rejected() -> None:
     app = App()
     app.task(name="t")(add.definition.function)
-    with pytest.raises(BadRequest, match="'t' is there already"):
+    with pytest.raises(BadRequest, match="'t' is already registered"):
         app.task(name="other", aliases=["t"])(add.definition.function)
 
 
@@ -147,7 +147,7 @@ def test_a_plain_function_cannot_run_on_the_loop() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "lanes"),
+    ("kind", "executors"),
     [
         ("auto", ("async", "thread")),
         ("async", ("async", "thread")),
@@ -155,12 +155,12 @@ def test_a_plain_function_cannot_run_on_the_loop() -> None:
         ("process", ("process", "process")),
     ],
 )
-def test_the_workers_kind_applies_to_tasks_that_left_it_open(kind: Kind, lanes: tuple[str, str]) -> None:
+def test_worker_kind_applies_to_auto_tasks(kind: Kind, executors: tuple[str, str]) -> None:
     registry = APP.registry(kind)
-    assert (registry[send_mail.name].lane, registry[add.name].lane) == lanes
+    assert (registry[send_mail.name].lane, registry[add.name].lane) == executors
 
 
-def test_in_a_script_the_files_name_stands_for_main(tmp_path: Path) -> None:
+def test_script_name_replaces_main_in_task_names(tmp_path: Path) -> None:
     script = tmp_path / "shop.py"
     script.write_text(
         "from tq import App\napp = App()\n@app.task\ndef buy(): ...\nimport sys; sys.stdout.write(buy.name)\n"
@@ -175,11 +175,11 @@ def test_dependencies_take_ids_and_handles() -> None:
     first = "01890a5d-ac96-774b-bcce-b302099a8057"
     spec = add.options(dependencies=[first, APP.handle(first)]).prepare(1, 2).task.spec_with(b"")
     assert len(set(spec.dependencies)) == 1 and len(spec.dependencies) == 2
-    with pytest.raises(BadRequest, match="dependencies is a text"):
+    with pytest.raises(BadRequest, match="dependencies must be a list"):
         add.options(dependencies=first).prepare(1, 2)
 
 
-def test_every_option_of_the_keywords_is_one_of_submit_options() -> None:
+def test_keyword_types_match_submit_options() -> None:
     from tq.app.options import OPTION_NAMES, OptionChanges, TaskDefaults
 
     assert OptionChanges.__annotations__.keys() == OPTION_NAMES
@@ -188,7 +188,7 @@ def test_every_option_of_the_keywords_is_one_of_submit_options() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "words"),
+    ("path", "message"),
     [
         ("", "not MODULE:APP"),
         ("no_such_module_here:app", "no module 'no_such_module_here'"),
@@ -197,10 +197,10 @@ def test_every_option_of_the_keywords_is_one_of_submit_options() -> None:
         ("tq.worker.builtin:SLEEP_S_MAX", "is float, not a tq.App"),
     ],
 )
-def test_an_app_that_cannot_be_found_is_explained(path: str, words: str) -> None:
+def test_an_app_that_cannot_be_found_is_explained(path: str, message: str) -> None:
     with pytest.raises(BadRequest) as caught:
         load_app(path)
-    assert words in caught.value.text
+    assert message in caught.value.text
 
 
 def test_a_module_may_give_an_app_or_a_function_that_makes_one() -> None:

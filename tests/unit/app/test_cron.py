@@ -1,4 +1,4 @@
-"""The moments of a crontab's line, also where clocks are set."""
+"""Cron due times, including daylight saving changes."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ def ms_of(text: str, tz: str = PARIS) -> int:
         ("30 2 * * *", "2026-06-01T02:29:59.999", "2026-05-31T02:30:00", "2026-06-01T02:30:00"),
         ("*/20 8-9 * * 1-5", "2026-06-05T09:41:00", "2026-06-05T09:40:00", "2026-06-08T08:00:00"),
         ("0 0 29 2 *", "2026-06-01T00:00:00", "2024-02-29T00:00:00", "2028-02-29T00:00:00"),
-        # At 2:00 it became 3:00, and the run that had no time of its own comes then.
+        # The clock jumps from 2:00 to 3:00, so the 2:30 run is due at 3:00.
         ("30 2 * * *", "2026-03-29T01:59:00", "2026-03-28T02:30:00", "2026-03-29T03:00:00"),
     ],
 )
-def test_the_moments_around_now(expression: str, now: str, latest: str, following: str) -> None:
+def test_previous_and_next_due_times(expression: str, now: str, latest: str, following: str) -> None:
     cron = Cron(expression, PARIS)
 
     assert (cron.latest(ms_of(now)), cron.after(ms_of(now))) == (ms_of(latest), ms_of(following))
 
 
-def test_what_is_in_the_hour_that_comes_twice_comes_once() -> None:
+def test_time_in_a_repeated_hour_is_due_once() -> None:
     cron = Cron("30 2 * * *", PARIS)
     first = cron.after(ms_of("2026-10-25T00:00:00"))
 
@@ -54,13 +54,13 @@ def test_what_is_in_the_hour_that_comes_twice_comes_once() -> None:
         ("0 3 * * *", "../etc/passwd", "no time zone"),
     ],
 )
-def test_what_is_no_schedule_is_refused_at_the_decorator(expression: str, tz: str, text: str) -> None:
+def test_invalid_schedule_is_rejected_at_decoration(expression: str, tz: str, text: str) -> None:
     with pytest.raises(BadRequest, match=text):
         App().cron(expression, tz=tz)
 
 
-def test_a_function_that_needs_arguments_cannot_run_by_itself() -> None:
-    with pytest.raises(BadRequest, match="'to'.*given no arguments"):
+def test_periodic_task_cannot_require_arguments() -> None:
+    with pytest.raises(BadRequest, match="'to'.*takes no arguments"):
 
         @App().cron("0 3 * * *")
         def report(to: str) -> None: ...

@@ -1,4 +1,4 @@
-"""Arguments and results as bytes."""
+"""Serialization of arguments and results."""
 
 from __future__ import annotations
 
@@ -48,30 +48,30 @@ def test_an_empty_payload_is_a_call_without_arguments() -> None:
     assert unpack_arguments(b"") == ([], {})
 
 
-def loop_in_itself() -> list[object]:
+def cyclic_list() -> list[object]:
     loop: list[object] = []
     loop.append(loop)
     return loop
 
 
 @pytest.mark.parametrize(
-    ("args", "kwargs", "words"),
+    ("args", "kwargs", "message"),
     [
-        ((1, {2}), {}, "argument 2 is set"),
-        ((), {"when": object()}, "when is object"),
-        (([1, {"a": {1}}],), {}, "argument 1[1]['a'] is set"),
+        ((1, {2}), {}, "argument 2 (set)"),
+        ((), {"when": object()}, "when (object)"),
+        (([1, {"a": {1}}],), {}, "argument 1[1]['a'] (set)"),
         ((2**64,), {}, "argument 1 is an integer of more than 64 bits"),
-        ((loop_in_itself(),), {}, "nested more than 64 deep or contains itself"),
-        (({(1, 2): 3, (1, object()): 4},), {}, "a key of argument 1[1] is object"),
+        ((cyclic_list(),), {}, "nested more than 64 deep or contains itself"),
+        (({(1, 2): 3, (1, object()): 4},), {}, "a key of argument 1[1] (object)"),
     ],
 )
-def test_an_argument_that_cannot_travel_is_named(
-    args: tuple[object, ...], kwargs: dict[str, object], words: str
+def test_error_names_the_unserializable_argument(
+    args: tuple[object, ...], kwargs: dict[str, object], message: str
 ) -> None:
     with pytest.raises(BadRequest) as caught:
         pack_arguments(args, kwargs, of="shop.send")
     assert caught.value.text.startswith("shop.send: ")
-    assert words in caught.value.text
+    assert message in caught.value.text
 
 
 def test_arguments_and_results_above_the_limit_are_refused() -> None:
@@ -84,6 +84,6 @@ def test_arguments_and_results_above_the_limit_are_refused() -> None:
         checked_result(large)
 
 
-def test_a_raw_result_that_is_read_as_a_value_says_so() -> None:
+def test_decoding_a_raw_result_is_explained() -> None:
     with pytest.raises(BadRequest, match="raw handler"):
         unpack_result(b"\xc1 no msgpack")

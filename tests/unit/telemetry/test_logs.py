@@ -1,4 +1,4 @@
-"""Logs are one JSON object a line, hold no secrets, and cannot hurt the process that writes them."""
+"""Log format, redaction and tolerance of failing streams."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tq.telemetry import logs
 
 
 @pytest.fixture(autouse=True)
-def _leave_logs_as_they_were() -> Iterator[None]:
+def _restore_logging() -> Iterator[None]:
     yield
     logging.captureWarnings(False)
     logs.configure("warning", "text", sys.__stderr__)
@@ -37,7 +37,7 @@ def json_logs(level: str = "info") -> io.StringIO:
     return stream
 
 
-def test_a_line_holds_the_contracts_fields_first_and_then_its_own() -> None:
+def test_standard_fields_come_first() -> None:
     stream = json_logs()
 
     logs.get_logger("node").info("ready", "broker is ready", addresses={"tcp": "h:1"})
@@ -64,13 +64,13 @@ def test_lines_below_the_level_are_not_written() -> None:
     assert log.is_enabled("error")
 
 
-def test_a_field_below_the_level_is_never_looked_at() -> None:
-    class Dear:
+def test_fields_below_the_level_are_not_formatted() -> None:
+    class Expensive:
         def __repr__(self) -> str:
             raise AssertionError("looked at")
 
     json_logs("warning")
-    logs.get_logger("x").info("happened", value=Dear())
+    logs.get_logger("x").info("happened", value=Expensive())
 
 
 def test_a_logger_made_before_configure_follows_it() -> None:
@@ -144,7 +144,7 @@ def test_any_value_can_be_logged(value: object, form: str) -> None:
     assert form == "text" or json.loads(line, parse_constant=lambda word: pytest.fail(word))
 
 
-def test_what_is_too_large_for_a_line_is_cut_and_says_so() -> None:
+def test_large_values_are_truncated_with_a_marker() -> None:
     stream = json_logs()
 
     logs.get_logger("x").info(
@@ -157,7 +157,7 @@ def test_what_is_too_large_for_a_line_is_cut_and_says_so() -> None:
     assert line["map"]["..."] == "100 more"
 
 
-def test_a_field_cannot_take_the_place_of_the_contracts_fields() -> None:
+def test_fields_cannot_override_standard_fields() -> None:
     stream = json_logs()
     logs.get_logger("x").info(
         "happened", "it happened", level="y", component="y", event="y", message="y", timestamp="y"
@@ -166,7 +166,7 @@ def test_a_field_cannot_take_the_place_of_the_contracts_fields() -> None:
     assert "y" not in line.values()
 
 
-def test_text_is_one_line_for_people_that_a_message_cannot_break() -> None:
+def test_text_format_escapes_line_breaks() -> None:
     stream = io.StringIO()
     logs.configure("info", "text", stream, clock=ManualClock(1_700_000_000_123))
 
@@ -177,7 +177,7 @@ def test_text_is_one_line_for_people_that_a_message_cannot_break() -> None:
     )
 
 
-def test_an_unknown_word_is_refused() -> None:
+def test_unknown_level_or_format_is_rejected() -> None:
     with pytest.raises(ValueError, match="loud"):
         logs.configure("loud", "json")
     with pytest.raises(ValueError, match="xml"):
@@ -199,7 +199,7 @@ def test_lines_of_several_threads_do_not_mix() -> None:
     assert len(lines_of(stream)) == 200
 
 
-def test_the_standard_librarys_logging_and_warnings_come_out_in_the_same_shape() -> None:
+def test_standard_logging_and_warnings_use_the_same_format() -> None:
     stream = json_logs()
 
     logging.getLogger("asyncio").error("Task %s was never retrieved", 7)
@@ -229,7 +229,7 @@ class _Breaking(io.StringIO):
         return super().write(text)
 
 
-def test_a_full_disk_costs_the_line_and_not_the_next() -> None:
+def test_logging_resumes_after_a_full_disk() -> None:
     stream = _Breaking(OSError(28, "No space left on device"))
     logs.configure("info", "json", stream)
     log = logs.get_logger("x")
@@ -240,7 +240,7 @@ def test_a_full_disk_costs_the_line_and_not_the_next() -> None:
     assert [line["event"] for line in lines_of(stream)] == ["kept"]
 
 
-def test_a_closed_stream_is_let_go_for_good() -> None:
+def test_closed_stream_is_not_written_again() -> None:
     stream = _Breaking(BrokenPipeError())
     logs.configure("info", "json", stream)
     log = logs.get_logger("x")

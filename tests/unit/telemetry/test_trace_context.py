@@ -1,4 +1,4 @@
-"""W3C trace context: what is believed, what is passed on, what is dropped without a word."""
+"""W3C trace context: validation and propagation."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_later_version_is_read_as_far_as_it_is_known(text: str) -> None:
     ],
     ids=range(14),
 )
-def test_a_traceparent_that_is_no_good_is_none(text: str) -> None:
+def test_invalid_traceparent_is_none(text: str) -> None:
     assert parse_traceparent(text) is None
 
 
@@ -90,7 +90,7 @@ def test_headers_become_metadata_only_with_a_good_traceparent() -> None:
     assert trace_metadata("no", "a=1") == {}
 
 
-def test_of_metadata_only_the_trace_is_handed_on() -> None:
+def test_only_trace_metadata_is_propagated() -> None:
     metadata = {"traceparent": GOOD, "tracestate": "a=1", "user": "7"}
 
     assert trace_of(metadata) == {"traceparent": GOOD, "tracestate": "a=1"}

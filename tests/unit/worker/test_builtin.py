@@ -10,7 +10,7 @@ import pytest
 from tq.worker.builtin import HandlerFailed, compute, echo, fail, make_app, sleep
 
 
-def test_echo_gives_the_payload_back() -> None:
+def test_echo_returns_the_payload() -> None:
     assert asyncio.run(echo(b"\x00any\xff")) == b"\x00any\xff"
 
 
@@ -19,7 +19,7 @@ def test_sleep_takes_seconds_as_text() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"soon", b"-1", b"nan", b"inf", b"1e9", b"\xff"])
-def test_sleep_refuses_what_is_no_duration(payload: bytes) -> None:
+def test_sleep_rejects_invalid_durations(payload: bytes) -> None:
     with pytest.raises(ValueError, match="not a number of seconds"):
         asyncio.run(sleep(payload))
 
@@ -37,7 +37,7 @@ def test_sleep_refuses_what_is_no_duration(payload: bytes) -> None:
         ("max", 2, 10, 10),
     ],
 )
-def test_compute_works_out_every_operation(operation: str, a: float, b: float, result: float) -> None:
+def test_compute_supports_every_operation(operation: str, a: float, b: float, result: float) -> None:
     payload = json.dumps({"operation": operation, "a": a, "b": b}).encode()
     assert json.loads(asyncio.run(compute(payload))) == {"result": result}
 
@@ -61,7 +61,7 @@ def test_compute_works_out_every_operation(operation: str, a: float, b: float, r
         (b'{"operation": "divide", "a": 1' + b"0" * 400 + b', "b": 3}', "is too large"),
     ],
 )
-def test_compute_says_what_is_wrong(payload: bytes, words: str) -> None:
+def test_compute_explains_invalid_requests(payload: bytes, words: str) -> None:
     with pytest.raises(ValueError) as caught:
         asyncio.run(compute(payload))
     assert words in str(caught.value)

@@ -1,4 +1,4 @@
-"""An async handler that was abandoned ends when the garbage collector comes by, in the midst of anything."""
+"""The garbage collector may close an abandoned async handler at any time."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import gc
 from tq.worker.attempt import ERROR, AttemptResult, result_from_exception
 
 
-def test_ending_of_a_collected_handler_does_not_break_the_parser_that_it_interrupts() -> None:
-    endings: list[AttemptResult] = []
+def test_collecting_a_handler_does_not_corrupt_a_parse_in_progress() -> None:
+    results: list[AttemptResult] = []
 
     async def attempt(_cycle: list[object]) -> None:
         try:
             await asyncio.sleep(0)
         except BaseException as error:  # noqa: BLE001  as `invoke` does
-            endings.append(result_from_exception(error))
+            results.append(result_from_exception(error))
 
     gc.collect()
     cycle: list[object] = []
@@ -28,4 +28,4 @@ def test_ending_of_a_collected_handler_does_not_break_the_parser_that_it_interru
     ast.parse("a = b\n" * gc.get_threshold()[0])
 
     gc.collect()
-    assert [ending.cause for ending in endings] == [ERROR]
+    assert [result.cause for result in results] == [ERROR]

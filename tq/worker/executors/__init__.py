@@ -1,1 +1,1 @@
-"""Where handlers run: on an event loop, in threads, or in child processes."""
+"""Executors run handlers on an event loop, in threads or in child processes."""

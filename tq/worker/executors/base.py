@@ -1,7 +1,4 @@
-"""What the consumer asks of a place where handlers run. Called on the main loop only, never blocks, never raises.
-
-Endings on their way from other threads to the main loop: many posts, one wake-up.
-"""
+"""The executor interface and its result mailbox. Executors are called on the main loop and never block it."""
 
 from __future__ import annotations
 
@@ -13,47 +10,49 @@ from typing import Protocol, TypeAlias
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
 
 INTERRUPT_AFTER_S = 0.2
-"""A handler told to stop has so long to leave by itself (`ctx.cancelled`) before an exception is thrown into it."""
+"""Time for a handler to notice `ctx.cancelled` before Stopped is raised in it."""
 ABANDON_AFTER_MS = 500
-"""A handler told to stop that is still there after this is abandoned. With the sweep that finds it, a slot is free
-within 0.7 s of the deadline; the promise is 1 s."""
+"""A handler still running this long after a stop request is abandoned.
+
+Including sweep intervals, the slot is free within 0.7 s of the deadline. The documented bound is 1 s.
+"""
 REQUEUE_DELAY_MS = 5_000
-"""How long a task waits that goes back because the app could not start where it was to run: another worker may do better."""
+"""Requeue delay when the App failed to start in an executor, so that another worker can take the task."""
 NOT_STARTED = AttemptResult(RELEASED, error="stopped before it started", delay_ms=0)
 
 FinishedCallback: TypeAlias = Callable[[RunningAttempt, AttemptResult], None]
-"""Called on the main loop when a handler has ended by itself. May come after the run was abandoned."""
+"""Called on the main loop when a handler finishes, possibly after its attempt was abandoned."""
 
 
 class Executor(Protocol):
     @property
     def abandoned(self) -> int:
-        """Handlers given up that still hold a thread or a loop."""
+        """The number of abandoned handlers that still hold a thread or an event loop."""
         ...
 
     async def open(self) -> None:
-        """Make ready; what a handler needs to start at once is there afterwards. Raises what a start-up hook raised."""
+        """Prepare to run handlers. Raises if a startup hook fails."""
         ...
 
     def start(self, run: RunningAttempt) -> None:
-        """Begin. The consumer never has more runs under way than the worker has slots."""
+        """Start an attempt. The consumer never runs more attempts than the worker has slots."""
         ...
 
     def stop(self, run: RunningAttempt) -> None:
-        """Make it end soon. Its ending comes through Finished, or never."""
+        """Ask the handler to stop. If it does, its result arrives through the FinishedCallback."""
         ...
 
     def abandon(self, run: RunningAttempt) -> None:
-        """It did not end. See to it that others do not suffer: its place is needed."""
+        """Give up on a handler that did not stop, and restore the capacity that it occupies."""
         ...
 
     async def close(self) -> None:
-        """No run is under way any more. Bounded in time."""
+        """Shut down within a bounded time. No attempts are running."""
         ...
 
 
 class ResultMailbox:
-    """Bounded by the worker's slots: each run posts once."""
+    """Passes results to the main loop with one wakeup per batch. Bounded by the worker's slots."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
         self._loop = loop
@@ -61,20 +60,20 @@ class ResultMailbox:
         self._posted: deque[tuple[RunningAttempt, AttemptResult]] = deque()
         self._is_waking = False
 
-    def post(self, run: RunningAttempt, ending: AttemptResult) -> None:
-        """From any thread. After the main loop has closed it does nothing."""
-        self._posted.append((run, ending))
+    def post(self, run: RunningAttempt, result: AttemptResult) -> None:
+        """Thread-safe. Does nothing once the main loop is closed."""
+        self._posted.append((run, result))
         if self._is_waking:
             return
         self._is_waking = True
         try:
             self._loop.call_soon_threadsafe(self._empty)
         except RuntimeError:
-            return  # the loop is closed: the worker has gone, and an abandoned thread has come to its end at last
+            return  # an abandoned thread outlived the loop
 
     def _empty(self) -> None:
-        # Lowered first: a post that comes after the last popleft then finds it down and wakes again.
+        # Cleared first, so that a post after the last popleft schedules another wakeup.
         self._is_waking = False
         while self._posted:
-            run, ending = self._posted.popleft()
-            self._finished(run, ending)
+            run, result = self._posted.popleft()
+            self._finished(run, result)

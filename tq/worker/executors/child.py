@@ -1,9 +1,7 @@
-"""The program of a child process: imports the app, then runs one task after the other until its pipe closes.
+"""Entry point of a process executor's child: import the App, then run tasks until the pipe closes.
 
-    python -m tq.worker.executors.child FD MODULE:APP KIND
-
-The handler runs in the main thread, where signals and libraries that insist on it work. A second thread reads the
-pipe: when the worker is gone, however it went, the child goes too, in the middle of a handler if need be.
+Handlers run in the main thread, which signals and some libraries require. A second thread reads the pipe and
+exits the process when the worker is gone, even in the middle of a handler.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ SHUT_DOWN_WAIT_S = 5.0
 
 
 class Child:
-    """Both ends of one child's work: deliveries in, endings and news out."""
+    """Runs deliveries from the pipe and sends back results, progress and extensions."""
 
     def __init__(self, pipe: socket.socket, app: App, kind: Kind) -> None:
         self._pipe = pipe
@@ -42,31 +40,31 @@ class Child:
         self._clock = SystemClock()
         self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
         self._context = copy_context()
-        """With what the app's surroundings set in it; every async handler gets a copy."""
+        """Holds the context variables set by hooks. Each async handler gets a copy."""
         self._delivery: Delivery | None = None
-        """What runs now."""
+        """The running task."""
         self._has_ended = threading.Event()
         self._sending = threading.Lock()
 
     def serve(self) -> None:
         """Run tasks until the pipe closes."""
         with asyncio.Runner() as runner:
-            surroundings = self._app.running()
-            runner.run(surroundings.__aenter__(), context=self._context)
+            lifespan = self._app.running()
+            runner.run(lifespan.__aenter__(), context=self._context)
             threading.Thread(target=self._read, name="tq-pipe", daemon=True).start()
             self._send(READY)
             while (delivery := self._deliveries.get()) is not None:
                 self._delivery = delivery
-                ending = self._attempt(delivery, runner.get_loop())
+                result = self._attempt(delivery, runner.get_loop())
                 self._delivery = None
-                self._send(ENDED, *ending)
-            runner.run(surroundings.__aexit__(None, None, None), context=self._context)
+                self._send(ENDED, *result)
+            runner.run(lifespan.__aexit__(None, None, None), context=self._context)
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
-        self._tell(delivery, PROGRESS, permille, text)
+        self._notify(delivery, PROGRESS, permille, text)
 
     def request_extension(self, delivery: Delivery, ms: int) -> None:
-        self._tell(delivery, EXTEND, ms)
+        self._notify(delivery, EXTEND, ms)
 
     def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> AttemptResult:
         definition = self._registry.get(delivery.task_type)
@@ -84,9 +82,12 @@ class Child:
         with self._sending:
             self._pipe.sendall(pack(message))
 
-    def _tell(self, delivery: Delivery, *message: object) -> None:
-        """News of what runs now. The worker takes all before an ending for news of that task; a thread that an earlier one left
-        behind has none."""
+    def _notify(self, delivery: Delivery, *message: object) -> None:
+        """Send a message about the running task.
+
+        The worker attributes it to the current task, so messages from threads that an earlier task left
+        behind are dropped.
+        """
         with self._sending:
             if delivery is self._delivery:
                 self._pipe.sendall(pack(message))
@@ -94,18 +95,18 @@ class Child:
     def _read(self) -> None:
         with suppress(EOFError, OSError, ValueError):
             while True:
-                length = length_of(_exactly(self._pipe, LENGTH_BYTES))
-                self._deliveries.put(Delivery(*unpack(_exactly(self._pipe, length))))  # type: ignore[arg-type]
-        # The worker has gone or said goodbye. Without a task there is time for the shut-down hooks. A handler that
-        # still runs belongs to a lease that is lost: it ends here.
+                length = length_of(_read_exactly(self._pipe, LENGTH_BYTES))
+                self._deliveries.put(Delivery(*unpack(_read_exactly(self._pipe, length))))  # type: ignore[arg-type]
+        # The worker closed the pipe or died. An idle child runs its shutdown hooks. A busy one has lost its
+        # lease and exits immediately.
         if self._delivery is None:
             self._deliveries.put(None)
             self._has_ended.wait(SHUT_DOWN_WAIT_S)
         os._exit(0)
 
 
-def _exactly(pipe: socket.socket, count: int) -> bytearray:
-    """So many bytes. Raises EOFError when the other end has closed."""
+def _read_exactly(pipe: socket.socket, count: int) -> bytearray:
+    """Read exactly `count` bytes. Raises EOFError if the pipe closes first."""
     data = bytearray(count)
     view = memoryview(data)
     got = 0
@@ -118,9 +119,8 @@ def _exactly(pipe: socket.socket, count: int) -> bytearray:
 
 
 def main() -> None:
-    """Entry of the child; its arguments come from `processes.py`."""
     _, fd, app_path, kind = sys.argv
-    # A terminal's Ctrl-C and a service manager's SIGTERM to the whole group are for the worker, which drains.
+    # Ctrl-C and a service manager's SIGTERM are meant for the worker, which drains.
     ignore_stop_signals()
     reset_signals_after_fork()
     pipe = socket.socket(fileno=int(fd))

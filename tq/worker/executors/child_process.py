@@ -1,7 +1,7 @@
-"""One child process as its worker sees it: started, fed over a socket pair, killed, mourned.
+"""The worker's handle on one child process, connected by a socket pair.
 
-It is gone when the process has exited *and* its pipe has been read to the end: an ending that was written just before
-the exit counts.
+A child counts as exited only after its pipe has been read to the end, so that a result written just before
+the exit is not lost.
 """
 
 from __future__ import annotations
@@ -23,26 +23,32 @@ log = get_logger("worker")
 START_WAIT_S = 30.0
 """A child that has not loaded the app by then is killed."""
 PIPE_CLOSE_WAIT_S = 0.2
-"""How long after its exit a child's pipe may stay open: some descendant that left its process group holds it."""
+"""How long to wait for EOF after the child exits. A descendant outside its process group may hold the pipe.
+"""
 
 
 class ChildListener(Protocol):
-    """The lane. Called on the main loop."""
+    """The executor's callbacks. Called on the main loop."""
 
     def on_ready(self, child: ChildProcess) -> None: ...
 
-    def on_ended(self, child: ChildProcess, run: RunningAttempt, ending: AttemptResult) -> None: ...
+    def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None: ...
 
     def on_exited(self, child: ChildProcess, how: str) -> None: ...
 
 
 class ChildProcess:
-    """run: what it works on. started: it is ready, or it never will be. exited: it is gone. is_killed: it soon will be."""
+    """One child process.
+
+    run: the attempt it is running.
+    started: set when it is ready or has failed to start.
+    is_killed: it was sent SIGKILL and may not have exited yet.
+    """
 
     def __init__(
         self, owner: ChildListener, loop: asyncio.AbstractEventLoop, command: tuple[str, str], directory: str
     ) -> None:
-        """Starts at once, in the background, in this directory. command: (MODULE:APP, kind)."""
+        """Start the child in the background, in `directory`."""
         self.run: RunningAttempt | None = None
         self.pid = 0
         self.is_ready = False
@@ -55,28 +61,28 @@ class ChildProcess:
         self._pipe: asyncio.WriteTransport | None = None
         self._process: asyncio.SubprocessTransport | None = None
         self.is_killed = False
-        self._birth = loop.create_task(self._start(command, directory))
+        self._spawn_task = loop.create_task(self._start(command, directory))
 
     def take(self, run: RunningAttempt) -> None:
-        """Run this task. Only when ready and without one."""
+        """Send an attempt to the child, which must be ready and idle."""
         assert self._pipe is not None and self.run is None
         self.run = run
         self.tasks_run += 1
         self._pipe.write(pack(run.delivery))
 
     def kill(self) -> None:
-        """SIGKILL, to everything in its process group; a child that is being born dies when it is there."""
+        """SIGKILL the child's process group. A child still being spawned is killed once it exists."""
         self.is_killed = True
-        self._end_group()
+        self._kill_group()
 
-    def _end_group(self) -> None:
-        """Also when the child itself has exited: what it started may still be there."""
+    def _kill_group(self) -> None:
+        """Kill the process group, which may outlive the child."""
         if self.pid:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def retire(self) -> None:
-        """It has done its share and has no task: it leaves when its pipe closes."""
+        """Close the pipe, which makes an idle child exit."""
         if self._pipe is not None:
             self._pipe.close()
 
@@ -117,31 +123,31 @@ class ChildProcess:
             )
             self.kill()
 
-    # ------------------------------------------------------------ called by the two transports
+    # Transport callbacks
 
     def on_data(self, data: bytes) -> None:
         try:
-            for word, *fields in self._reassembly.feed(data):
-                self._on_message(cast("int", word), fields)
+            for message_type, *fields in self._reassembly.feed(data):
+                self._on_message(cast("int", message_type), fields)
         except (ValueError, TypeError) as error:
-            log.error("child_garbled", f"a child process sent what is no message: {error}", pid=self.pid)
+            log.error("child_garbled", f"a child process sent a malformed message: {error}", pid=self.pid)
             self.kill()
 
-    def _on_message(self, word: int, fields: list[object]) -> None:
+    def _on_message(self, message_type: int, fields: list[object]) -> None:
         run = self.run
-        if word == READY:
+        if message_type == READY:
             self.is_ready = True
             self.started.set()
             self._owner.on_ready(self)
         elif run is None:
             return
-        elif word == ENDED:
+        elif message_type == ENDED:
             self.run = None
             self._owner.on_ended(self, run, AttemptResult(*fields))  # type: ignore[arg-type]
-        elif word == PROGRESS:
+        elif message_type == PROGRESS:
             permille, text = fields
             run.context.progress(cast("int", permille) / 1000, cast("str", text))
-        elif word == EXTEND:
+        elif message_type == EXTEND:
             run.context.extend(cast("int", fields[0]) / 1000)
 
     def on_pipe_closed(self) -> None:
@@ -149,14 +155,14 @@ class ChildProcess:
         self._check_gone()
 
     def on_process_exited(self) -> None:
-        self._end_group()
+        self._kill_group()
         self._check_gone()
         self._loop.call_later(PIPE_CLOSE_WAIT_S, self.retire)
 
     def _check_gone(self) -> None:
         code = self._process.get_returncode() if self._process is not None else None
         if code is not None and self._pipe is None:
-            self._gone("was stopped" if self.is_killed else _how(code))
+            self._gone("was stopped" if self.is_killed else _describe_exit(code))
 
     def _gone(self, how: str) -> None:
         if not self.exited.is_set():
@@ -184,8 +190,8 @@ class _Process(asyncio.SubprocessProtocol):
         self._child.on_process_exited()
 
 
-def _how(code: int) -> str:
-    """In words, how a process ended."""
+def _describe_exit(code: int) -> str:
+    """Describe a process's return code."""
     if code >= 0:
         return f"exited with code {code}"
     try:

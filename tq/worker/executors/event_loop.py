@@ -1,11 +1,11 @@
-"""Async handlers, on an event loop of their own in a thread of its own.
+"""Runs async handlers on a dedicated event loop in its own thread.
 
-Not on the main loop: a handler that blocks would block heartbeats, time limits and every other lane with it. The main
-loop hands runs over in batches and gets endings back in batches, which costs about 5 us a task (DESIGN.md).
+On the main loop, a blocking handler would stall heartbeats, timeouts and the other executors. Attempts and
+results cross between the two loops in batches; DESIGN.md gives the cost.
 
-A loop that did not even hear of a stop is blocked. If the stopped run blocks it, Stopped is thrown into it, which ends a
-loop of Python code. When the loop stays blocked it is *condemned*: new runs go to a new loop; of the others on the old
-one, all but the one that blocks it are handed back uncharged; when that one has ended, the old loop ends.
+A loop that does not process a stop request is blocked. If the stopped attempt is the cause, Stopped is raised
+in it. If the loop stays blocked, it is replaced: new attempts go to a new loop, the other attempts on the old
+one are requeued without using a retry, and the old loop exits when the blocking handler returns.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from tq.worker.invoke import invoke_async, run_until_done
 log = get_logger("worker")
 
 LAST_CANCEL_WAIT_S = 0.5
-"""How long handlers that were abandoned may take to notice that the loop ends."""
+"""How long abandoned handlers get to react to cancellation when the loop shuts down."""
 INTERRUPT_RETRY_S = 0.1
-"""How often a run that blocks its loop in a call that cannot be interrupted is looked at."""
+"""Interval between tries to interrupt a handler that is in a blocking call."""
 HOOKS_PAUSE_S = 0.5
-"""Between a loop whose start-up hooks failed and the next."""
+"""Delay before starting another loop after the startup hooks failed."""
 CLOSE_WAIT_S = 5.0
-"""How long that and the shut-down hooks may take when the worker ends."""
+"""Timeout for cancelling handlers and running the shutdown hooks."""
 
 
 class HookFailed(Exception):
@@ -48,14 +48,14 @@ class HookFailed(Exception):
 
 
 class AsyncExecutor:
-    """Loops are bounded by one plus the condemned, which the consumer bounds."""
+    """Owns one active loop. The consumer bounds the number of replaced loops that are still blocked."""
 
     def __init__(self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
         self._app = app
         self._loop = loop
         self._finished = finished
         self._mailbox = ResultMailbox(loop, self._on_finished)
-        self._home = HandlerLoop(app, self._mailbox, loop)
+        self._active = HandlerLoop(app, self._mailbox, loop)
         self._abandoned: set[RunningAttempt] = set()
         self._is_closed = False
 
@@ -64,81 +64,82 @@ class AsyncExecutor:
         return len(self._abandoned)
 
     async def open(self) -> None:
-        self._home.start()
-        await self._home.opened
+        self._active.start()
+        await self._active.opened
 
     def start(self, run: RunningAttempt) -> None:
-        self._home.put(run)
+        self._active.put(run)
 
     def stop(self, run: RunningAttempt) -> None:
-        home = self._home_of(run)
-        home.mark_cpu_time()
-        home.cancel(run)
+        handler_loop = self._loop_of(run)
+        handler_loop.mark_cpu_time()
+        handler_loop.cancel(run)
         self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
 
     def abandon(self, run: RunningAttempt) -> None:
         self._abandoned.add(run)
-        home = self._home_of(run)
-        if not run.stop_seen and home is self._home:
-            self._condemn(home)
+        handler_loop = self._loop_of(run)
+        if not run.stop_seen and handler_loop is self._active:
+            self._replace_blocked(handler_loop)
 
     async def close(self) -> None:
         self._is_closed = True
-        await self._home.close()
+        await self._active.close()
 
     def _interrupt(self, run: RunningAttempt) -> None:
-        """Throw the run out of its thread if it blocks the loop; look again when it sits in a blocking call."""
-        home = self._home_of(run)
-        if not run.stop_seen and not self._is_closed and not home.interrupt(run):
+        """Interrupt the attempt if it blocks the loop. Retry later if it is in a blocking call."""
+        handler_loop = self._loop_of(run)
+        if not run.stop_seen and not self._is_closed and not handler_loop.interrupt(run):
             self._loop.call_later(INTERRUPT_RETRY_S, self._interrupt, run)
 
-    def _condemn(self, home: HandlerLoop) -> None:
-        self._move(after_s=0.0)
-        blocker = home.blocker()
+    def _replace_blocked(self, handler_loop: HandlerLoop) -> None:
+        self._start_new_loop(after_s=0.0)
+        blocker = handler_loop.blocker()
         name = blocker.definition.name if blocker else "a start-up hook or callback"
         log.error(
             "loop_condemned",
-            f"{name} blocks its event loop; the worker goes on with a new one. "
+            f"{name} blocks its event loop; switching to a new loop. "
             "Blocking code belongs in a plain def (thread) or in kind='process'",
         )
-        others = [run for run in home.unfinished() if run is not blocker]
-        home.retire(others)
+        others = [run for run in handler_loop.unfinished() if run is not blocker]
+        handler_loop.retire(others)
         reason = f"its event loop was blocked by {name}"
-        # Those that were told to stop as well: each would be given up by itself, and seem to block the new loop.
+        # Include attempts that are already stopping. Otherwise each would be abandoned separately and appear
+        # to block the new loop.
         for run in others:
             if not run.ended:
                 run.context.mark_stopped(reason)
                 self._finished(run, AttemptResult(RELEASED, error=reason, delay_ms=0))
 
-    def _move(self, after_s: float) -> None:
-        """To a new loop. Runs wait there until its start-up hooks are through."""
-        home = self._home = HandlerLoop(self._app, self._mailbox, self._loop)
-        home.opened.add_done_callback(lambda opened: self._on_opened(home, opened))
-        self._loop.call_later(after_s, lambda: None if self._is_closed else home.start())
+    def _start_new_loop(self, after_s: float) -> None:
+        """Switch to a new loop. Attempts queue there until its startup hooks finish."""
+        handler_loop = self._active = HandlerLoop(self._app, self._mailbox, self._loop)
+        handler_loop.opened.add_done_callback(lambda opened: self._on_opened(handler_loop, opened))
+        self._loop.call_later(after_s, lambda: None if self._is_closed else handler_loop.start())
 
-    def _on_opened(self, home: HandlerLoop, opened: asyncio.Future[None]) -> None:
-        """When its hooks failed, try again; another worker may do better with what waited."""
-        if opened.exception() is None or home is not self._home or self._is_closed:
+    def _on_opened(self, handler_loop: HandlerLoop, opened: asyncio.Future[None]) -> None:
+        """If the hooks failed, requeue the waiting attempts for other workers and try again."""
+        if opened.exception() is None or handler_loop is not self._active or self._is_closed:
             return
-        self._move(HOOKS_PAUSE_S)
+        self._start_new_loop(HOOKS_PAUSE_S)
         error = f"it did not run: {opened.exception()}"
-        for run in home.unfinished():
-            run.stop_seen = True  # nothing of it is there to be thrown out
+        for run in handler_loop.unfinished():
+            run.stop_seen = True  # never started, so there is nothing to interrupt
             self._on_finished(run, AttemptResult(RELEASED, error=error, delay_ms=REQUEUE_DELAY_MS))
 
-    def _on_finished(self, run: RunningAttempt, ending: AttemptResult) -> None:
+    def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
         self._abandoned.discard(run)
-        self._finished(run, ending)
+        self._finished(run, result)
 
-    def _home_of(self, run: RunningAttempt) -> HandlerLoop:
-        """What has not begun waits at the loop that is the lane's now."""
-        return run.runner if isinstance(run.runner, HandlerLoop) else self._home
+    def _loop_of(self, run: RunningAttempt) -> HandlerLoop:
+        """Return the attempt's loop. One that has not started is queued on the active loop."""
+        return run.runner if isinstance(run.runner, HandlerLoop) else self._active
 
 
 class HandlerLoop:
-    """One event loop in one thread. `put`, `cancel` and `interrupt` come from the main loop, the rest runs here.
+    """An event loop in its own thread. The public methods are called from the main loop.
 
-    opened: done, on the main loop, when the start-up hooks are through; carries what they raised.
+    `opened` is a main-loop future that completes, or fails, with the startup hooks.
     """
 
     def __init__(self, app: App, mailbox: ResultMailbox, main_loop: asyncio.AbstractEventLoop) -> None:
@@ -148,20 +149,19 @@ class HandlerLoop:
         self._mailbox = mailbox
         self._main_loop = main_loop
         self._loop = uvloop.new_event_loop()
-        self._thread = threading.Thread(target=self._live, name="tq-loop", daemon=True)
+        self._thread = threading.Thread(target=self._run_thread, name="tq-loop", daemon=True)
         self._arrived: deque[RunningAttempt] = deque()
-        self._is_waking = True  # until it is open: what arrives before waits for the start-up hooks
+        self._is_waking = True  # holds back attempts until the startup hooks finish
         self._leaving = asyncio.Event()
         self._is_retiring = False
-        self._pulse: ThreadInterrupter | None = None
+        self._interrupter: ThreadInterrupter | None = None
         self._tasks: dict[RunningAttempt, asyncio.Task[None]] = {}
 
     def start(self) -> None:
-        """Begin to live; `opened` tells when and whether it does."""
         self._thread.start()
 
     async def close(self) -> None:
-        """Run the shut-down hooks and end; waits at most CLOSE_WAIT_S, and not at all for start-up hooks that hang."""
+        """Run the shutdown hooks and stop, within CLOSE_WAIT_S. Does not wait for hung startup hooks."""
         self._call(self._leaving.set)
         if self._thread.is_alive() and self.opened.done() and not self.opened.cancelled():
             await asyncio.wait([self._ended], timeout=CLOSE_WAIT_S)
@@ -176,53 +176,53 @@ class HandlerLoop:
         self._call(self._cancel, run)
 
     def mark_cpu_time(self) -> None:
-        """What it runs from now on is what `interrupt` goes by."""
-        if self._pulse is not None:
-            self._pulse.has_run()
+        """Set the baseline from which `interrupt` decides whether the thread is running."""
+        if self._interrupter is not None:
+            self._interrupter.has_run()
 
     def interrupt(self, run: RunningAttempt) -> bool:
-        """Throw Stopped into this run if it keeps the loop from turning. False: it may have to be tried again."""
-        if self._pulse is None or not self._pulse.has_run() or self.blocker() is not run:
+        """Raise Stopped in the attempt if it blocks the loop. False means that the caller should retry."""
+        if self._interrupter is None or not self._interrupter.has_run() or self.blocker() is not run:
             return False
-        self._pulse.throw_stopped(lambda: run in self._tasks and self._thread.is_alive())
+        self._interrupter.throw_stopped(lambda: run in self._tasks and self._thread.is_alive())
         return True
 
     def blocker(self) -> RunningAttempt | None:
-        """The run whose step the loop is in."""
+        """Return the attempt that the loop is executing right now."""
         task = asyncio.current_task(self._loop)
         return next((run for run, its_task in list(self._tasks.items()) if its_task is task), None)
 
     def unfinished(self) -> list[RunningAttempt]:
-        """Every run that was put here and has not ended here."""
+        """Return the attempts that are running or queued on this loop."""
         return [*self._tasks, *self._arrived]
 
-    def retire(self, handed_back: list[RunningAttempt]) -> None:
-        """Cancel these, and end when nothing runs here any more."""
-        for run in handed_back:
+    def retire(self, requeued: list[RunningAttempt]) -> None:
+        """Cancel these attempts, and stop the loop once it is idle."""
+        for run in requeued:
             self._call(self._cancel, run)
         self._call(self._retire)
 
-    def _live(self) -> None:
-        self._pulse = ThreadInterrupter()
+    def _run_thread(self) -> None:
+        self._interrupter = ThreadInterrupter()
         asyncio.set_event_loop(self._loop)
         failure: HookFailed | None = None
         try:
-            run_until_done(self._loop, self._loop.create_task(self._stay()))
+            run_until_done(self._loop, self._loop.create_task(self._serve()))
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
-        except BaseException as error:  # noqa: BLE001  the thread's top: handed to whoever opens, and logged
-            # Not the error itself: a SystemExit would end the main loop too.
+        except BaseException as error:  # noqa: BLE001  logged, and reported through `opened`
+            # Wrapped, because a SystemExit would stop the main loop too.
             failure = HookFailed(f"a start-up or shut-down hook failed: {error!r}")
             failure.__cause__ = error
             log.error("hook_failed", f"a start-up or shut-down hook failed: {error!r}", exc_info=error)
         finally:
             self._loop.close()
-            self._tell(self.opened, failure)
-            self._tell(self._ended, None)
+            self._notify(self.opened, failure)
+            self._notify(self._ended, None)
 
-    async def _stay(self) -> None:
-        """Enter and leave the app's surroundings in one and the same task, as task groups in them must be."""
+    async def _serve(self) -> None:
+        """Enter and exit the App's lifespans in one asyncio task, as task groups require."""
         async with self._app.running():
-            self._tell(self.opened, None)
+            self._notify(self.opened, None)
             self._take()
             await self._leaving.wait()
             for task in self._tasks.values():
@@ -241,9 +241,9 @@ class HandlerLoop:
                 self._tasks[run] = self._loop.create_task(self._attempt(run))
 
     async def _attempt(self, run: RunningAttempt) -> None:
-        ending = await invoke_async(self._app, run.definition, run.context, run.delivery.payload)
+        result = await invoke_async(self._app, run.definition, run.context, run.delivery.payload)
         self._tasks.pop(run, None)
-        self._mailbox.post(run, ending)
+        self._mailbox.post(run, result)
         if self._is_retiring:
             self._retire()
 
@@ -256,7 +256,7 @@ class HandlerLoop:
         run.stop_seen = True
         task = self._tasks.get(run)
         if task is not None:
-            # A task cancelled before its first step never enters its coroutine, so that nothing would be posted.
+            # A task cancelled before its first step never runs its coroutine, so it would post no result.
             task.add_done_callback(lambda _: self._post_unstarted(run))
             task.cancel()
 
@@ -266,8 +266,8 @@ class HandlerLoop:
             if self._is_retiring:
                 self._retire()
 
-    def _tell(self, future: asyncio.Future[None], failure: HookFailed | None) -> None:
-        """Settle a future of the main loop; only the first word counts."""
+    def _notify(self, future: asyncio.Future[None], failure: HookFailed | None) -> None:
+        """Complete a main-loop future unless it is already done."""
 
         def settle() -> None:
             if future.done():
@@ -276,12 +276,12 @@ class HandlerLoop:
                 future.set_result(None)
             else:
                 future.set_exception(failure)
-                future.exception()  # seen: nobody waits for the successor of a condemned loop
+                future.exception()  # mark it retrieved: a replacement loop is not awaited
 
         with suppress(RuntimeError):
             self._main_loop.call_soon_threadsafe(settle)
 
     def _call(self, function: Callable[..., object], *args: object) -> None:
-        """Have the loop call this. A loop that has ended has nothing left to be told."""
+        """Schedule a call on the loop, unless the loop is closed."""
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *args)

@@ -1,8 +1,9 @@
-"""Throwing an exception into another thread: the only thing that ends a loop of Python code.
+"""Raises an exception in another thread, which is the only way to stop a busy loop of Python code.
 
-CPython delivers it when the thread next runs Python code. Until then a flag of the whole interpreter is up, the eval breaker,
-and on CPython 3.11 no thread that is traced (by coverage, by a profiler) gets into any function while it is. So it is thrown
-only at a thread that was seen to run; and as that may sit in a blocking call by now, another keeps the flag down meanwhile.
+CPython delivers the exception when the thread next runs bytecode. Until then the interpreter-wide eval
+breaker stays set, and on CPython 3.11 that stops every traced thread (coverage, profilers) from entering a
+function. So only a thread that was recently running is interrupted. It may have blocked since, so a helper
+thread keeps clearing the eval breaker.
 """
 
 from __future__ import annotations
@@ -18,22 +19,23 @@ from contextlib import suppress
 from tq.app.control import Stopped
 
 DELIVERY_STEPS = 10_000
-"""More turns of an empty loop than CPython needs to deliver what was thrown; 0.3 ms, after an interrupt only."""
+"""Enough empty iterations for CPython to deliver a pending exception. Takes 0.3 ms, only after an interrupt.
+"""
 LOWER_EVERY_S = 0.01
-"""The longest that traced threads stand still at a time."""
+"""How often the eval breaker is cleared, which bounds the stall of traced threads."""
 
 
 class ThreadInterrupter:
-    """Does a thread run, or does it sit in a blocking call? Its processor time tells. Made by the thread itself."""
+    """Interrupts the thread that created it, and uses CPU time to tell whether that thread is blocked."""
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
-        # The clock's id stays safe to ask when the thread has ended, the thread's own id does not.
+        # The clock id is safe to query after the thread exits; the thread id is not.
         self._clock_id = time.pthread_getcpuclockid(self._thread_id)
         self._last_ns = time.clock_gettime_ns(self._clock_id)
 
     def has_run(self) -> bool:
-        """Has it run since this was last asked? A thread that has ended has not."""
+        """Whether the thread has used CPU time since the last call. False once it has exited."""
         try:
             now_ns = time.clock_gettime_ns(self._clock_id)
         except OSError:
@@ -42,19 +44,19 @@ class ThreadInterrupter:
         return now_ns != before_ns
 
     def throw_stopped(self, is_in_handler: Callable[[], bool]) -> None:
-        """Raise Stopped in the thread, as soon as it runs Python code. The caller knows that it is in a handler.
+        """Raise Stopped in the thread when it next runs bytecode. The thread must be inside a handler.
 
-        is_in_handler: whether it still is; asked from another thread.
+        `is_in_handler` reports whether it still is, and is called from another thread.
         """
         if sys.version_info < (3, 12):
-            with suppress(RuntimeError):  # the system gives no more threads
-                # Not by `threading`, whose threads are traced like the others.
+            with suppress(RuntimeError):  # thread limit reached
+                # Threads started through `threading` would be traced too.
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
         _throw(self._thread_id)
 
 
 def receive_stopped() -> None:
-    """Wait for a Stopped that was thrown at this thread and may not have arrived. Returns in any case."""
+    """Absorb a Stopped that may still be pending for this thread."""
     try:
         for _ in range(DELIVERY_STEPS):
             pass
@@ -63,7 +65,10 @@ def receive_stopped() -> None:
 
 
 def _keep_breaker_down(is_needed: Callable[[], bool]) -> None:
-    """Only a delivery lowers it, so this thread throws at itself. The other keeps its Stopped, and sets the flag whenever it wakes."""
+    """Clear the eval breaker by interrupting this thread, since only a delivery clears it.
+
+    The target keeps its pending Stopped and sets the breaker again whenever it wakes.
+    """
     while True:
         time.sleep(LOWER_EVERY_S)
         with suppress(Stopped):

@@ -1,9 +1,8 @@
-"""Handlers in child processes: for work that needs a core, may crash, or must be stopped whatever it does.
+"""Runs handlers in child processes, for work that is CPU-bound, may crash or must be killable.
 
-Stopping is SIGKILL to the child and all it started. A child that dies by itself took its task with it: the task's
-cause is CRASH, which spends none of its retries, with the exit code or signal in the text.
-Children are fresh interpreters (no fork of a process full of threads), one task at a time each; the next is started
-before it is needed. Everything here happens on the main loop.
+Stopping an attempt sends SIGKILL to the child's process group. If a child dies, its attempt ends as CRASH
+with the exit code or signal, and uses no retry. Children are spawned, because forking a threaded process is
+unsafe. Each runs one task at a time, and a spare is started in advance. This module runs on the main loop.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ from tq.worker.executors.child_process import ChildProcess
 log = get_logger("worker")
 
 TASKS_PER_CHILD_MAX = 1_000
-"""Then a child is replaced, so that what a library leaks has an end."""
+"""A child is replaced after this many tasks, to bound leaks."""
 START_FAILURES_MAX = 3
-"""After so many children in a row died while starting, the app cannot be loaded and the waiting tasks go back uncharged."""
+"""After this many consecutive startup failures, waiting tasks are requeued without using a retry."""
 START_PAUSE_S = 0.5
-"""Between a child that could not start and the next: an app that cannot be imported must not cost a whole core."""
+"""Delay after a startup failure, so that a broken App does not use a whole core."""
 CLOSE_WAIT_S = 2.0
 
 
 class ProcessExecutor:
-    """At most `size` children. Runs wait in `_waiting` only while a child starts."""
+    """A pool of at most `size` children. Attempts queue only while a child is starting."""
 
     def __init__(
         self, app_path: str, kind: str, size: int, loop: asyncio.AbstractEventLoop, finished: FinishedCallback
     ) -> None:
-        """kind: the worker's --kind, which the child applies to the app as the worker did."""
+        """`kind` is the worker's --kind, which the child also applies."""
         self._command = (app_path, kind)
-        self._directory = os.getcwd()  # a handler in a thread may leave it
+        self._directory = os.getcwd()  # a thread handler may call chdir later
         self._size = size
         self._loop = loop
         self._finished = finished
@@ -53,17 +52,15 @@ class ProcessExecutor:
 
     @property
     def pids(self) -> list[int]:
-        """Of the children alive."""
+        """The process ids of the live children."""
         return [child.pid for child in self._children]
 
     async def open(self) -> None:
-        """Start one child, so that an app that cannot be imported there is found before there is work."""
+        """Start one child, so that an import failure is detected before any task is taken."""
         child = self._add_child()
         await child.started.wait()
         if not child.is_ready:
-            raise RuntimeError(
-                f"the child process could not load {self._command[0]}; its own output says why"
-            )
+            raise RuntimeError(f"the child process could not load {self._command[0]}; see its output above")
 
     def start(self, run: RunningAttempt) -> None:
         if self._idle:
@@ -94,20 +91,20 @@ class ProcessExecutor:
                 for child in children:
                     await child.exited.wait()
 
-    # ------------------------------------------------------------ what children tell
+    # ChildListener
 
     def on_ready(self, child: ChildProcess) -> None:
         self._start_failures = 0
         self._give_work(child)
 
-    def on_ended(self, child: ChildProcess, run: RunningAttempt, ending: AttemptResult) -> None:
+    def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None:
         if child.tasks_run >= TASKS_PER_CHILD_MAX:
             child.retire()
             self._children.discard(child)
             self._add_children()
         else:
             self._give_work(child)
-        self._finished(run, ending)
+        self._finished(run, result)
 
     def on_exited(self, child: ChildProcess, how: str) -> None:
         self._children.discard(child)
@@ -125,11 +122,11 @@ class ProcessExecutor:
         else:
             self._add_children()
 
-    # ------------------------------------------------------------ children come and go
+    # Pool management
 
     def _give_work(self, child: ChildProcess) -> None:
         if child.is_killed:
-            return  # its task ended just before; `on_exited` sees to the next child
+            return  # killed just as its task finished; `on_exited` replaces it
         if self._waiting:
             self._dispatch(child, self._waiting.popleft())
         else:
@@ -137,11 +134,11 @@ class ProcessExecutor:
 
     def _dispatch(self, child: ChildProcess, run: RunningAttempt) -> None:
         run.runner = child
-        run.context.begin()  # the time it waited for a child to start is not the handler's
+        run.context.begin()  # waiting for a child does not count toward the timeout
         child.take(run)
 
     def _add_children(self) -> None:
-        """As many as there is work for, and one to spare, so that the next task need not wait for a start."""
+        """Start a child for each waiting attempt, or one spare so that the next task starts immediately."""
         starting = sum(not child.is_ready for child in self._children)
         spare = 0 if self._idle or self._start_failures else 1
         wanted = max(len(self._waiting), spare) - starting
@@ -156,7 +153,7 @@ class ProcessExecutor:
 
     def _start_failed(self, how: str) -> None:
         self._start_failures += 1
-        log.error("child_failed", f"a child process that was to load {self._command[0]} {how}")
+        log.error("child_failed", f"a child process {how} while loading {self._command[0]}")
         if self._start_failures % START_FAILURES_MAX == 0:
             error = f"it did not run: the process for it {how}"
             while self._waiting:
