@@ -85,25 +85,25 @@ def test_the_changelog_has_an_unreleased_section() -> None:
     assert "## [Unreleased]" in text_of(ROOT / "CHANGELOG.md")
 
 
-def test_limits_on_their_page_are_those_of_the_code() -> None:
+def test_documented_limits_match_the_code() -> None:
     page = text_of(ROOT / "docs" / "limits.md")
     mib, broker, kept = 1024**2, BrokerSection(), PersistenceSection()
-    said = {
-        "payload of a task": f"{task.PAYLOAD_BYTES_MAX // mib} MiB",
-        "metadata of a task": f"{task.METADATA_BYTES_MAX // 1024} KiB in {limits.METADATA_ITEMS_MAX:,} ",
-        "tasks in one submit": f"{limits.BATCH_ITEMS_MAX:,} over TCP, {BATCH_TASKS_MAX:,} over REST",
-        "one message": f"{limits.FRAME_BYTES_MAX // mib} MiB",
-        "tasks that a task waits for": f"{task.DEPENDENCIES_MAX:,} each, {limits.BATCH_DEPENDENCIES_MAX:,} in one submit",
-        "names of types": f"{task.NAME_CHARS_MAX} ",
-        "retries": f"{task.RETRIES_MAX:,} ",
-        "time limit": f"{task.TIMEOUT_MS_MAX // 86_400_000} days",
-        "error text": f"{task.ERROR_CHARS_MAX:,} ",
-        "waiting tasks": f"{broker.queue_depth_threshold:,}",
-        "connections": f"{broker.max_connections:,} ",
-        "tasks that a worker holds": f"{limits.CAPACITY_MAX:,} ",
-        "tasks that have ended": f"{kept.completed_task_retention_days:g} days, dead letters {kept.dead_letter_retention_days:g}",
+    expected = {
+        "Payload": f"{task.PAYLOAD_BYTES_MAX // mib} MiB",
+        "Metadata": f"{task.METADATA_BYTES_MAX // 1024} KiB in {limits.METADATA_ITEMS_MAX:,} ",
+        "Tasks per submit": f"{limits.BATCH_ITEMS_MAX:,} over TCP, {BATCH_TASKS_MAX:,} over REST",
+        "TCP message": f"{limits.FRAME_BYTES_MAX // mib} MiB",
+        "Dependencies": f"{task.DEPENDENCIES_MAX:,} per task, {limits.BATCH_DEPENDENCIES_MAX:,} per submit",
+        "Names": f"{task.NAME_CHARS_MAX} ",
+        "Retries": f"{task.RETRIES_MAX:,} ",
+        "Timeout": f"{task.TIMEOUT_MS_MAX // 86_400_000} days",
+        "Stored error": f"{task.ERROR_CHARS_MAX:,} ",
+        "Waiting tasks": f"{broker.queue_depth_threshold:,}",
+        "Connections": f"{broker.max_connections:,} ",
+        "Leases per worker": f"{limits.CAPACITY_MAX:,} ",
+        "Retention of finished": f"{kept.completed_task_retention_days:g} days",
+        "Retention of dead": f"{kept.dead_letter_retention_days:g} days",
     }
 
-    assert [
-        what for what, limit in said.items() if not re.search(rf"\| {what}[^|]*\| {re.escape(limit)}", page)
-    ] == []
+    for name, limit in expected.items():
+        assert re.search(rf"\| {name}[^|]*\| {re.escape(limit)}", page), name

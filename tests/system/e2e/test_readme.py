@@ -1,5 +1,4 @@
-"""Every command and every example that README.md shows, run as a newcomer would, in the page's order; and then those that
-the pages about Python begin with."""
+"""Run the commands and examples of the README, the quickstart and the Python pages as printed."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ def blocks_of(page: str) -> list[Block]:
     return [Block(*found) for found in BLOCK.findall((ROOT / page).read_text())]
 
 
-BLOCKS = blocks_of("README.md")
+BLOCKS = blocks_of("docs/quickstart.md")
 
 
 class Newcomer:
@@ -120,10 +119,9 @@ def test_the_page_has_the_blocks_that_are_run_here() -> None:
 
     assert starts == [
         "python3 -m venv .venv",
-        "tq-broker",
+        "tq-broker --host 127.0.0.1",
         "tq-worker",
         "tq-admin submit --type echo --payload hi --wait",
-        "make test",
         "from tq import App",
         "tq-worker mail:app",
         "from mail import send_email",
@@ -132,8 +130,15 @@ def test_the_page_has_the_blocks_that_are_run_here() -> None:
     ]
 
 
-def test_the_first_minute_and_the_python_examples_work(newcomer: Newcomer) -> None:
-    _, broker, worker, admin, _, tasks, own_worker, sender, client, rest = (block.text for block in BLOCKS)
+def test_the_readme_example_is_the_quickstart_example() -> None:
+    examples = [block for block in blocks_of("README.md") if block.language == "python"]
+
+    assert examples
+    assert set(examples) <= set(BLOCKS)
+
+
+def test_the_quickstart_works(newcomer: Newcomer) -> None:
+    _, broker, worker, admin, tasks, own_worker, sender, client, rest = (block.text for block in BLOCKS)
 
     newcomer.start_broker(broker.strip())
     newcomer.start(worker.strip())
@@ -156,9 +161,9 @@ def test_the_first_minute_and_the_python_examples_work(newcomer: Newcomer) -> No
 
 
 def test_the_pages_about_python_begin_with_examples_that_work_after_those_steps(newcomer: Newcomer) -> None:
-    _, broker, worker, _, _, tasks, own_worker, *_ = (block.text for block in BLOCKS)
-    blocking, awaited = (block.text for block in blocks_of("docs/client.md"))
-    app, sender, *_ = (block.text for block in blocks_of("docs/worker.md"))
+    _, broker, worker, _, tasks, own_worker, *_ = (block.text for block in BLOCKS)
+    blocking, awaited, *_ = (block.text for block in blocks_of("docs/client.md"))
+    app, sender, *_ = (block.text for block in blocks_of("docs/tasks.md"))
 
     newcomer.start_broker(broker.strip())
     newcomer.start(worker.strip())

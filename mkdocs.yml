@@ -1,0 +1,38 @@
+site_name: tq
+site_dir: build/site
+use_directory_urls: false
+theme:
+  name: readthedocs
+  highlightjs: false  # it would load from a CDN
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+nav:
+  - Home: index.md
+  - Getting started:
+      - Quickstart: quickstart.md
+      - Task lifecycle: lifecycle.md
+  - How-to:
+      - Write tasks: tasks.md
+      - Run workers: worker.md
+      - Test tasks: testing.md
+      - Deploy to production: production.md
+      - Operate a cluster: cluster.md
+      - Secure a broker: security.md
+      - Use the dashboard: dashboard.md
+      - Collect logs and traces: observability.md
+      - Migrate from StackDuck: stackduck.md
+      - Migrate from rustq: rustq.md
+  - Reference:
+      - Python clients: client.md
+      - tq-admin: admin.md
+      - Configuration: configuration.md
+      - REST: rest.md
+      - gRPC: grpc.md
+      - TCP protocol: protocol.md
+      - Metrics: metrics.md
+      - Limits: limits.md
+      - Performance: performance.md
+  - Internals:
+      - Architecture: architecture.md
