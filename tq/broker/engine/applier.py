@@ -101,7 +101,8 @@ class WriteBuffer:
         if self._is_compactable:
             self._is_compactable = False
             rows = _compacted(rows, self._handed_over_seq)
-        _, _, (_, _, self._handed_over_seq) = rows[-1]
+        _, _, meta = rows[-1]
+        _, _, self._handed_over_seq = meta[:3]
         return rows
 
     def on_batch_written(self) -> None:
@@ -180,6 +181,7 @@ class Applier:
         *,
         on_synced: Callable[[int], None],
         on_fatal: Callable[[BaseException], None],
+        on_version: Callable[[int], None] | None = None,
     ) -> None:
         """on_synced: told the index up to which the store is durable."""
         self.buffer = WriteBuffer(store)
@@ -191,6 +193,8 @@ class Applier:
         self._timer: TimerHandle | None = None
         self._on_synced = on_synced
         self._on_fatal = on_fatal
+        self._on_version = on_version
+        self._version = self.machine.state.version
         self._synced = 0
         self._is_syncing = False
         self._is_live = False
@@ -208,11 +212,19 @@ class Applier:
                     restore(table, *unpack_row(table, key, value))
                 yield_cpu(rest_s)
         self.machine.finish_restore()
+        self._report_version()
         self._synced = self.machine.state.index
         return self._synced
 
+    def _report_version(self) -> None:
+        self._version = self.machine.state.version
+        if self._on_version is not None:
+            self._on_version(self._version)
+
     def apply(self, index: int, now_ms: int, commands: list[Command]) -> ApplyResult:
         outcome = self.machine.apply(index, now_ms, commands)
+        if self.machine.state.version != self._version:
+            self._report_version()
         if not self._is_live:
             # While the log is replayed entries follow each other faster than the disk thread turns.
             self._store.write(pack_writes(outcome.writes))

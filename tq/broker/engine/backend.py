@@ -9,7 +9,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, Future, TimerHandle
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from tq.broker.backend import Answer, Capabilities, Peer
 from tq.broker.engine.admin.backups import BackupRunner
@@ -18,21 +18,21 @@ from tq.broker.engine.admin.retention import Purger
 from tq.broker.engine.applier import Applier
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.leadership import on_elected, on_step_down, renew_leases
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
 from tq.broker.engine.reporting.counters import TaskCounters
-from tq.broker.engine.reporting.health import HealthReporter
+from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
 from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
+from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
+from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.events import Feed
 from tq.broker.machine.commands import (
-    CancelTask,
-    RetryTask,
-    SubmitTasks,
     Tick,
 )
 from tq.broker.machine.effects import ApplyResult
@@ -44,32 +44,10 @@ from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.store import Store
 from tq.clock import Clock
+from tq.errors import Unsupported
 from tq.messages import (
-    AddNode,
-    Backup,
-    Cancel,
-    Claim,
-    Deregister,
-    Done,
-    DrainWorker,
-    Extend,
-    GetCluster,
-    GetHealth,
-    GetTask,
     Health,
-    Heartbeat,
-    ListTasks,
-    Ping,
-    Purge,
-    Register,
-    RemoveNode,
     Request,
-    Retry,
-    SetCapacity,
-    Settle,
-    Submit,
-    TransferLeadership,
-    Watch,
 )
 from tq.task import IN_PROGRESS, PENDING, TaskSpec
 
@@ -95,6 +73,8 @@ class EngineSettings(NamedTuple):
     durability: str = "strict"
     node_id: str = "node1"
     recovery_pause_s: float = 0.0
+    max_cluster_version: int = 0
+    settle_by_id_queue: str = ""
 
 
 class NativeBackend:
@@ -110,6 +90,9 @@ class NativeBackend:
         settings: EngineSettings,
         on_fatal: Callable[[BaseException], None],
         feed: Feed,
+        *,
+        cluster: ClusterStatus | None = None,
+        on_version: Callable[[int], None] | None = None,
     ) -> None:
         """on_fatal: told of what the process must not survive: a failed write, a broken invariant, damage.
 
@@ -118,16 +101,20 @@ class NativeBackend:
         self._store = store
         self._log = log
         self._disk = disk
+        self._is_clustered = cluster is not None
         self._loop = loop
         self._settings = settings
         self._clock = clock
-        self._applier = Applier(store, disk, loop, on_synced=log.release, on_fatal=on_fatal)
+        self._applier = Applier(
+            store, disk, loop, on_synced=log.release, on_fatal=on_fatal, on_version=on_version
+        )
         self._state = self._applier.machine.state
         self._entry_clock = EntryClock(clock)
         self._proposer = Proposer(
             loop,
             log,
             stamp=self._now_ms,
+            version=lambda: self._state.version,
             apply=self._applier.apply,
             proposed=self._applier.flush_if_due,
             act=self._act,
@@ -136,6 +123,19 @@ class NativeBackend:
             elapsed_ns=clock.monotonic_ns,
         )
         self._tallies = TaskCounters(self._state)
+        self._timekeeper = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
+        self._chores: list[TimerHandle] = []
+        self._is_stopped = self._is_started = self._leads = False
+        status = cluster or Standalone(settings.node_id)
+        self.standing = HealthReporter(settings.node_id, log, self._state, status, self._health)
+        self.versions = VersionManager(self._state, self._proposer, limit=settings.max_cluster_version)
+        self.checkpoint = self._applier.checkpoint
+        self._build_worker_components(feed)
+        self._build_query_components()
+        self._handlers = self.handlers()
+
+    def _build_worker_components(self, feed: Feed) -> None:
+        loop, clock, settings = self._loop, self._clock, self._settings
         self._roster = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         propose = partial(self._proposer.add, answer=ignore_reply)
         self._deliveries = TaskDispatcher(loop, self._applier.buffer, self._roster, clock, propose=propose)
@@ -154,11 +154,21 @@ class NativeBackend:
             self._state,
             leads=lambda: self._leads,
             grace_ms=settings.grace_ms,
+            settle_by_id_queue=settings.settle_by_id_queue,
         )
         self._standstill = StallDetector(loop, self._roster, self._now_ms)
-        self._reads = reads = ReadBatcher(disk, self._applier.flush, clock.monotonic_ns)
+
+    def _build_query_components(self) -> None:
+        loop, clock, settings, store = self._loop, self._clock, self._settings, self._store
+        self._reads = reads = ReadBatcher(self._disk, self._applier.flush, clock.monotonic_ns)
         self._operating = AdminHandlers(
-            *(store, reads, self._state, self._roster, self._proposer, clock, loop),
+            store,
+            reads,
+            self._state,
+            self._roster,
+            self._proposer,
+            clock,
+            loop,
             tallies=self._tallies,
             now_ms=self._now_ms,
             durability=settings.durability,
@@ -167,48 +177,28 @@ class NativeBackend:
         self._reader = TaskReader(
             loop, store, reads, self._applier.machine, self._waiters, self._roster, dead_letters
         )
-        self._timekeeper = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
         self._purges = Purger(
-            *(store, reads, self._state, self._proposer),
+            store,
+            reads,
+            self._state,
+            self._proposer,
             now_ms=self._now_ms,
             later=loop.call_later,
             retention_ms=settings.retention_ms,
             dead_letter_retention_ms=settings.dead_letter_retention_ms,
         )
-        self._chores: list[TimerHandle] = []
-        self._is_stopped = self._is_started = self._leads = False
-        self.standing = HealthReporter(settings.node_id, log, self._state, self._health)
-        self.checkpoint = self._applier.checkpoint
-        self._backups = BackupRunner(loop, self.checkpoint)
-        self._handlers = self._table()
+        self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version)
 
-    def _table(self) -> dict[type[Request], Callable[[Peer, Any, Answer], None]]:
-        """From verb to what is done about it; total."""
-        attendance = self._attendance
+    def handlers(self) -> HandlerTable:
+        """Merge the request tables of all components."""
         return {
-            Submit: self._submit,
-            Settle: attendance.settle,
-            GetTask: self._reader.get,
-            Watch: self._reader.watch,
-            Cancel: self._cancel,
-            Retry: self._retry,
-            ListTasks: self._reader.page,
-            Purge: self._purge,
-            GetCluster: self.standing.cluster,
-            GetHealth: self.standing.health,
-            AddNode: self.standing.change_cluster,
-            RemoveNode: self.standing.change_cluster,
-            TransferLeadership: self.standing.change_cluster,
-            Backup: self._backup,
-            Register: attendance.register,
-            Heartbeat: attendance.heartbeat,
-            SetCapacity: attendance.set_capacity,
-            Claim: attendance.claim,
-            Extend: attendance.extend,
-            Deregister: attendance.deregister,
-            DrainWorker: attendance.drain,
-            Ping: self._ping,
+            **TaskHandlers(self._proposer).handlers(),
+            **self._attendance.handlers(),
+            **self._reader.handlers(),
             **self._operating.handlers(),
+            **self._purges.handlers(),
+            **self._backups.handlers(),
+            **self.standing.handlers(),
         }
 
     # ------------------------------------------------------------ the port
@@ -250,6 +240,9 @@ class NativeBackend:
         self._every(STATS_SECONDS, self._operating.sample)
         self._every(STATS_SECONDS, self._tell_stats)
         self._every(STATS_SECONDS, self._chronicle.flush_suppressed)
+        if self._is_clustered:
+            self._every(DIGEST_INTERVAL_MS / 1000, self.versions.digest_if_idle)
+        await self.versions.start(is_standalone=not self._is_clustered and self._leads)
 
     def on_leadership_change(self, leads: bool) -> None:
         """Told by a cluster's log. A new leader gives every session the grace to come; an old one forgets them."""
@@ -265,7 +258,7 @@ class NativeBackend:
         self._timekeeper.reschedule()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
-        self._handlers[type(request)](peer, request, answer)
+        self._handlers.get(type(request), _unsupported)(peer, request, answer)
 
     async def catch_up(self) -> None:
         """Return once everything that is due by the clock has been done. For clocks that move only when told to."""
@@ -298,34 +291,6 @@ class NativeBackend:
         self._applier.stop()
         await self._log.close()
 
-    # ------------------------------------------------------------ tasks
-
-    def _submit(self, peer: Peer, request: Submit, answer: Answer) -> None:
-        tasks, count = request.tasks, len(request.tasks)
-        size, touched = 0, count
-        for spec in tasks:
-            size += len(spec[2])
-            # Each is looked up.
-            touched += len(spec[10])
-        self._proposer.add(SubmitTasks(tasks), answer, tasks=touched, size=size, new=count)
-
-    def _cancel(self, peer: Peer, request: Cancel, answer: Answer) -> None:
-        self._proposer.add(CancelTask(request.task_id, request.force), answer)
-
-    def _retry(self, peer: Peer, request: Retry, answer: Answer) -> None:
-        self._proposer.add(RetryTask(request.task_id, request.max_retries), answer)
-
-    def _purge(self, peer: Peer, request: Purge, answer: Answer) -> None:
-        self._purges.purge(request, answer)
-
-    # ------------------------------------------------------------ questions
-
-    def _backup(self, peer: Peer, request: Backup, answer: Answer) -> None:
-        self._backups.begin(request.directory, answer)
-
-    def _ping(self, peer: Peer, request: Ping, answer: Answer) -> None:
-        answer(Done())
-
     # ------------------------------------------------------------ inside
 
     def _health(self) -> Health:
@@ -355,6 +320,8 @@ class NativeBackend:
         if (notable or outcome.attempts) and self._log.is_leader:
             self._chronicle.log_tasks(outcome, notable)
         self._announcer.publish_task_updates(outcome)
+        if self._is_clustered:
+            self.versions.on_applied()
         self._timekeeper.reschedule()
 
     def _retire(self) -> None:
@@ -390,3 +357,7 @@ class NativeBackend:
             chore()
 
         self._chores.append(self._loop.call_later(seconds, run))
+
+
+def _unsupported(peer: Peer, request: Request, answer: Answer) -> None:
+    answer(Unsupported(f"this broker does not support {type(request).__name__}"))

@@ -19,19 +19,23 @@ from tq.broker.machine.commands import (
     ExtendLeases,
     ImportTasks,
     OpenSession,
+    RaiseVersion,
     SettleTasks,
     SubmitTasks,
 )
 from tq.broker.machine.effects import RowValue
-from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.records import EndedRecord, decode_retry_policy
+from tq.broker.machine.versions import require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
 from tq.messages import SettleItem
-from tq.retry import RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, TaskSpec
 
 ENTRY_FORMAT = 1
+
+_SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "dependencies"))
+_ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
 
 _pack = msgpack.Packer(autoreset=True).pack
 _CLASS_OF_CODE: dict[int, Any] = {code: kind for kind, code in COMMAND_CODES.items()}
@@ -67,22 +71,29 @@ def _command_of(code: int, fields: list[Any]) -> Command:
 
 
 def _revive_submit(fields: list[Any]) -> SubmitTasks:
-    return SubmitTasks(tuple(_spec_of(task) for task in fields[0]))
+    return SubmitTasks(tuple(_decode_task_spec(task) for task in fields[0]))
 
 
-def _spec_of(fields: list[Any]) -> TaskSpec:
-    fields[9] = decode_retry_policy(fields[9])
-    fields[10] = tuple(fields[10])
-    return TaskSpec._make(fields)
+def _decode_task_spec(row: list[Any]) -> TaskSpec:
+    if len(row) > _SPEC_RETRY:
+        row[_SPEC_RETRY] = decode_retry_policy(row[_SPEC_RETRY])
+    if len(row) > _SPEC_DEPENDENCIES:
+        row[_SPEC_DEPENDENCIES] = tuple(row[_SPEC_DEPENDENCIES])
+    return TaskSpec(*row)
 
 
 def _revive_import(fields: list[Any]) -> ImportTasks:
-    return ImportTasks(tuple(_ended_of(task) for task in fields[0]))
+    return ImportTasks(tuple(_decode_imported_task(task) for task in fields[0]))
 
 
-def _ended_of(fields: list[Any]) -> EndedTask:
-    fields[10] = decode_retry_policy(fields[10])
-    return EndedTask._make(fields)
+def _decode_imported_task(row: list[Any]) -> EndedTask:
+    task = EndedTask(*row)
+    return task if task.retry is None else task._replace(retry=decode_retry_policy(task.retry))
+
+
+def _decode_raise_version(fields: list[Any]) -> RaiseVersion:
+    require_supported(fields[0])
+    return RaiseVersion(*fields)
 
 
 def _revive_open(fields: list[Any]) -> OpenSession:
@@ -97,17 +108,14 @@ def _revive_open(fields: list[Any]) -> OpenSession:
 _REVIVE: dict[type[Command], Callable[[list[Any]], Command]] = {
     SubmitTasks: _revive_submit,
     OpenSession: _revive_open,
-    SettleTasks: lambda fields: SettleTasks(fields[0], tuple(SettleItem._make(item) for item in fields[1])),
+    SettleTasks: lambda fields: SettleTasks(fields[0], tuple(SettleItem(*item) for item in fields[1])),
     ExtendLeases: lambda fields: ExtendLeases(
         fields[0], tuple((item[0], item[1], item[2]) for item in fields[1])
     ),
     DeleteTasks: lambda fields: DeleteTasks(tuple(fields[0]), *fields[1:]),
     ImportTasks: _revive_import,
+    RaiseVersion: _decode_raise_version,
 }
-
-
-def decode_retry_policy(fields: Any) -> RetryPolicy | None:
-    return None if fields is None else RetryPolicy._make((*fields[:5], tuple(fields[5])))
 
 
 # ---------------------------------------------------------------- rows
@@ -156,14 +164,14 @@ def unpack_row(table: Table, key: bytes, value: bytes) -> tuple[Any, Any]:
 
 def unpack_ended(value: bytes) -> EndedRecord:
     fields = _unpack(value)
-    fields[5] = decode_retry_policy(fields[5])
-    if fields[10] is not None:
-        fields[10] = Counters._make(fields[10])
-    return EndedRecord._make(fields)
+    fields[_ENDED_RETRY] = decode_retry_policy(fields[_ENDED_RETRY])
+    if fields[_ENDED_COUNTERS] is not None:
+        fields[_ENDED_COUNTERS] = Counters(*fields[_ENDED_COUNTERS])
+    return EndedRecord(*fields)
 
 
 def unpack_attempt(value: bytes) -> Attempt:
-    return Attempt._make(_unpack(value))
+    return Attempt(*_unpack(value))
 
 
 def unpack_metadata(value: bytes | None) -> dict[str, str]:

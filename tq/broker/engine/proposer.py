@@ -17,12 +17,12 @@ from typing import TypeAlias
 
 from tq.broker.backend import Answer
 from tq.broker.engine.codec import pack_entry, unpack_entry
-from tq.broker.machine.commands import Command
+from tq.broker.machine.commands import GATED_COMMANDS, Command
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.replication.raft import messages
-from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
+from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError, Unsupported
 from tq.messages import Reply
 
 ENTRY_TASKS_MAX = 2_000
@@ -50,6 +50,7 @@ class Proposer:
         log: ReplicatedLog,
         *,
         stamp: Callable[[], int],
+        version: Callable[[], int],
         apply: Apply,
         proposed: Callable[[], None],
         act: Callable[[ApplyResult], None],
@@ -65,6 +66,7 @@ class Proposer:
         self._loop = loop
         self._log = log
         self._stamp = stamp
+        self._version = version
         self._apply = apply
         self._proposed = proposed
         self._act = act
@@ -108,11 +110,24 @@ class Proposer:
                 )
             )
             return
+        if type(command) in GATED_COMMANDS and (error := self._check_version(command)):
+            answer(error)
+            return
         self._waiting.append((command, answer, tasks, size, new))
         self.unapplied_tasks += new
         self._is_urgent = self._is_urgent or not is_patient or len(self._waiting) >= LINGERING_COMMANDS_MAX
         if self._in_flight is None and not self._is_due:
             self._schedule()
+
+    def _check_version(self, command: Command) -> Unsupported | None:
+        """Keep a command out of the log while an older member could fail on it."""
+        required, feature = GATED_COMMANDS[type(command)]
+        if self._version() >= required:
+            return None
+        return Unsupported(
+            f"{feature} needs cluster version {required}, but the current version is {self._version()};"
+            " upgrade every broker and remove any max_cluster_version setting"
+        )
 
     def _schedule(self) -> None:
         """The log is idle and something waits: it leaves at the end of this turn of the loop, or a little later."""

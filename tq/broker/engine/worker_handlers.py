@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from tq.broker.backend import Answer, Peer
 from tq.broker.engine.dispatcher import TaskDispatcher
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.reporting.publisher import (
     CAPACITY,
@@ -36,7 +37,6 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
-from tq.broker.stackduck.model.names import QUEUE as JOBS_QUEUE
 from tq.errors import TqError
 from tq.messages import (
     SETTLED_LEASE_LOST,
@@ -75,6 +75,7 @@ class WorkerHandlers:
         *,
         leads: Callable[[], bool],
         grace_ms: int,
+        settle_by_id_queue: str,
     ) -> None:
         """leads: whether this node does, so that the roster is its own to keep."""
         self._loop = loop
@@ -86,10 +87,23 @@ class WorkerHandlers:
         self._state = state
         self._leads = leads
         self._grace_ms = grace_ms
+        self._settle_by_id_queue = settle_by_id_queue
         # Sessions that are being opened, at how many peers: what was decided about them before does not hold any more.
         self._registering: Counter[bytes] = Counter()
         # Peers that have registered and wait for the answer, with how many they wait for; not those that are gone.
         self._arriving: Counter[Peer] = Counter()
+
+    def handlers(self) -> HandlerTable:
+        return {
+            Register: self.register,
+            Heartbeat: self.heartbeat,
+            SetCapacity: self.set_capacity,
+            Claim: self.claim,
+            Settle: self.settle,
+            Extend: self.extend,
+            Deregister: self.deregister,
+            DrainWorker: self.drain,
+        }
 
     def register(self, peer: Peer, request: Register, answer: Answer) -> None:
         self._registering[request.session_id] += 1
@@ -146,7 +160,7 @@ class WorkerHandlers:
     def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
         """End a job in the name of the session without slots that holds it, at whichever node; any other lease needs its token."""
         head = self._state.live_tasks.get(item.task_id)
-        hold = head.lease if head is not None and head.policy.kind.queue == JOBS_QUEUE else None
+        hold = head.lease if head is not None and head.policy.kind.queue == self._settle_by_id_queue else None
         if hold is None or self._state.sessions[hold.session_id].capacity:
             answer(Settled(bytes([SETTLED_LEASE_LOST])))
             return

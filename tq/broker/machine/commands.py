@@ -116,6 +116,23 @@ class Tick(NamedTuple):
     """Do what has fallen due by the entry's time, at most TICK_TASKS_MAX of it. Reply: Done."""
 
 
+class RaiseVersion(NamedTuple):
+    """Raise the cluster version; a lower one is ignored. Every member must support it. Reply: Done."""
+
+    version: int
+
+
+class ChangeTask(NamedTuple):
+    """Change a waiting task's priority (None keeps it), make it due now, or both.
+
+    Reply: TaskRef, TaskNotFound or InvalidStatus.
+    """
+
+    task_id: bytes
+    priority: int | None
+    run_now: bool
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -131,6 +148,8 @@ Command: TypeAlias = (
     | Tick
     | DrainSessions
     | ImportTasks
+    | RaiseVersion
+    | ChangeTask
 )
 
 COMMAND_CODES: dict[type[Command], int] = {
@@ -148,8 +167,15 @@ COMMAND_CODES: dict[type[Command], int] = {
     Tick: 12,
     DrainSessions: 13,
     ImportTasks: 14,
+    RaiseVersion: 15,
+    ChangeTask: 16,
 }
 """Command class -> its number in the log; never reused (a test keeps the list)."""
+
+GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
+    ChangeTask: (2, "UpdateTask"),
+}
+"""Commands added after version 1: the cluster version each needs, and the feature's name for errors."""
 
 TICK_TASKS_MAX = 2_000
 """Bounds the time one entry may take to apply."""

@@ -6,39 +6,14 @@ node, whatever the hash seed and the wall clock. `DESIGN.md` beside this file te
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from tq.broker.machine.commands import (
-    CancelTask,
-    ChangeCapacity,
-    ClaimTasks,
-    CloseSession,
     Command,
-    DeleteTasks,
-    DrainSessions,
-    ExtendLeases,
-    ImportTasks,
-    OpenSession,
-    RetryTask,
-    SetPause,
-    SettleTasks,
-    SubmitTasks,
-    Tick,
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
-from tq.broker.machine.handlers.control import cancel_task, delete_tasks, retry_task, set_pause
-from tq.broker.machine.handlers.sessions import (
-    change_capacity,
-    claim_tasks,
-    close_session,
-    drain_sessions,
-    open_session,
-)
-from tq.broker.machine.handlers.settle import extend_leases, settle_tasks
-from tq.broker.machine.handlers.submit import import_tasks, submit_tasks
-from tq.broker.machine.handlers.tick import tick
+from tq.broker.machine.handlers import control, sessions, settle, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
@@ -46,26 +21,9 @@ from tq.broker.machine.scheduler import assign_tasks
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.wait_reason import wait_reason
 from tq.broker.tables import Table
-from tq.errors import TqError
-from tq.messages import Reply
 from tq.task import COMPLETED
 
-_HANDLERS: dict[type[Command], Callable[[MachineState, Any], Reply | TqError]] = {
-    SubmitTasks: submit_tasks,
-    OpenSession: open_session,
-    CloseSession: close_session,
-    ChangeCapacity: change_capacity,
-    ClaimTasks: claim_tasks,
-    SettleTasks: settle_tasks,
-    ExtendLeases: extend_leases,
-    CancelTask: cancel_task,
-    RetryTask: retry_task,
-    DeleteTasks: delete_tasks,
-    SetPause: set_pause,
-    Tick: tick,
-    DrainSessions: drain_sessions,
-    ImportTasks: import_tasks,
-}
+_HANDLERS = control.HANDLERS | sessions.HANDLERS | settle.HANDLERS | submit.HANDLERS | tick.HANDLERS
 
 MACHINE_KEY = "machine"
 """The META row that holds index, clock and sequence."""
@@ -162,4 +120,4 @@ def _emit(state: MachineState, changed: list[LiveTask]) -> None:
         write((index, (INDEX_CLASS[record.state], record.kind, record.seq), task_id))
     for number, counted in state.changed_counts.items():
         write((Table.COUNT, number, tuple(counted.counts[COMPLETED:])))
-    write((Table.META, MACHINE_KEY, (state.index, state.clock_ms, state.sequence)))
+    write((Table.META, MACHINE_KEY, state.record()))

@@ -7,7 +7,7 @@ Payloads, results and attempt histories are never here: they go to the store as 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.retry import DEFAULT_RETRY, RetryPolicy
 from tq.task import IN_PROGRESS, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
@@ -187,3 +187,10 @@ class EndedRecord(NamedTuple):
 
 def extras_from_record(record: ExtrasRecord | None) -> TaskExtras | None:
     return None if record is None else TaskExtras(tuple(record[0]), *record[1:])
+
+
+def decode_retry_policy(row: Any) -> RetryPolicy | None:
+    if row is None:
+        return None
+    retry = RetryPolicy(*row)
+    return retry._replace(delays_ms=tuple(retry.delays_ms))

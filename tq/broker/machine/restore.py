@@ -8,12 +8,12 @@ from typing import Any
 
 from tq.broker.machine.handlers.sessions import get_or_create_group
 from tq.broker.machine.handlers.submit import link_dependencies
-from tq.broker.machine.records import Lease, LiveTask, extras_from_record
+from tq.broker.machine.records import Lease, LiveTask, decode_retry_policy, extras_from_record
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import INDEX_CLASS, MachineState, MinuteCounts, Pause, UniqueKeyOwner
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
+from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.tables import Table
-from tq.retry import RetryPolicy
 from tq.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Counters
 
 RESTORE_ORDER = (
@@ -33,7 +33,9 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
     if table is Table.LIVE:
         _restore_head(state, key, record)
     elif table is Table.META:
-        state.index, state.clock_ms, state.sequence = record
+        state.version = record[3] if len(record) > 3 else BASE_VERSION
+        require_supported(state.version)
+        state.index, state.clock_ms, state.sequence = record[:3]
     elif table is Table.KIND:
         state.add_kind(key, record[0], record[1])
     elif table is Table.QUEUE:
@@ -53,8 +55,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
 
 def _restore_head(state: MachineState, seq: int, record: Any) -> None:
     task_id, kind, priority, timeout_ms, max_retries, retry = record[:6]
-    policy = None if retry is None else RetryPolicy._make((*retry[:5], tuple(retry[5])))
-    terms = state.intern_policy(state.kinds_by_number[kind], priority, timeout_ms, max_retries, policy)
+    retry = decode_retry_policy(retry)
+    terms = state.intern_policy(state.kinds_by_number[kind], priority, timeout_ms, max_retries, retry)
     task_state, order, created_ms, updated_ms, due_ms, attempts, counters, extras, hold = record[6:15]
     head = LiveTask(task_id, seq, terms, task_state, created_ms, extras_from_record(extras))
     head.order = order
@@ -137,7 +139,7 @@ def digest(state: MachineState) -> str:
 
 
 def _parts(state: MachineState) -> Iterator[object]:
-    yield state.index, state.clock_ms, state.sequence
+    yield state.record()
     for kind in state.kinds.values():
         yield kind.number, kind.queue, kind.task_type, kind.counts
     for head in sorted(state.live_tasks.values(), key=_seq):

@@ -10,15 +10,20 @@ Rules of this package:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Collection, Sequence
+from copy import copy
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, Session
-from tq.broker.machine.timers import LeaseDeadlines, TimerHeap
+from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, TimerHeap
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.tables import Table
+from tq.errors import TqError
+from tq.messages import Reply
 from tq.retry import RetryPolicy
 from tq.task import (
     BLOCKED,
@@ -92,6 +97,7 @@ class MachineState:
         self.index = 0
         self.clock_ms = 0
         self.sequence = 0
+        self.version = BASE_VERSION
         # Tasks above it stand in the order in which they were created; one that was imported may be older.
         self.imported_seq = 0
         self.live_tasks: dict[bytes, LiveTask] = {}
@@ -112,6 +118,11 @@ class MachineState:
         self.tiers = [0, 0, 0]
         self._terms: dict[tuple[int, int, int, int, RetryPolicy | None], TaskPolicy] = {}
         self.begin_entry(0, 0)
+
+    def record(self) -> tuple[int, ...]:
+        """Return the META row. Version 1 has no version field."""
+        row = (self.index, self.clock_ms, self.sequence)
+        return row if self.version == BASE_VERSION else (*row, self.version)
 
     # ------------------------------------------------------------ one entry
 
@@ -211,7 +222,38 @@ class MachineState:
         """Park a task as SCHEDULED or RETRYING."""
         head.due_ms = due_ms
         self.transition(head, state)
-        self.timers.add(due_ms, head.seq, 0, head)
+        self.timers.add(due_ms, head.seq, DUE, head)
+
+    def set_priority(self, head: LiveTask, priority: int) -> None:
+        """Change a waiting task's priority. A pending task keeps its order, but its object is replaced."""
+        old = head.policy
+        kind = old.kind
+        new = self.intern_policy(kind, priority, old.timeout_ms, old.max_retries, old.retry)
+        if head.state == PENDING:
+            head = self._dequeue(head)
+            head.policy = new
+            self.tiers[old.tier] -= 1
+            self.tiers[new.tier] += 1
+            kind.requeue(head, priority)
+        else:
+            head.policy = new
+        self.touched[head.seq] = head
+
+    def _dequeue(self, stale: LiveTask) -> LiveTask:
+        """Remove a pending task from its ready queue without a search, and return its replacement.
+
+        Ready queues and timers recognise stale entries by their state, so the original object stays behind
+        marked as cancelled and a copy takes over.
+        """
+        head = self.live_tasks[stale.task_id] = copy(stale)
+        stale.state = CANCELLED
+        stale.policy.kind.discard(stale, stale.policy.priority)
+        if head.extras is not None and head.extras.expires_at_ms and not head.attempts:
+            self.timers.mark_stale()
+            self.timers.add(head.extras.expires_at_ms, head.seq, EXPIRY, head)
+        if head.seq in self.touched:
+            self.attempts = [(head if owner is stale else owner, attempt) for owner, attempt in self.attempts]
+        return head
 
     def release(self, head: LiveTask) -> Lease:
         """Take the lease off a running task; what becomes of the task is the caller's business."""
@@ -245,3 +287,7 @@ class MachineState:
         """Tasks that wait for anything."""
         totals = self.totals
         return totals[PENDING] + totals[SCHEDULED] + totals[BLOCKED] + totals[RETRYING]
+
+
+CommandHandlers: TypeAlias = dict[type[Command], Callable[[MachineState, Any], Reply | TqError]]
+"""The type of the table that each module in `handlers` exports."""

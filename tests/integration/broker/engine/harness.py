@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from tq.broker.backend import Backend, Peer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.events import Feed
 from tq.broker.replication.memory import MemoryLog
+from tq.broker.stackduck.model.names import QUEUE as STACKDUCK_QUEUE
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
@@ -57,7 +58,7 @@ class FakePeer:
 
 class Engine:
     def __init__(
-        self, store: MemoryStore, log: MemoryLog, clock: ManualClock, settings: EngineSettings
+        self, store: MemoryStore, log: MemoryLog, clock: ManualClock, settings: EngineSettings, **options: Any
     ) -> None:
         self.store, self.log, self.clock = store, log, clock
         self.fatal: list[BaseException] = []
@@ -65,8 +66,9 @@ class Engine:
         self.disk = DiskThread(loop, self.fatal.append)
         self.disk.start()
         self.feed = Feed(FEED_EVENTS)
+        settings = settings._replace(settle_by_id_queue=STACKDUCK_QUEUE)
         self.backend = NativeBackend(
-            store, log, self.disk, clock, loop, settings, self.fatal.append, self.feed
+            store, log, self.disk, clock, loop, settings, self.fatal.append, self.feed, **options
         )
         self.peer = FakePeer()
 
@@ -124,12 +126,17 @@ def with_engine(
     log: MemoryLog | None = None,
     settings: EngineSettings | None = None,
     clock: ManualClock | None = None,
+    **options: Any,
 ) -> Result:
     """Run one async test against a started engine; nothing fatal may have happened at its end."""
 
     async def run() -> Result:
         engine = Engine(
-            store or MemoryStore(), log or MemoryLog(), clock or ManualClock(), settings or EngineSettings()
+            store or MemoryStore(),
+            log or MemoryLog(),
+            clock or ManualClock(),
+            settings or EngineSettings(),
+            **options,
         )
         await engine.backend.start()
         try:

@@ -18,27 +18,34 @@ from pathlib import Path
 
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Answer
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.rocksdb.files import write_durably
 from tq.errors import BadRequest, BrokerUnavailable, TqError
-from tq.messages import BackedUp
+from tq.messages import BackedUp, Backup
 
 MANIFEST = "manifest.json"
-MANIFEST_FORMAT = 1
 STORE = "store"
 BLOCK_BYTES = 1024 * 1024
 
 
 class BackupRunner:
     def __init__(
-        self, loop: AbstractEventLoop, checkpoint: Callable[[str, Callable[[int | Exception], None]], None]
+        self,
+        loop: AbstractEventLoop,
+        checkpoint: Callable[[str, Callable[[int | Exception], None]], None],
+        version: Callable[[], int],
     ) -> None:
         """checkpoint(directory, done): copy the store; done gets the entry the copy ends with."""
         self._loop = loop
         self._checkpoint = checkpoint
+        self._version = version
         self._thread = ThreadPoolExecutor(1, "tq-backups")
         self._turn = asyncio.Lock()
         self._under_way: set[Task[None]] = set()
         self._is_closed = False
+
+    def handlers(self) -> HandlerTable:
+        return {Backup: lambda peer, request, answer: self.begin(request.directory, answer)}
 
     def begin(self, directory: str, answer: Answer) -> None:
         """Copy the store into a directory that does not exist yet and list every file with its hash.
@@ -74,13 +81,14 @@ class BackupRunner:
         run = partial(self._loop.run_in_executor, self._thread)
         target = await run(_make_directory, directory)
         try:
+            version = self._version()
             index = await awaited(partial(self._checkpoint, str(target / STORE)))
-            return await run(self._describe, target, index)
+            return await run(self._describe, target, index, version)
         except BaseException:
             await run(partial(shutil.rmtree, target, ignore_errors=True))
             raise
 
-    def _describe(self, target: Path, index: int) -> BackedUp:
+    def _describe(self, target: Path, index: int, version: int) -> BackedUp:
         """On the thread: hash what was copied and write the manifest."""
         files = []
         size = 0
@@ -89,7 +97,7 @@ class BackupRunner:
                 size += path.stat().st_size
                 name = str(path.relative_to(target))
                 files.append({"name": name, "bytes": path.stat().st_size, "sha256": self._hash(path)})
-        manifest = {"format": MANIFEST_FORMAT, "index": index, "files": files}
+        manifest = {"format": version, "index": index, "files": files}
         write_durably(target / MANIFEST, json.dumps(manifest, indent=1).encode())
         return BackedUp(str(target), index, size, len(files))
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from typing import Any
 
 from tq.broker.backend import Answer, Peer
 from tq.broker.engine.admin.bulk import BulkOperations
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
@@ -33,14 +33,11 @@ from tq.messages import (
     ListQueues,
     ListWorkers,
     PauseQueue,
-    Request,
     ResumeQueue,
     RetryMany,
     Series,
     Stats,
 )
-
-Handler = Callable[[Peer, Any, Answer], None]
 
 
 class AdminHandlers:
@@ -72,7 +69,7 @@ class AdminHandlers:
         self.sample = self._trends.sample
         """To be called about once a second."""
 
-    def handlers(self) -> dict[type[Request], Handler]:
+    def handlers(self) -> HandlerTable:
         return {
             GetStats: lambda peer, request, answer: answer(self.stats()),
             ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._roster)),

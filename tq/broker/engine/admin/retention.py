@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from tq.broker.backend import Answer
 from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, bucket_rows
@@ -214,6 +215,9 @@ class Purger:
             DEAD_LETTER: dead_letter_retention_ms,
         }
         self._is_retiring = False
+
+    def handlers(self) -> HandlerTable:
+        return {Purge: lambda peer, request, answer: self.purge(request, answer)}
 
     def purge(self, request: Purge, answer: Answer) -> None:
         if request.state not in STATES or request.state == IN_PROGRESS:

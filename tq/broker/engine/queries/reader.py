@@ -10,6 +10,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
 from tq.broker.backend import Answer, Peer
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import PageBudget, plan_list, read_page
@@ -48,6 +49,9 @@ class TaskReader:
         self._roster = roster
         self._waits = LongPolls(loop, waiters, machine.state.live_tasks, self._get_now)
         self._endings = FinishedTaskSender(loop, store, reads, self._views, machine.state, waiters)
+
+    def handlers(self) -> HandlerTable:
+        return {GetTask: self.get, Watch: self.watch, ListTasks: self.page}
 
     def get(self, peer: Peer, request: GetTask, answer: Answer) -> None:
         head = self._state.live_tasks.get(request.task_id)

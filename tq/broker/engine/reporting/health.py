@@ -3,48 +3,83 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
 from tq.broker.backend import Answer, Peer
+from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.machine.state import MachineState
 from tq.broker.replication.log import ReplicatedLog
 from tq.errors import Unsupported
 from tq.messages import (
     AddNode,
     Cluster,
+    Done,
     GetCluster,
     GetHealth,
     Health,
     Member,
+    Ping,
     RemoveNode,
     TransferLeadership,
 )
 from tq.version import VERSION
 
 
-class HealthReporter:
-    """health: as of now, its leader left out."""
+class ClusterStatus(Protocol):
+    """What the replication layer contributes to a health report."""
 
+    @property
+    def leader(self) -> str:
+        """The leader's node id, or empty if none is known."""
+
+    @property
+    def no_leader_reasons(self) -> tuple[str, ...]: ...
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """Problems that do not stop writes, such as clock skew or diverged state."""
+
+
+class Standalone(NamedTuple):
+    """The ClusterStatus of a single node, which is its own leader."""
+
+    leader: str
+    no_leader_reasons: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+
+
+class HealthReporter:
     def __init__(
-        self, node_id: str, log: ReplicatedLog, state: MachineState, health: Callable[[], Health]
+        self,
+        node_id: str,
+        log: ReplicatedLog,
+        state: MachineState,
+        cluster: ClusterStatus,
+        health: Callable[[], Health],
     ) -> None:
+        """health: returns the engine's own health, without the cluster's part."""
         self._node_id = node_id
         self._log = log
         self._state = state
+        self._cluster = cluster
         self._health = health
-        self.leader: Callable[[], str] = lambda: node_id
-        """Node id of who leads, empty = nobody is known to; a node of a cluster puts its own knowledge here."""
-        self.plight: Callable[[], tuple[str, ...]] = tuple
-        """Why nobody does; the same."""
-        self.clock_problem: Callable[[], str] = str
-        """What is wrong with this machine's clock; the same."""
+
+    def handlers(self) -> HandlerTable:
+        return {
+            Ping: lambda peer, request, answer: answer(Done()),
+            GetHealth: self.health,
+            GetCluster: self.cluster,
+            AddNode: self.change_cluster,
+            RemoveNode: self.change_cluster,
+            TransferLeadership: self.change_cluster,
+        }
 
     def health(self, peer: Peer, request: GetHealth, answer: Answer) -> None:
-        health, leader = self._health(), self.leader()
-        if clock_problem := self.clock_problem():
-            health = health._replace(problems=(*health.problems, clock_problem))
+        health, leader = self._health(), self._cluster.leader
+        health = health._replace(problems=(*health.problems, *self._cluster.problems))
         if not leader:
             waits = "no node is known to lead: writes wait for one"
-            problems = (*health.problems, waits, *self.plight())
+            problems = (*health.problems, waits, *self._cluster.no_leader_reasons)
             health = health._replace(status="degraded", problems=problems, takes_tasks=False)
         answer(health._replace(leader=leader))
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask, SetPause
+from tq.broker.machine.commands import CancelTask, ChangeTask, DeleteTasks, RaiseVersion, RetryTask, SetPause
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
-from tq.broker.machine.state import INDEX_CLASS, MachineState, Pause, UniqueKeyOwner
+from tq.broker.machine.state import INDEX_CLASS, CommandHandlers, MachineState, Pause, UniqueKeyOwner
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound, TqError
 from tq.ids import to_text
@@ -18,6 +18,8 @@ from tq.task import (
     DEAD_LETTER,
     IN_PROGRESS,
     PENDING,
+    RETRYING,
+    SCHEDULED,
     STATUS_OF_STATE,
     Cause,
 )
@@ -38,6 +40,27 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     record_attempt(state, head, hold, cause=Cause.CANCELLED, error=text)
     finish_task(state, head, CANCELLED, reason=text, hold=hold)
     return TaskRef(command.task_id, CANCELLED)
+
+
+def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
+    """Apply both changes or neither. `run_now` has no effect on a task that is already pending."""
+    task_id = command.task_id
+    head = state.live_tasks.get(task_id)
+    if head is None:
+        return _not_live(state, task_id, "updated")
+    if head.state == IN_PROGRESS:
+        return InvalidStatus(f"task {to_text(task_id)} is running; only waiting tasks can be updated")
+    if command.run_now and head.state == BLOCKED:
+        return InvalidStatus(f"task {to_text(task_id)} cannot run until its dependencies complete")
+    if command.priority is not None and command.priority != head.policy.priority:
+        state.set_priority(head, command.priority)
+        head = state.live_tasks[task_id]
+    if command.run_now and head.state in (SCHEDULED, RETRYING):
+        if head.extras is not None:
+            head.extras.schedule_at_ms = min(head.extras.schedule_at_ms, state.clock_ms)
+        state.make_ready(head)
+        state.timers.mark_stale()
+    return TaskRef(task_id, head.state)
 
 
 def _not_live(state: MachineState, task_id: bytes, done: str) -> TqError:
@@ -162,3 +185,18 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
         if kind.queue == command.queue:
             kind.set_paused(command.paused)
     return Done()
+
+
+def raise_version(state: MachineState, command: RaiseVersion) -> Done:
+    state.version = max(state.version, command.version)
+    return Done()
+
+
+HANDLERS: CommandHandlers = {
+    CancelTask: cancel_task,
+    ChangeTask: change_task,
+    RetryTask: retry_task,
+    DeleteTasks: delete_tasks,
+    SetPause: set_pause,
+    RaiseVersion: raise_version,
+}

@@ -14,7 +14,7 @@ from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
-from tq.broker.machine.state import MachineState
+from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.ids import to_text
@@ -153,3 +153,12 @@ def claim_tasks(state: MachineState, command: ClaimTasks) -> Done | LeaseLost:
 
 
 NO_SESSION = "this session is not open any more; register again"
+
+
+HANDLERS: CommandHandlers = {
+    OpenSession: open_session,
+    CloseSession: close_session,
+    ChangeCapacity: change_capacity,
+    ClaimTasks: claim_tasks,
+    DrainSessions: drain_sessions,
+}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.records import Lease, LiveTask
-from tq.broker.machine.state import MachineState
+from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table
 from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Settled, SettleItem
 from tq.retry import delay_ms
@@ -146,3 +146,6 @@ def extend_leases(state: MachineState, command: ExtendLeases) -> Settled:
         state.touched[head.seq] = head
         codes.append(SETTLED_OK)
     return Settled(bytes(codes))
+
+
+HANDLERS: CommandHandlers = {SettleTasks: settle_tasks, ExtendLeases: extend_leases}

@@ -12,7 +12,7 @@ from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.handlers.settle import error_summary
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras
-from tq.broker.machine.state import KINDS_MAX, MachineState, UniqueKeyOwner
+from tq.broker.machine.state import KINDS_MAX, CommandHandlers, MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.errors import BadRequest
@@ -261,3 +261,6 @@ def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -
         cause = int(Cause.ERROR)
         attempt = Attempt(task.failures, task.worker_id, 0, started_ms, ended_ms, cause, task.error)
         state.write(Table.ATTEMPT, (seq, task.failures), attempt)
+
+
+HANDLERS: CommandHandlers = {SubmitTasks: submit_tasks, ImportTasks: import_tasks}

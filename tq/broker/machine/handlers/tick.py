@@ -6,7 +6,7 @@ from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
 from tq.broker.machine.finalize import expired_reason, finish_task
 from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.records import LiveTask
-from tq.broker.machine.state import MachineState
+from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
 from tq.broker.tables import Table
 from tq.messages import Done
@@ -47,3 +47,6 @@ def _overrun(state: MachineState, head: LiveTask) -> None:
     hold = state.revoke(head, "timeout")
     text = f"still running {head.policy.timeout_ms / 1000:g} s after it started, and worker {hold.worker_id} did not end it"
     resolve_attempt(state, head, hold, cause=Cause.TIMEOUT, error=text)
+
+
+HANDLERS: CommandHandlers = {Tick: tick}

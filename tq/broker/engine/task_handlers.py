@@ -1,0 +1,39 @@
+"""Handles requests that create or change tasks by proposing the matching log command."""
+
+from __future__ import annotations
+
+from tq.broker.backend import Answer, Peer
+from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.proposer import Proposer
+from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
+from tq.errors import BadRequest
+from tq.messages import Cancel, Retry, Submit, UpdateTask
+
+
+class TaskHandlers:
+    def __init__(self, proposer: Proposer) -> None:
+        self._proposer = proposer
+
+    def handlers(self) -> HandlerTable:
+        return {Submit: self._submit, Cancel: self._cancel, Retry: self._retry, UpdateTask: self._update}
+
+    def _submit(self, peer: Peer, request: Submit, answer: Answer) -> None:
+        tasks, count = request.tasks, len(request.tasks)
+        size, touched = 0, count
+        for spec in tasks:
+            size += len(spec.payload)
+            # Each dependency costs a look-up when the entry is applied.
+            touched += len(spec.dependencies)
+        self._proposer.add(SubmitTasks(tasks), answer, tasks=touched, size=size, new=count)
+
+    def _cancel(self, peer: Peer, request: Cancel, answer: Answer) -> None:
+        self._proposer.add(CancelTask(request.task_id, request.force), answer)
+
+    def _retry(self, peer: Peer, request: Retry, answer: Answer) -> None:
+        self._proposer.add(RetryTask(request.task_id, request.max_retries), answer)
+
+    def _update(self, peer: Peer, request: UpdateTask, answer: Answer) -> None:
+        if request.priority is None and not request.run_now:
+            answer(BadRequest("nothing to update; set priority, run_now or both"))
+        else:
+            self._proposer.add(ChangeTask(request.task_id, request.priority, request.run_now), answer)

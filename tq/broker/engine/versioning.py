@@ -1,0 +1,126 @@
+"""Raises the cluster version, and records the state digests that cluster members compare."""
+
+from __future__ import annotations
+
+from asyncio import get_running_loop
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import blake2b
+from typing import TypeVar
+
+import msgpack
+
+from tq.broker.engine.proposer import Proposer
+from tq.broker.machine.commands import RaiseVersion
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import SUPPORTED_VERSION
+from tq.errors import TqError
+from tq.messages import Reply
+from tq.telemetry.logs import get_logger
+
+DIGEST_INTERVAL_MS = 1_000
+DIGESTS_MAX = 64
+SAMPLED_KINDS = 32
+SAMPLED_SESSIONS = 8
+
+_log = get_logger("broker")
+_Item = TypeVar("_Item")
+
+
+class VersionManager:
+    """The engine's side of version negotiation and divergence detection.
+
+    supported: the highest version this release can apply.
+    allowed: the highest version this node agrees to raise the cluster to.
+    """
+
+    def __init__(self, state: MachineState, proposer: Proposer, *, limit: int) -> None:
+        """limit: the operator's cap on the version; 0 for none."""
+        self.supported = SUPPORTED_VERSION
+        self.allowed = min(limit or SUPPORTED_VERSION, SUPPORTED_VERSION)
+        self._state = state
+        self._proposer = proposer
+        self._is_raising = False
+        self._digests: dict[int, bytes] = {}
+        self._interval = 0
+        self._polled_index = 0
+
+    @property
+    def current(self) -> int:
+        """The version as of the last applied entry."""
+        return self._state.version
+
+    async def start(self, *, is_standalone: bool) -> None:
+        """Call after replay. A standalone node has no peers to wait for and raises the version here."""
+        if self.allowed < self.current:
+            _log.warning(
+                "cluster_version_above_limit",
+                f"max_cluster_version is {self.allowed}, but the data is already at cluster version"
+                f" {self.current}, which cannot be lowered; to roll back, restore an earlier backup",
+            )
+        elif is_standalone and self.allowed > self.current:
+            replied = get_running_loop().create_future()
+            self._proposer.add(
+                RaiseVersion(self.allowed),
+                lambda reply: None if replied.done() else replied.set_result(reply),
+            )
+            if isinstance(reply := await replied, TqError):
+                raise reply
+
+    def raise_to(self, version: int) -> None:
+        """Propose a version that every member allows. Leader only; repeat until `current` reaches it."""
+        if self.current < version <= self.allowed and not self._is_raising:
+            self._is_raising = True
+            self._proposer.add(RaiseVersion(version), self._on_raise_reply)
+
+    def _on_raise_reply(self, reply: Reply | TqError) -> None:
+        self._is_raising = False
+
+    def digests(self) -> Mapping[int, bytes]:
+        """Return the most recent state digests by log index, oldest first."""
+        return self._digests
+
+    def on_applied(self) -> None:
+        """Record a digest at the first entry of each interval of log time, the same entry on every node."""
+        interval = self._state.clock_ms // DIGEST_INTERVAL_MS
+        if interval != self._interval:
+            self._interval = interval
+            self._record_digest()
+
+    def digest_if_idle(self) -> None:
+        """Record a digest if nothing was applied since the last call, so that the last entries are covered."""
+        index = self._state.index
+        if index == self._polled_index and index not in self._digests:
+            self._record_digest()
+        self._polled_index = index
+
+    def _record_digest(self) -> None:
+        self._digests[self._state.index] = sampled_digest(self._state)
+        if len(self._digests) > DIGESTS_MAX:
+            del self._digests[next(iter(self._digests))]
+
+
+def sampled_digest(state: MachineState) -> bytes:
+    """Hash the global counters and a sample of the state. The cost does not depend on the backlog.
+
+    Different releases compare these digests, so what is hashed may change only with the cluster version.
+    """
+    return blake2b(msgpack.packb(list(_digest_parts(state))), digest_size=16).digest()
+
+
+def _digest_parts(state: MachineState) -> Iterator[object]:
+    yield state.record(), state.totals, state.tiers, sorted(state.meter.items())
+    yield len(state.kinds), len(state.sessions), len(state.unique), len(state.pauses), len(state.dependents)
+    for number in _sample(range(1, len(state.kinds) + 1), SAMPLED_KINDS, state.index):
+        kind = state.kinds_by_number[number]
+        yield kind.queue, kind.task_type, kind.paused, kind.counts
+        yield kind.peek().record() if kind.mask else None
+    # Sorted, because a restored node holds its sessions and leases in a different order.
+    for session_id in _sample(sorted(state.sessions), SAMPLED_SESSIONS, state.index):
+        session = state.sessions[session_id]
+        yield session_id, session.record(), len(session.held)
+        yield state.live_tasks[min(session.held)].record() if session.held else None
+
+
+def _sample(items: Sequence[_Item], count: int, index: int) -> list[_Item]:
+    """Return up to `count` consecutive items, from a start that rotates with the log index."""
+    return [items[(index * count + offset) % len(items)] for offset in range(min(count, len(items)))]
