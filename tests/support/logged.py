@@ -1,4 +1,4 @@
-"""Reading what was logged."""
+"""Captures log output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Logged:
         return self.stream.getvalue()
 
     def lines(self, event: str | None = None) -> list[Line]:
-        """All of an event, or simply all."""
+        """Return the parsed lines, optionally of one event."""
         found = [json.loads(line) for line in self.text.splitlines()]
         return [line for line in found if event in (None, line["event"])]
 

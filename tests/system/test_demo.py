@@ -17,7 +17,7 @@ DEMO_SECONDS_MAX = 240
 
 
 @pytest.mark.timeout(DEMO_SECONDS_MAX + 30)
-def test_the_demo_ends_with_every_task_as_it_must_be_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_demo_succeeds_and_cleans_up(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "examples.demo"]
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     demo = subprocess.run(

@@ -1,4 +1,4 @@
-"""Reading what was exported with the official parsers, and asking for it over HTTP."""
+"""Fetches metrics over HTTP and parses them with the official parsers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def exporter_of(engine: Engine, observer: Observer | None = None) -> Exporter:
 
 
 def families(exporter: Exporter) -> dict[str, Metric]:
-    """Name -> family, both formats parsed and found to say the same."""
+    """Return metric families by name, checking that both formats have the same ones."""
     plain = {family.name: family for family in parse_plain(exporter.render().decode())}
     page = exporter.render_for("application/openmetrics-text")
     assert {family.name for family in parse_open_metrics(page.body.decode())} == plain.keys()
@@ -45,7 +45,7 @@ def value(found: Values, name: str, **labels: str) -> float:
 
 
 async def http_request(port: int, request: bytes) -> tuple[str, dict[str, str], bytes]:
-    """One request on a connection of its own; the answer as status line, headers, body."""
+    """Send one request on a new connection. Return the status line, headers and body."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(request)

@@ -1,4 +1,4 @@
-"""What is exported: every name of the contract, readable by the official parsers, and true."""
+"""The broker's exported metrics: names, formats and values."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CONTRACT = {
 
 
 async def run_some(engine: Engine) -> list[bytes]:
-    """Two done (one at the second attempt), one buried, one cancelled, one running, two waiting; their ids."""
+    """Create tasks: two completed (one retried), one dead-lettered, one cancelled, one running, two pending."""
     ids = await engine.submit(spec(max_retries=1), spec(), spec(max_retries=0), spec())
     worker = await engine.worker(capacity=4)
     first, second, third, _ = await worker.delivered(4)
@@ -59,7 +59,7 @@ async def run_some(engine: Engine) -> list[bytes]:
     return [*ids, cancelled]
 
 
-def test_every_name_of_the_contract_is_there_with_its_type_and_labels() -> None:
+def test_required_metrics_have_their_types_and_labels() -> None:
     async def run(engine: Engine) -> None:
         await run_some(engine)
         observer = Observer()
@@ -93,8 +93,13 @@ def test_values_agree_with_the_statistics() -> None:
         age = value(found, "tq_oldest_pending_age_seconds", queue="mail")
         assert age == stats.oldest_pending_age_ms / 1000 == 2
         assert came(found, "echo") == {
-            "submitted": 4, "failed": 1, "completed": 2, "dead_letter": 1, "cancelled": 0, "expired": 0,
-        }  # fmt: skip
+            "submitted": 4,
+            "failed": 1,
+            "completed": 2,
+            "dead_letter": 1,
+            "cancelled": 0,
+            "expired": 0,
+        }
         assert stats.completed_count == 2
         assert came(found, "unserved")["submitted"] == 3
         assert came(found, "unserved")["cancelled"] == 1
@@ -196,7 +201,7 @@ def test_a_histogram_counts_each_value_up_to_its_bound() -> None:
     assert (histogram.counts, histogram.total) == ([2, 2, 1], 62)
 
 
-def test_a_value_on_a_bound_counts_as_up_to_it() -> None:
+def test_bucket_bounds_are_inclusive() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(spec())
         engine.clock.advance(TASK_BOUNDS_MS[3])
@@ -246,7 +251,7 @@ def test_buckets_are_cumulative_and_end_with_the_count() -> None:
     with_engine(run)
 
 
-def test_counters_never_go_back_whatever_is_purged_or_brought_back() -> None:
+def test_counters_are_monotonic_across_purges_and_retries() -> None:
     async def run(engine: Engine) -> None:
         exporter = exporter_of(engine)
         ids = await run_some(engine)
@@ -261,7 +266,7 @@ def test_counters_never_go_back_whatever_is_purged_or_brought_back() -> None:
             await engine.call(Purge(state, 1))
             seen.append(counters(exporter))
 
-        assert (await engine.call(GetStats())).completed_count == 0  # type: ignore[union-attr]
+        assert (await engine.call(GetStats())).completed_count == 0
         for earlier, later in zip(seen, seen[1:], strict=False):
             assert earlier.keys() <= later.keys()
             assert [key for key in earlier if later[key] < earlier[key]] == []
@@ -270,7 +275,7 @@ def test_counters_never_go_back_whatever_is_purged_or_brought_back() -> None:
 
 
 def counters(exporter: object) -> Values:
-    found = families(exporter)  # type: ignore[arg-type]
+    found = families(exporter)
     return values(family for family in found.values() if family.type in ("counter", "histogram"))
 
 
@@ -302,7 +307,7 @@ def test_a_restarted_broker_counts_only_what_it_did_itself(is_replayed: bool) ->
     async def after(engine: Engine) -> None:
         exporter = exporter_of(engine)
         found = values(families(exporter).values())
-        # All are there from the first on: an increase of a series that is not is seen by nobody.
+        # Every series must exist from the start, or Prometheus misses its first increase.
         assert came(found, "echo") == dict.fromkeys(COUNTED, 0)
         assert value(found, "tq_tasks_stored", status="completed") == 2
         await engine.submit(spec())
@@ -318,16 +323,16 @@ class _Unwalkable(dict[object, object]):
     def __iter__(self) -> Iterator[object]:
         raise AssertionError("a scrape walks over the tasks")
 
-    keys = values = items = __iter__  # type: ignore[assignment]
+    keys = values = items = __iter__
 
 
-def test_a_scrape_looks_at_no_task() -> None:
+def test_scrape_does_not_scan_tasks() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(spec(), spec())
         state = engine.backend._state
-        state.live_tasks = _Unwalkable(state.live_tasks)  # type: ignore[assignment]
+        state.live_tasks = _Unwalkable(state.live_tasks)
         exporter = exporter_of(engine)
-        engine.store.scan = None  # type: ignore[assignment, method-assign]
+        engine.store.scan = None
 
         assert value(values(families(exporter).values()), "tq_tasks_pending") == 2
 
@@ -345,7 +350,7 @@ def test_odd_names_are_escaped() -> None:
     with_engine(run)
 
 
-def test_what_the_doors_count_is_exported() -> None:
+def test_request_counters_are_exported() -> None:
     async def run(engine: Engine) -> None:
         observer = Observer()
         observer.connections_open, observer.connections_total = 2, 5

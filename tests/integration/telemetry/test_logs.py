@@ -1,4 +1,4 @@
-"""What broker and worker log about tasks and workers: the right lines, no payloads, and never a flood."""
+"""Broker and worker log events, redaction and throttling."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SECRET = "s3cret-payload"
 LEADING = ["timestamp", "level", "message", "event", "component"]
 
 
-# ---------------------------------------------------------------- the bound on lines
+# Throttling
 
 
 def test_the_first_lines_of_an_event_are_written_and_the_rest_is_counted() -> None:
@@ -54,7 +54,7 @@ def test_a_new_window_lets_lines_through_again() -> None:
     assert flood.allows("warning", "e", "t")
 
 
-def test_kinds_without_number_share_a_name() -> None:
+def test_excess_kinds_are_counted_as_other() -> None:
     with logged() as kept:
         flood = LogThrottle(get_logger("test"), 0)
         for number in range(LINES_MAX + 10 * KINDS_MAX):
@@ -67,7 +67,7 @@ def test_kinds_without_number_share_a_name() -> None:
     assert line["kinds"]["other"] == 9 * KINDS_MAX
 
 
-# ---------------------------------------------------------------- the broker
+# Broker
 
 
 async def settle(engine: Engine, worker: FakePeer, cause: Cause) -> str:
@@ -83,7 +83,7 @@ def only(kept: Logged, event: str) -> dict[str, object]:
     return line
 
 
-def test_a_task_that_fails_for_good_is_an_error_and_what_it_held_is_not_told() -> None:
+def test_dead_letter_logs_an_error_without_the_payload() -> None:
     async def scenario(engine: Engine) -> str:
         await engine.submit(spec(payload=SECRET.encode(), max_retries=0))
         worker = await engine.worker()
@@ -124,7 +124,7 @@ def test_an_attempt_that_is_tried_again_is_a_warning() -> None:
 
 
 @pytest.mark.parametrize("cause", [Cause.DONE, Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED])
-def test_what_somebody_wanted_writes_nothing(cause: Cause) -> None:
+def test_intended_outcomes_log_nothing(cause: Cause) -> None:
     async def scenario(engine: Engine) -> None:
         worker = await engine.worker()
         await engine.submit(spec())
@@ -151,7 +151,7 @@ def test_a_task_that_took_more_than_ten_seconds_is_a_warning() -> None:
     assert (line["level"], line["duration_ms"], line["worker_id"]) == ("warning", 10_001, "w1")
 
 
-def test_a_task_whose_dependency_failed_is_told_too() -> None:
+def test_failed_dependency_is_logged() -> None:
     async def scenario(engine: Engine) -> str:
         [first] = await engine.submit(spec(max_retries=0))
         [second] = await engine.submit(spec(dependencies=(first,)))
@@ -167,7 +167,7 @@ def test_a_task_whose_dependency_failed_is_told_too() -> None:
     assert "depends on" in lines[1]["message"]
 
 
-def test_workers_come_and_go_in_the_log_and_a_lost_one_is_an_error() -> None:
+def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
     async def scenario(engine: Engine) -> None:
         worker = await engine.worker()
         await engine.call(SetCapacity(0), worker)
@@ -216,7 +216,7 @@ def test_ten_thousand_failures_are_a_few_lines() -> None:
     assert (rest["level"], rest["withheld"], rest["count"]) == ("error", "task_failed", count - LINES_MAX)
 
 
-# ---------------------------------------------------------------- the worker
+# Worker
 
 
 def failing_app() -> App:
@@ -230,7 +230,7 @@ def failing_app() -> App:
 
 
 @pytest.mark.parametrize(("attempt", "level"), [(1, "warning"), (4, "error")])
-def test_a_worker_tells_the_type_of_an_error_and_not_its_text(attempt: int, level: str) -> None:
+def test_worker_logs_the_exception_type_but_not_its_message(attempt: int, level: str) -> None:
     async def scenario() -> None:
         async with running_worker(failing_app(), WorkerOptions(worker_id="w7")) as it:
             await it.broker.settlement(it.broker.submit("fail", SECRET.encode(), attempt=attempt))
@@ -275,7 +275,7 @@ def test_payloads_that_no_handler_can_read_stay_out_of_the_log() -> None:
     assert SECRET not in kept.text
 
 
-# ---------------------------------------------------------------- both, as they are run
+# Real processes
 
 
 def test_hundreds_of_failures_of_a_real_worker_flood_neither_log_nor_show_a_payload(tmp_path: Path) -> None:

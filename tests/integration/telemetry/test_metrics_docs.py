@@ -1,4 +1,4 @@
-"""The page, the rules and the board name what is exported, no more and no less."""
+"""The docs, alert rules and Grafana dashboard match the exported metrics."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_every_label_that_a_rule_or_panel_groups_by_is_there(of: object) -> None
             assert used <= labels_of[family], title
 
 
-def test_every_alert_says_how_bad_it_is_and_what_it_means() -> None:
+def test_every_alert_has_a_severity_and_description() -> None:
     rules = [rule for group in yaml.safe_load(text_of(RULES))["groups"] for rule in group["rules"]]
     alerts = [rule for rule in rules if "alert" in rule]
 

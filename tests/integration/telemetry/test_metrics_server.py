@@ -1,4 +1,4 @@
-"""The metrics port: what scrapers get, and what strangers may not do."""
+"""The metrics server's responses and limits."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def with_door(scenario: Callable[[int], Awaitable[None]], gate: ScrapeAuthorizer
     async def run() -> None:
         registry = CollectorRegistry()
         Gauge("tq_x", "X.", registry=registry).set(1)
-        door = MetricsServer(registry, gate)
-        _, port = await door.open("127.0.0.1", 0)
+        server = MetricsServer(registry, gate)
+        _, port = await server.open("127.0.0.1", 0)
         try:
             await scenario(port)
         finally:
-            door.close()
+            server.close()
 
     asyncio.run(run())
 
@@ -85,7 +85,7 @@ def test_a_connection_serves_scrape_after_scrape() -> None:
     ],
     ids=["query", "root", "other", "post", "garbage"],
 )
-def test_anything_else_is_told_that_there_is_nothing_else(request_line: bytes, status: str) -> None:
+def test_other_paths_and_methods_are_rejected(request_line: bytes, status: str) -> None:
     async def scenario(port: int) -> None:
         answered, _, _ = await http_request(port, request_line + b"\r\n\r\n")
         assert answered == f"HTTP/1.1 {status}"
@@ -106,7 +106,7 @@ def test_head_gets_the_headers_only() -> None:
 
 
 @pytest.mark.parametrize("method", [b"GET", b"HEAD"])
-def test_a_gate_keeps_the_page_from_whoever_it_refuses(method: bytes) -> None:
+def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
     asked = []
 
     async def gate(authorization: str, address: str) -> ScrapeRejection | None:
@@ -136,7 +136,7 @@ def test_a_gate_keeps_the_page_from_whoever_it_refuses(method: bytes) -> None:
     with_door(scenario, gate)
 
 
-def test_a_request_without_an_end_is_cut_off() -> None:
+def test_oversized_request_closes_the_connection() -> None:
     async def scenario(port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"x" * (4 * REQUEST_BYTES_MAX))
@@ -151,7 +151,7 @@ def test_a_request_without_an_end_is_cut_off() -> None:
     with_door(scenario)
 
 
-def test_a_request_that_is_never_finished_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_server, "REQUEST_WAIT_S", 0.05)
 
     async def scenario(port: int) -> None:
@@ -163,7 +163,7 @@ def test_a_request_that_is_never_finished_is_hung_up_on(monkeypatch: pytest.Monk
     with_door(scenario)
 
 
-def test_a_scraper_that_stays_silent_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_server, "IDLE_WAIT_S", 0.05)
 
     async def scenario(port: int) -> None:
@@ -174,13 +174,13 @@ def test_a_scraper_that_stays_silent_is_hung_up_on(monkeypatch: pytest.MonkeyPat
     with_door(scenario)
 
 
-def test_connections_that_say_nothing_do_not_keep_a_scraper_out() -> None:
+def test_idle_connections_are_evicted_for_a_new_scraper() -> None:
     async def scenario(port: int) -> None:
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
         for reader, writer in held:
             writer.write(GET)
             await read_response(reader)
-        # The first to come speaks again, so the second is the one that has been silent for longest.
+        # The first connection sends again, so the second has been idle longest.
         held[0][1].write(GET)
         await read_response(held[0][0])
         assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
@@ -196,17 +196,17 @@ def test_connections_that_say_nothing_do_not_keep_a_scraper_out() -> None:
 
 
 async def closed_on() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A scraper that had its answer when the door closed."""
-    door = MetricsServer(CollectorRegistry())
-    _, port = await door.open("127.0.0.1", 0)
+    """Return a scraper that got its response before the server closed."""
+    server = MetricsServer(CollectorRegistry())
+    _, port = await server.open("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(GET)
     await read_response(reader)
-    door.close()
+    server.close()
     return reader, writer
 
 
-def test_a_loop_that_ends_with_a_scraper_connected_ends_without_a_defect() -> None:
+def test_loop_shutdown_with_an_open_connection_logs_no_error() -> None:
     defects: list[object] = []
 
     async def run() -> None:
@@ -218,7 +218,7 @@ def test_a_loop_that_ends_with_a_scraper_connected_ends_without_a_defect() -> No
     assert defects == []
 
 
-def test_a_door_that_closes_hangs_up() -> None:
+def test_closing_the_server_closes_connections() -> None:
     async def run() -> None:
         reader, writer = await closed_on()
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""

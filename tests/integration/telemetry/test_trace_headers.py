@@ -1,4 +1,4 @@
-"""A trace context that comes with a request goes with the tasks it submits, at every door, to the worker."""
+"""Every API copies a request's trace context into the tasks it submits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Traces: what a program that uses OpenTelemetry gets, and what one that does not pays."""
+"""OpenTelemetry spans, and their absence when tracing is off."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
 
 
 def spec(**fields: object) -> TaskSpec:
-    return TaskSpec(new_id(), "mail", SECRET.encode())._replace(**fields)  # type: ignore[arg-type]
+    return TaskSpec(new_id(), "mail", SECRET.encode())._replace(**fields)
 
 
 def delivery(metadata: dict[str, str]) -> Delivery:
@@ -62,10 +62,10 @@ def only(spans: InMemorySpanExporter) -> ReadableSpan:
 # ---------------------------------------------------------------- submitting
 
 
-def test_nothing_is_traced_where_a_library_has_imported_it_and_nobody_records(
+def test_import_without_a_provider_creates_no_spans(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Redis' library does; each submit paid 28 us for spans that nobody saw."""
+    """redis-py imports OpenTelemetry, and an unrecorded span costs 28 us per submit."""
     asked: list[str] = []
     monkeypatch.setattr(trace, "get_tracer", lambda name, version: asked.append(name))
     task, delivered = spec(), delivery({})
@@ -75,7 +75,7 @@ def test_nothing_is_traced_where_a_library_has_imported_it_and_nobody_records(
 
 
 def test_a_provider_named_by_the_environment_records_from_the_first_submit_on() -> None:
-    """Nothing in the program sets it up: the library does when it is asked, so it has to be asked."""
+    """The library creates this provider lazily, so tq must ask for it."""
     code = """
 import opentelemetry.trace as trace
 from tq.telemetry.tracing import submitting
@@ -88,7 +88,7 @@ assert type(trace.get_tracer_provider()).__module__.startswith("opentelemetry.sd
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60, env=named)
 
 
-def test_who_records_is_found_where_the_library_keeps_it_elsewhere(
+def test_provider_is_found_without_the_private_variable(
     spans: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     provider = trace.get_tracer_provider()
@@ -207,8 +207,8 @@ def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpanExport
             raise ValueError(SECRET)
 
         async with running_worker(app) as it:
-            ending = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
-            assert ending.cause == Cause.ERROR
+            outcome = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
+            assert outcome.cause == Cause.ERROR
 
     run(scenario())
     span = only(spans)
@@ -218,7 +218,7 @@ def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpanExport
     assert SECRET not in span.to_json()
 
 
-def test_what_passes_through_leaves_no_text_either(spans: InMemorySpanExporter) -> None:
+def test_escaping_exception_leaves_no_message_in_the_span(spans: InMemorySpanExporter) -> None:
     with pytest.raises(ValueError, match=SECRET), run_span(delivery({})):
         raise ValueError(SECRET)
 
@@ -247,8 +247,8 @@ def test_a_tracer_that_fails_costs_no_slot(monkeypatch: pytest.MonkeyPatch) -> N
 
         async with running_worker(app, WorkerOptions(concurrency=1)) as it:
             for _ in range(2):
-                ending = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
-                assert "a tracer that fails" in ending.error
+                outcome = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
+                assert "a tracer that fails" in outcome.error
 
     run(scenario())
 

@@ -1,6 +1,6 @@
-"""A broker of a hundred lines: the real protocol core, a list of tasks, and switches for what a test wants to go wrong.
+"""A scripted broker with the real protocol core and switches for injecting faults.
 
-It keeps credit as the real one does (capacity minus leased), records every request, and runs on the test's own loop.
+It tracks credit like the real broker, records every request and runs on the test's event loop.
 """
 
 from __future__ import annotations
@@ -37,8 +37,12 @@ WAIT_S = 50.0
 
 
 class BrokerDouble:
-    """settle_gate: while it is clear, Settle frames get no answer; capacity_gate: nor do changes of capacity. lost: keys whose settles are answered lease lost.
-    refuse: a hook that may give an error for a request instead of its reply."""
+    """The scripted broker.
+
+    settle_gate, capacity_gate: while clear, Settle or SetCapacity requests get no reply.
+    lost: leases to report as lost.
+    refuse: may return an error to send in place of a request's reply.
+    """
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
@@ -73,7 +77,7 @@ class BrokerDouble:
             self._server.close()
 
     def drop_connections(self) -> None:
-        """Cut every connection, without a word."""
+        """Abort every connection."""
         for peer in list(self.peers):
             peer.transport.abort()
 
@@ -90,7 +94,7 @@ class BrokerDouble:
             "created_ms": 1,
             "max_retries": 3,
         } | fields
-        delivery = Delivery(task_id, self._token, task_type, payload, timeout_ms=timeout_ms, **values)  # type: ignore[arg-type]
+        delivery = Delivery(task_id, self._token, task_type, payload, timeout_ms=timeout_ms, **values)
         self._waiting.append(delivery)
         self.dispatch()
         return task_id, self._token
@@ -100,7 +104,7 @@ class BrokerDouble:
             peer.push(Abort(((*key, reason),)))
 
     def revoke(self, key: tuple[bytes, int]) -> None:
-        """Take a running task away. Its slot stays taken until the worker tells of its end."""
+        """Revoke a lease. Its slot stays busy until the worker settles it."""
         del self.leased[key]
         self._revoked.add(key)
 
@@ -127,7 +131,7 @@ class BrokerDouble:
     def of_type(self, kind: type) -> list[Request]:
         return [request for request in self.requests if isinstance(request, kind)]
 
-    # ------------------------------------------------------------ answering
+    # Request handling
 
     def on_request(self, peer: _Peer, request_id: int, request: Request) -> None:
         self.requests.append(request)
@@ -138,7 +142,7 @@ class BrokerDouble:
             peer.reply(request_id, error)
         else:
             self._spawn(self._answer(peer, request_id, request))
-        self._spawn(self._tell())
+        self._spawn(self._notify())
 
     async def _answer(self, peer: _Peer, request_id: int, request: Request) -> None:
         if isinstance(request, Settle):
@@ -147,7 +151,7 @@ class BrokerDouble:
             await self.capacity_gate.wait()
         peer.reply(request_id, self._reply(peer, request))
         self.dispatch()
-        await self._tell()
+        await self._notify()
 
     def _reply(self, peer: _Peer, request: Request) -> Reply:
         if isinstance(request, Register):
@@ -181,11 +185,11 @@ class BrokerDouble:
         return SETTLED_OK
 
     def _spawn(self, work: object) -> None:
-        task = asyncio.get_running_loop().create_task(work)  # type: ignore[arg-type]
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _tell(self) -> None:
+    async def _notify(self) -> None:
         async with self._changed:
             self._changed.notify_all()
 
@@ -197,7 +201,7 @@ class _Peer(asyncio.Protocol):
         self.is_registered = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport: asyncio.Transport = transport  # type: ignore[assignment]
+        self.transport: asyncio.Transport = transport
         self._broker.peers.append(self)
 
     def connection_lost(self, exc: Exception | None) -> None:

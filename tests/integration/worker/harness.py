@@ -1,4 +1,4 @@
-"""A worker and its broker double, together on one loop, for the length of a test."""
+"""Runs a worker and a scripted broker on one event loop."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import TypeVar
 import uvloop
 
 from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
+from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.client.routing import parse_addresses
 from tq.clock import Clock
@@ -21,12 +22,12 @@ from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
 T = TypeVar("T")
-LOOK_S, LOOK_S_MAX = 0.01, 0.05
-"""Between two looks at something that tells nobody; and how long it takes at most while this process is at work."""
+POLL_S, POLL_S_MAX = 0.01, 0.05
+"""The polling interval, and the longest gap between polls that does not count as a stall."""
 
 
 def run(work: Coroutine[object, object, T]) -> T:
-    """Run an async test to its end, for at most two waits."""
+    """Run an async test with a timeout."""
 
     async def bounded() -> T:
         async with asyncio.timeout(2 * WAIT_S):
@@ -37,7 +38,7 @@ def run(work: Coroutine[object, object, T]) -> T:
 
 
 class RunningWorker:
-    """broker: what the worker talks to. worker: the one under test. ended: its exit code, when it has one."""
+    """A worker and its broker. `ended` resolves to the worker's exit code."""
 
     def __init__(self, broker: BrokerDouble, worker: Worker, ended: asyncio.Task[int]) -> None:
         self.broker = broker
@@ -56,7 +57,7 @@ async def running_worker(
     broker: BrokerDouble | None = None,
     clock: Clock | None = None,
 ) -> AsyncIterator[RunningWorker]:
-    """A registered worker. It is told to hand back at the end, and must end. clock: None = the machine's."""
+    """Yield a registered worker, then stop it and wait for it to exit."""
     broker = broker or BrokerDouble()
     address = await broker.start()
     dialing = ConnectOptions(parse_addresses(address), "", None)
@@ -74,32 +75,18 @@ async def running_worker(
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what other threads or processes do; nothing there can set an event here."""
-    loop = asyncio.get_running_loop()
-    done = loop.create_future()
-
-    def look() -> None:
-        if done.done():
-            return
-        if condition():
-            done.set_result(None)
-        else:
-            loop.call_later(LOOK_S, look)
-
-    look()
-    async with asyncio.timeout(WAIT_S):
-        await done
+    await async_wait_until(condition, WAIT_S, every=POLL_S)
 
 
 async def seconds_of(waiting: Awaitable[T]) -> tuple[T, float]:
-    """The result, and how long it took. While this process stands still, as on a busy machine, no time passes."""
+    """Return the result and the elapsed seconds, excluding stalls of this process."""
     with _Stopwatch() as watch:
         result = await waiting
     return result, watch.seconds
 
 
 class _Stopwatch:
-    """Time as a thread sees it that looks at the clock again and again: what it does not see is little of it."""
+    """Measures time by polling in a thread, so that stalls on a busy machine barely count."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -117,7 +104,7 @@ class _Stopwatch:
     def _count(self) -> None:
         seen, is_over = monotonic(), False
         while not is_over:
-            is_over = self._is_over.wait(LOOK_S)
+            is_over = self._is_over.wait(POLL_S)
             now = monotonic()
-            self.seconds += min(now - seen, LOOK_S_MAX)
+            self.seconds += min(now - seen, POLL_S_MAX)
             seen = now

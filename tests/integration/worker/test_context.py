@@ -1,4 +1,4 @@
-"""What a handler sees and says: context, middleware, hooks, raw handlers."""
+"""The task context, middleware, hooks and raw handlers."""
 
 from __future__ import annotations
 
@@ -50,24 +50,24 @@ def seeing() -> App:
     return app
 
 
-@pytest.mark.parametrize("lane", ["async", "thread"])
-def test_a_handler_sees_its_task(lane: str) -> None:
+@pytest.mark.parametrize("executor", ["async", "thread"])
+def test_a_handler_sees_its_task(executor: str) -> None:
     async def scenario() -> None:
         async with running_worker(seeing()) as it:
-            key = it.broker.submit(lane, NO_ARGUMENTS, attempt=2, metadata={"trace": "7"})
-            ending = await it.broker.settlement(key)
-            expected = [ids.to_text(key[0]), lane, "default", 2, 3, key[1], {"trace": "7"}, False, True]
-            assert msgpack.unpackb(ending.result) == expected
+            key = it.broker.submit(executor, NO_ARGUMENTS, attempt=2, metadata={"trace": "7"})
+            outcome = await it.broker.settlement(key)
+            expected = [ids.to_text(key[0]), executor, "default", 2, 3, key[1], {"trace": "7"}, False, True]
+            assert msgpack.unpackb(outcome.result) == expected
 
     run(scenario())
 
 
 def test_outside_of_a_handler_there_is_no_current_task() -> None:
-    with pytest.raises(RuntimeError, match="no task runs here"):
+    with pytest.raises(RuntimeError, match="no task is running"):
         current()
 
 
-def test_what_a_handler_sets_in_its_context_ends_with_it() -> None:
+def test_context_variables_do_not_leak_between_tasks() -> None:
     async def scenario() -> None:
         app = App()
 
@@ -79,10 +79,10 @@ def test_what_a_handler_sets_in_its_context_ends_with_it() -> None:
 
         async with running_worker(app, WorkerOptions(concurrency=1)) as it:
             for number in ("1", "2"):
-                ending = await it.broker.settlement(
+                outcome = await it.broker.settlement(
                     it.broker.submit("thread", NO_ARGUMENTS, metadata={"n": number})
                 )
-                assert msgpack.unpackb(ending.result) is True
+                assert msgpack.unpackb(outcome.result) is True
 
     run(scenario())
 
@@ -109,7 +109,7 @@ def test_a_thread_handler_can_leave_by_the_cancel_flag() -> None:
     run(scenario())
 
 
-def test_middleware_wraps_handlers_of_its_colour_the_first_outermost() -> None:
+def test_middleware_wraps_matching_handlers_first_outermost() -> None:
     async def scenario() -> None:
         app = App()
         order: list[str] = []
@@ -137,16 +137,16 @@ def test_middleware_wraps_handlers_of_its_colour_the_first_outermost() -> None:
             return 2
 
         async with running_worker(app) as it:
-            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
-            assert msgpack.unpackb(ending.result) == ["outer", ["inner", 1]]
+            outcome = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
+            assert msgpack.unpackb(outcome.result) == ["outer", ["inner", 1]]
             assert order == ["outer async", "inner"]
-            ending = await it.broker.settlement(it.broker.submit("thread", NO_ARGUMENTS))
-            assert msgpack.unpackb(ending.result) == ["plain", 2]
+            outcome = await it.broker.settlement(it.broker.submit("thread", NO_ARGUMENTS))
+            assert msgpack.unpackb(outcome.result) == ["plain", 2]
 
     run(scenario())
 
 
-def test_what_a_middleware_raises_is_the_tasks_error() -> None:
+def test_middleware_exception_fails_the_task() -> None:
     async def scenario() -> None:
         app = App()
 
@@ -159,9 +159,9 @@ def test_what_a_middleware_raises_is_the_tasks_error() -> None:
             return 1
 
         async with running_worker(app) as it:
-            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
-            assert ending.cause == Cause.ERROR
-            assert "PermissionError: not this one" in ending.error
+            outcome = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
+            assert outcome.cause == Cause.ERROR
+            assert "PermissionError: not this one" in outcome.error
 
     run(scenario())
 
@@ -193,7 +193,7 @@ def test_hooks_and_lifespan_surround_the_tasks_on_the_handlers_own_loop() -> Non
 
         async with running_worker(app) as it:
             await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
-        loop = events[0][1]  # type: ignore[index]
+        loop = events[0][1]
         assert events == [("up", loop), "open", ("run", loop), "close", "down"]
 
     run(scenario())
@@ -230,8 +230,8 @@ def test_a_raw_handler_gets_bytes_and_returns_bytes() -> None:
 
         async with running_worker(app) as it:
             assert (await it.broker.settlement(it.broker.submit("reverse", b"abc"))).result == b"cba"
-            ending = await it.broker.settlement(it.broker.submit("wrong", b"abc"))
-            assert "a raw handler returns bytes" in ending.error
+            outcome = await it.broker.settlement(it.broker.submit("wrong", b"abc"))
+            assert "a raw handler returns bytes" in outcome.error
 
     run(scenario())
 
@@ -251,7 +251,7 @@ def test_an_alias_is_served_like_the_name() -> None:
 
 
 @pytest.mark.parametrize(("kind", "is_on_loop"), [("auto", True), ("thread", False)])
-def test_the_workers_kind_moves_tasks_that_left_it_open(kind: str, is_on_loop: bool) -> None:
+def test_worker_kind_applies_to_auto_tasks(kind: str, is_on_loop: bool) -> None:
     async def scenario() -> None:
         app = App()
 
@@ -259,8 +259,8 @@ def test_the_workers_kind_moves_tasks_that_left_it_open(kind: str, is_on_loop: b
         async def where() -> str:
             return threading.current_thread().name
 
-        async with running_worker(app, WorkerOptions(kind=kind)) as it:  # type: ignore[arg-type]
-            ending = await it.broker.settlement(it.broker.submit("where", NO_ARGUMENTS))
-            assert msgpack.unpackb(ending.result) == ("tq-loop" if is_on_loop else "tq-lane")
+        async with running_worker(app, WorkerOptions(kind=kind)) as it:
+            outcome = await it.broker.settlement(it.broker.submit("where", NO_ARGUMENTS))
+            assert msgpack.unpackb(outcome.result) == ("tq-loop" if is_on_loop else "tq-handler")
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""The worker's numbers for Prometheus."""
+"""The worker's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def exported(registry: CollectorRegistry) -> str:
     return metrics_server.render(registry).decode()
 
 
-def test_what_ended_is_told_by_type_and_cause() -> None:
+def test_attempts_are_counted_by_type_and_cause() -> None:
     async def scenario() -> str:
         app = App()
 
@@ -59,7 +59,7 @@ def test_a_worker_with_a_metrics_port_serves_them_there() -> None:
     run(scenario())
 
 
-def test_every_metric_is_on_the_workers_page() -> None:
+def test_every_metric_is_documented() -> None:
     async def scenario() -> str:
         app = App()
 

@@ -1,4 +1,4 @@
-"""Tasks that run by themselves: once a moment, however many workers there are and whatever becomes of them."""
+"""Periodic tasks run once per due time, with any number of workers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def table_of(broker: MemoryBroker, clock: ManualClock) -> PeriodicSubmitter:
 
 
 async def moments_at(broker: MemoryBroker) -> list[int]:
-    """Of the runs that the broker has, in order."""
+    """Return the due times of the submitted runs, in order."""
     async with AsyncClient(broker.address) as client:
         return [round(due(task).timestamp() * 1000) for task in await sweeps(client)]
 
@@ -57,7 +57,7 @@ def due(task: TaskInfo) -> datetime:
     return task.schedule_at
 
 
-def test_a_worker_has_the_next_run_at_the_broker_and_runs_it_at_its_moment() -> None:
+def test_worker_submits_the_next_run_and_runs_it_when_due() -> None:
     async def scenario() -> None:
         shop = Shop()
         with MemoryBroker() as broker:
@@ -101,7 +101,7 @@ def test_three_workers_whose_clocks_differ_submit_each_of_1000_runs_once() -> No
     run(scenario())
 
 
-def test_whoever_stops_right_at_a_moment_has_submitted_the_run_after_it() -> None:
+def test_stopping_at_a_due_time_leaves_the_next_run_submitted() -> None:
     async def scenario() -> None:
         with MemoryBroker() as broker:
             start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
@@ -116,7 +116,7 @@ def test_whoever_stops_right_at_a_moment_has_submitted_the_run_after_it() -> Non
     run(scenario())
 
 
-def test_after_a_long_time_without_a_broker_the_last_run_is_made_up_for() -> None:
+def test_only_the_last_missed_run_is_submitted_after_an_outage() -> None:
     async def scenario() -> None:
         with MemoryBroker() as broker:
             start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS

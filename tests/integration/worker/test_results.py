@@ -1,4 +1,4 @@
-"""How attempts end, and how their endings travel."""
+"""Attempt outcomes and how they are settled."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def returning(value: object) -> App:
     return app
 
 
-@pytest.mark.parametrize("lane", ["async", "thread"])
+@pytest.mark.parametrize("executor", ["async", "thread"])
 @pytest.mark.parametrize(
-    ("error", "cause", "words", "delay_ms"),
+    ("error", "cause", "message", "delay_ms"),
     [
         (ValueError("bad address"), Cause.ERROR, "ValueError: bad address", -1),
         (SystemExit(3), Cause.ERROR, "SystemExit: 3", -1),
@@ -71,20 +71,20 @@ def returning(value: object) -> App:
         (ValueError("lone \ud800 surrogate"), Cause.ERROR, "lone ? surrogate", -1),
     ],
 )
-def test_whatever_a_handler_raises_is_its_own_end_only(
-    lane: str, error: BaseException, cause: Cause, words: str, delay_ms: int
+def test_any_exception_fails_only_its_task(
+    executor: str, error: BaseException, cause: Cause, message: str, delay_ms: int
 ) -> None:
     async def scenario() -> None:
         async with running_worker(raising(error)) as it:
             for _ in range(2):  # twice: the worker lives
-                ending = await it.broker.settlement(it.broker.submit(lane, NO_ARGUMENTS))
-                assert (ending.cause, ending.delay_ms) == (cause, delay_ms)
-                assert words in ending.error
+                outcome = await it.broker.settlement(it.broker.submit(executor, NO_ARGUMENTS))
+                assert (outcome.cause, outcome.delay_ms) == (cause, delay_ms)
+                assert message in outcome.error
 
     run(scenario())
 
 
-def test_an_exit_in_a_task_that_a_handler_started_is_that_handlers_end_only() -> None:
+def test_system_exit_in_a_spawned_asyncio_task_fails_only_its_handler() -> None:
     async def scenario() -> None:
         app = App()
         is_over = asyncio.Event()
@@ -105,16 +105,16 @@ def test_an_exit_in_a_task_that_a_handler_started_is_that_handlers_end_only() ->
 
         async with running_worker(app) as it:
             beside, key = (it.broker.submit(name, NO_ARGUMENTS) for name in ("neighbour", "exiting"))
-            ending = await it.broker.settlement(key)
-            assert (ending.cause, ending.error.partition("\n")[0]) == (Cause.ERROR, "SystemExit: 3")
+            outcome = await it.broker.settlement(key)
+            assert (outcome.cause, outcome.error.partition("\n")[0]) == (Cause.ERROR, "SystemExit: 3")
             assert (await it.broker.settlement(beside)).cause == Cause.DONE
 
     run(scenario())
 
 
-@pytest.mark.parametrize("lane", ["async", "thread"])
+@pytest.mark.parametrize("executor", ["async", "thread"])
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "message"),
     [
         ({1, 2}, "the result is set, which cannot travel"),
         ({"a": [object()]}, "the result['a'][0] is object"),
@@ -122,12 +122,12 @@ def test_an_exit_in_a_task_that_a_handler_started_is_that_handlers_end_only() ->
         (b"x" * (PAYLOAD_BYTES_MAX + 1), "more than 10485760"),
     ],
 )
-def test_a_result_that_cannot_travel_is_an_error_that_says_why(lane: str, value: object, words: str) -> None:
+def test_unserializable_result_fails_with_the_reason(executor: str, value: object, message: str) -> None:
     async def scenario() -> None:
         async with running_worker(returning(value)) as it:
-            ending = await it.broker.settlement(it.broker.submit(lane, NO_ARGUMENTS))
-            assert ending.cause == Cause.ERROR
-            assert words in ending.error
+            outcome = await it.broker.settlement(it.broker.submit(executor, NO_ARGUMENTS))
+            assert outcome.cause == Cause.ERROR
+            assert message in outcome.error
 
     run(scenario())
 
@@ -135,8 +135,8 @@ def test_a_result_that_cannot_travel_is_an_error_that_says_why(lane: str, value:
 def test_a_traceback_begins_in_the_handlers_own_code() -> None:
     async def scenario() -> None:
         async with running_worker(raising(ValueError("bad"))) as it:
-            ending = await it.broker.settlement(it.broker.submit("thread", NO_ARGUMENTS))
-            first_frame = next(line for line in ending.error.splitlines() if line.startswith("  File"))
+            outcome = await it.broker.settlement(it.broker.submit("thread", NO_ARGUMENTS))
+            first_frame = next(line for line in outcome.error.splitlines() if line.startswith("  File"))
             assert "in in_thread" in first_frame
 
     run(scenario())
@@ -145,13 +145,13 @@ def test_a_traceback_begins_in_the_handlers_own_code() -> None:
 def test_returning_a_snooze_means_the_same_as_raising_it() -> None:
     async def scenario() -> None:
         async with running_worker(returning(Snooze("1h"))) as it:
-            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
-            assert (ending.cause, ending.delay_ms) == (Cause.SNOOZED, 3_600_000)
+            outcome = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
+            assert (outcome.cause, outcome.delay_ms) == (Cause.SNOOZED, 3_600_000)
 
     run(scenario())
 
 
-def test_all_that_ends_while_a_settle_is_under_way_goes_in_one_frame() -> None:
+def test_results_are_batched_while_a_settle_is_in_flight() -> None:
     async def scenario() -> None:
         async with running_worker(returning(1), MANY) as it:
             it.broker.settle_gate.clear()
@@ -184,13 +184,13 @@ def test_a_settle_answered_lease_lost_is_not_sent_again() -> None:
     run(scenario())
 
 
-def test_an_ending_whose_answer_was_lost_is_not_said_to_have_come_too_late() -> None:
+def test_resent_result_is_not_reported_as_a_lost_lease() -> None:
     async def scenario() -> None:
         async with running_worker(returning(1)) as it:
             it.broker.settle_gate.clear()
             key = it.broker.submit("async", NO_ARGUMENTS)
             await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
-            # It was taken, and the connection broke before the answer.
+            # The broker applied it, but the connection broke before the reply.
             it.broker.lost.add(key)
             it.broker.refuse = lambda _: None
             it.broker.settle_gate.set()
@@ -202,19 +202,19 @@ def test_an_ending_whose_answer_was_lost_is_not_said_to_have_come_too_late() -> 
     run(scenario())
 
 
-def test_a_settle_that_could_not_be_taken_is_sent_again() -> None:
+def test_settle_is_resent_after_a_temporary_error() -> None:
     async def scenario() -> None:
         async with running_worker(returning(1)) as it:
             refusals = iter([BrokerUnavailable("electing", retry_after_ms=10), BrokerUnavailable("electing")])
             it.broker.refuse = lambda request: next(refusals, None) if isinstance(request, Settle) else None
-            ending = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
-            assert msgpack.unpackb(ending.result) == 1
+            outcome = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
+            assert msgpack.unpackb(outcome.result) == 1
             assert len(it.broker.settle_frames) == 3
 
     run(scenario())
 
 
-def test_a_refused_result_becomes_an_error_and_spoils_no_other() -> None:
+def test_rejected_result_becomes_an_error_without_affecting_its_batch() -> None:
     async def scenario() -> None:
         def refuse(request: object) -> BadRequest | None:
             if isinstance(request, Settle) and any(
@@ -233,14 +233,14 @@ def test_a_refused_result_becomes_an_error_and_spoils_no_other() -> None:
             it.broker.refuse = refuse
             it.broker.settle_gate.set()
             assert (await it.broker.settlement(good)).cause == Cause.DONE
-            ending = await it.broker.settlement(bad)
-            assert ending.cause == Cause.ERROR
-            assert "refused the result: result is odd" in ending.error
+            outcome = await it.broker.settlement(bad)
+            assert outcome.cause == Cause.ERROR
+            assert "refused the result: result is odd" in outcome.error
 
     run(scenario())
 
 
-def test_a_session_that_is_gone_loses_its_leases_and_the_worker_goes_on() -> None:
+def test_worker_continues_after_its_session_is_closed() -> None:
     async def scenario() -> None:
         async with running_worker(returning(1)) as it:
             refusals = iter([LeaseLost("no such session")])
@@ -252,10 +252,10 @@ def test_a_session_that_is_gone_loses_its_leases_and_the_worker_goes_on() -> Non
     run(scenario())
 
 
-def test_a_type_that_is_not_served_goes_back_uncharged() -> None:
+def test_unknown_type_is_requeued() -> None:
     async def scenario() -> None:
         async with running_worker(returning(1)) as it:
-            ending = await it.broker.settlement(it.broker.submit("never heard of"))
-            assert ending.cause == Cause.RELEASED
+            outcome = await it.broker.settlement(it.broker.submit("never heard of"))
+            assert outcome.cause == Cause.RELEASED
 
     run(scenario())

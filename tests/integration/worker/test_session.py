@@ -1,4 +1,4 @@
-"""The worker and its broker: registering, losing each other, finding back, parting."""
+"""Registration, reconnection and draining."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ def test_running_work_survives_a_lost_connection_and_settles_after_it() -> None:
             it.broker.drop_connections()
             await it.broker.until(lambda: it.broker.registrations == 2)
             first, second = it.broker.of_type(Register)
-            assert first.session_id == second.session_id  # type: ignore[attr-defined]
-            assert second.holds == (key,)  # type: ignore[attr-defined]
+            assert first.session_id == second.session_id
+            assert second.holds == (key,)
             gates.let_go()
             assert (await it.broker.settlement(key)).cause == Cause.DONE
             assert gates.runs == 1
@@ -74,7 +74,7 @@ def test_running_work_survives_a_lost_connection_and_settles_after_it() -> None:
     run(scenario())
 
 
-def test_an_ending_whose_settle_was_cut_off_is_sent_again_after_the_reconnect() -> None:
+def test_interrupted_settle_is_resent_after_reconnecting() -> None:
     async def scenario() -> None:
         gates = Gates()
         gates.open.set()
@@ -84,7 +84,7 @@ def test_an_ending_whose_settle_was_cut_off_is_sent_again_after_the_reconnect() 
             await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
             it.broker.drop_connections()
             await it.broker.until(lambda: it.broker.registrations == 2)
-            assert it.broker.of_type(Register)[1].holds == (key,)  # type: ignore[attr-defined]
+            assert it.broker.of_type(Register)[1].holds == (key,)
             it.broker.settle_gate.set()
             await until(lambda: it.worker.counts.unsettled == 0)
             assert it.broker.settled[key].cause == Cause.DONE
@@ -140,7 +140,7 @@ def test_the_leaders_hint_is_followed() -> None:
     run(scenario())
 
 
-def test_a_worker_the_broker_refuses_ends_and_says_so() -> None:
+def test_rejected_worker_exits() -> None:
     async def scenario() -> None:
         broker = BrokerDouble()
         broker.refuse = lambda request: AuthenticationFailed() if isinstance(request, Register) else None
@@ -170,7 +170,7 @@ def test_a_drain_takes_no_new_work_and_finishes_what_runs() -> None:
 
 
 def hand_out_as_the_drain_begins(broker: BrokerDouble) -> list[tuple[bytes, int]]:
-    """Have a task under way to the worker when the broker hears that it wants none. Its key comes into the list."""
+    """Deliver a task just as the broker receives the drain. Its key is added to the returned list."""
     keys: list[tuple[bytes, int]] = []
 
     def on_request(request: Request) -> None:
@@ -201,7 +201,7 @@ def test_a_task_that_comes_while_a_drain_waits_for_the_broker_is_finished() -> N
     run(scenario())
 
 
-def test_a_task_that_comes_after_the_goodbye_is_not_begun() -> None:
+def test_task_delivered_after_deregistering_is_not_started() -> None:
     async def scenario() -> None:
         gates = Gates()
         async with running_worker(gates.app) as it:
@@ -214,7 +214,7 @@ def test_a_task_that_comes_after_the_goodbye_is_not_begun() -> None:
 
 
 @pytest.mark.parametrize("is_hurried", [False, True])
-def test_what_still_runs_after_the_grace_or_a_second_signal_is_handed_back_uncharged(
+def test_running_tasks_are_requeued_after_the_grace_period_or_a_second_signal(
     is_hurried: bool,
 ) -> None:
     async def scenario() -> None:
@@ -226,8 +226,8 @@ def test_what_still_runs_after_the_grace_or_a_second_signal_is_handed_back_uncha
             if is_hurried:
                 it.worker.stop_now()
             assert await it.exit_code() == EXIT_OK
-            ending = it.broker.settled[key]
-            assert (ending.cause, ending.delay_ms) == (Cause.RELEASED, 0)
+            outcome = it.broker.settled[key]
+            assert (outcome.cause, outcome.delay_ms) == (Cause.RELEASED, 0)
 
     run(scenario())
 
@@ -241,7 +241,7 @@ def test_a_drain_survives_a_broker_that_comes_back() -> None:
             it.worker.drain()
             it.broker.drop_connections()
             await it.broker.until(lambda: it.broker.registrations == 2)
-            assert it.broker.of_type(Register)[1].capacity == 0  # type: ignore[attr-defined]
+            assert it.broker.of_type(Register)[1].capacity == 0
             gates.let_go()
             assert await it.exit_code() == EXIT_OK
             assert it.broker.settled[key].cause == Cause.DONE
@@ -262,7 +262,7 @@ def test_burst_ends_when_the_queues_are_empty() -> None:
     run(scenario())
 
 
-def test_a_broker_that_answers_the_goodbye_first_gives_no_warning() -> None:
+def test_early_deregister_reply_logs_no_warning() -> None:
     async def scenario() -> None:
         with logged("warning") as kept:
             async with running_worker(Gates().app) as it:
@@ -290,7 +290,7 @@ def test_too_many_abandoned_handlers_end_the_worker_for_a_fresh_start(
     run(scenario())
 
 
-def test_an_extension_moves_the_deadline_here_too() -> None:
+def test_extension_moves_the_local_deadline() -> None:
     async def scenario() -> None:
         gates = Gates()
 
@@ -337,10 +337,10 @@ def test_an_extension_of_a_lost_lease_stops_the_task_and_frees_its_slot() -> Non
     run(scenario())
 
 
-def test_a_stop_counts_while_a_start_up_hook_hangs() -> None:
+def test_stop_works_while_a_startup_hook_hangs() -> None:
     async def scenario() -> None:
         gates = Gates()
-        gates.app.on_startup(asyncio.Event().wait)  # type: ignore[arg-type]
+        gates.app.on_startup(asyncio.Event().wait)
         worker = Worker(gates.app, WorkerOptions(), ConnectOptions(parse_addresses("127.0.0.1:1"), "", None))
         worker.drain()
         assert await worker.run() == EXIT_OK
@@ -348,7 +348,7 @@ def test_a_stop_counts_while_a_start_up_hook_hangs() -> None:
     run(scenario())
 
 
-def test_a_stop_counts_while_no_broker_can_be_reached() -> None:
+def test_stop_works_while_the_broker_is_unreachable() -> None:
     async def scenario() -> None:
         worker = Worker(
             Gates().app, WorkerOptions(), ConnectOptions(parse_addresses("127.0.0.1:1"), "", None)

@@ -19,7 +19,7 @@ FOREVER_S = 3600.0
 
 
 def sleep_python() -> None:
-    """A sleep that Python code can be thrown out of: many short ones."""
+    """Sleep in short steps, so that the thread can be interrupted."""
     while True:
         select.select([], [], [], 0.01)
 
@@ -83,7 +83,7 @@ def pid() -> int:
 
 
 def end_when_told(directory: str) -> None:
-    """Ends when there is a file `end`. There is a file `ended` as soon as the worker has been sent the ending."""
+    """Return once the file `end` exists. Create `ended` after the result has been sent."""
 
     def on_call(_frame: object, event: str, function: object) -> None:
         if event == "c_return" and getattr(function, "__name__", "") == "sendall":
@@ -107,7 +107,7 @@ _left: list[threading.Thread] = []
 
 
 def leave_thread() -> None:
-    """Leaves a thread behind that asks for an hour once `wake_thread` runs."""
+    """Leave a thread behind that requests a one-hour extension when `wake_thread` runs."""
     context = current()
 
     def ask_late() -> None:
@@ -120,7 +120,7 @@ def leave_thread() -> None:
 
 
 def wake_thread() -> None:
-    """Asks for 30 s after the thread that was left behind has asked."""
+    """Request a 30 s extension after the leftover thread has made its request."""
     _woken.set()
     _left[0].join()
     current().extend(30)

@@ -33,7 +33,7 @@ def digest(text: str) -> str:
 
 
 def end_helpers() -> list[int]:
-    """How a forked pool and a program end that are told to: the pool as usual, the program by SIGTERM."""
+    """Run a forked pool and terminate a subprocess. Return the pool's result and the exit code."""
     with multiprocessing.get_context("fork").Pool(2) as pool:
         total = sum(pool.map(abs, [-1, -2]))
     with subprocess.Popen(["sleep", "3600"]) as program:

@@ -1,4 +1,4 @@
-"""A handler blocks its event loop, the worker goes on with a new one, and there the start-up hooks run again."""
+"""Replacing a blocked event loop, which runs the startup hooks again."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_ARGUMENTS = pack_arguments((), {}, of="test")
 
 
 class Shop:
-    """starts: how often the start-up hook has begun. may_open: the second time it waits for that. fails: and then raises."""
+    """An App whose startup hook, on its second run, waits for `may_open` and then raises if `fails`."""
 
     def __init__(self, *, fails: bool) -> None:
         self.app = App()
@@ -46,7 +46,7 @@ class Shop:
 
 @asynccontextmanager
 async def with_a_new_loop(shop: Shop) -> AsyncIterator[RunningWorker]:
-    """Its start-up hook is at work, for the second time."""
+    """Yield a worker whose startup hook is running for the second time."""
     async with running_worker(shop.app, WorkerOptions(concurrency=2)) as it:
         blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
         assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
@@ -58,14 +58,14 @@ async def with_a_new_loop(shop: Shop) -> AsyncIterator[RunningWorker]:
             shop.may_end.set()
 
 
-def test_what_was_cancelled_while_the_hooks_ran_does_not_begin() -> None:
+def test_task_cancelled_during_hooks_does_not_start() -> None:
     async def scenario() -> None:
         shop = Shop(fails=False)
         async with with_a_new_loop(shop) as it:
             key = it.broker.submit("count", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             it.broker.abort(key)
-            after = it.broker.submit("count", NO_ARGUMENTS)  # when it is there, the abort has been heard
+            after = it.broker.submit("count", NO_ARGUMENTS)  # arrives after the abort
             await until(lambda: it.worker.counts.running == 2)
             shop.may_open.set()
             assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
@@ -75,12 +75,12 @@ def test_what_was_cancelled_while_the_hooks_ran_does_not_begin() -> None:
     run(scenario())
 
 
-def test_a_time_limit_that_ends_while_the_hooks_run_costs_nothing() -> None:
+def test_timeout_during_hooks_uses_no_retry() -> None:
     async def scenario() -> None:
         shop = Shop(fails=False)
         async with with_a_new_loop(shop) as it:
-            ending = await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
-            assert ending.cause == Cause.RELEASED
+            outcome = await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
+            assert outcome.cause == Cause.RELEASED
             shop.may_open.set()
             assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
             assert shop.runs == 1
@@ -88,24 +88,23 @@ def test_a_time_limit_that_ends_while_the_hooks_run_costs_nothing() -> None:
     run(scenario())
 
 
-def test_when_the_hooks_fail_what_waited_goes_back_uncharged_and_they_are_tried_again() -> None:
+def test_failed_hooks_requeue_waiting_tasks_and_are_retried() -> None:
     async def scenario() -> None:
         shop = Shop(fails=True)
         async with with_a_new_loop(shop) as it:
             key = it.broker.submit("count", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             shop.may_open.set()
-            ending = await it.broker.settlement(key)
-            assert (ending.cause, ending.delay_ms > 0) == (Cause.RELEASED, True)
-            assert "the database does not answer" in ending.error
+            outcome = await it.broker.settlement(key)
+            assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
+            assert "the database does not answer" in outcome.error
             assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
             assert (shop.starts, shop.runs) == (3, 1)
 
     run(scenario())
 
 
-def test_what_waited_behind_a_blocker_is_not_taken_to_block_the_next_loop() -> None:
-    """It was given up a moment after the blocker, and for each of them another loop was opened."""
+def test_tasks_behind_a_blocker_do_not_each_replace_the_loop() -> None:
 
     async def scenario() -> None:
         shop = Shop(fails=False)

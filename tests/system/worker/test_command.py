@@ -1,4 +1,4 @@
-"""`tq-worker` and an App as people meet them: real processes, a real broker."""
+"""The `tq-worker` command against a real broker."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def command(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_what_is_sent_is_run_in_its_lane_and_comes_back_typed(app: App, address: str, tmp_path: Path) -> None:
+def test_tasks_run_in_every_executor(app: App, address: str, tmp_path: Path) -> None:
     with worker(tmp_path, address, SHOP):
         text: Handle[str] = shop.greet.send("ann", loud=True)
         number: Handle[int] = shop.add.options(priority="high").send(1, b=2)
@@ -67,7 +67,7 @@ def test_what_is_sent_is_run_in_its_lane_and_comes_back_typed(app: App, address:
         assert text.status() == "completed"
 
 
-def test_what_a_handler_starts_ends_by_sigterm_and_the_worker_does_not(
+def test_sigterm_to_a_handlers_subprocess_does_not_stop_the_worker(
     app: App, address: str, tmp_path: Path
 ) -> None:
     with worker(tmp_path, address, SHOP) as process:
@@ -106,7 +106,7 @@ def test_async_code_sends_and_waits_the_same_way(app: App, address: str, tmp_pat
 
 def test_calls_of_different_functions_go_in_one_batch(app: App, address: str, tmp_path: Path) -> None:
     with worker(tmp_path, address, SHOP):
-        handles = app.submit_many([shop.greet.prepare("eve"), shop.add.prepare(20, 1)])  # type: ignore[list-item]
+        handles = app.submit_many([shop.greet.prepare("eve"), shop.add.prepare(20, 1)])
         assert [handle.result(timeout=RESULT_S_MAX) for handle in handles] == ["hello eve", 21]
 
 
@@ -171,7 +171,7 @@ def test_ready_is_logged_once_registered_and_sigterm_drains(address: str, tmp_pa
         assert events == ["ready", "draining", "stopped"]
 
 
-def test_a_second_signal_hands_back_what_runs_uncharged(app: App, address: str, tmp_path: Path) -> None:
+def test_second_signal_requeues_running_tasks(app: App, address: str, tmp_path: Path) -> None:
     with worker(tmp_path, address, SHOP) as process:
         handle = shop.block_long.send()
         wait_until(lambda: handle.status() == "in_progress", RESULT_S_MAX, what=handle.status)
@@ -235,7 +235,7 @@ def test_check_tells_a_reachable_broker_from_an_absent_one(address: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
         (("--concurrency", "0"), "concurrency"),
         (("--kind", "fibre"), "kind"),
@@ -243,13 +243,13 @@ def test_check_tells_a_reachable_broker_from_an_absent_one(address: str) -> None
         (("--no-such-flag",), "--no-such-flag"),
     ],
 )
-def test_wrong_usage_is_told_with_exit_code_two(arguments: tuple[str, ...], words: str) -> None:
+def test_invalid_usage_exits_with_2(arguments: tuple[str, ...], message: str) -> None:
     done = command(*arguments)
     assert done.returncode == 2
-    assert words in done.stdout + done.stderr
+    assert message in done.stdout + done.stderr
 
 
-def test_every_flag_has_a_twin_in_the_environment(address: str) -> None:
+def test_environment_variables_replace_flags(address: str) -> None:
     done = command(
         TQ_APP=SHOP, TQ_BROKER_ADDR=address, TQ_CONCURRENCY="9", TQ_BURST="true", TQ_WORKER_ID="env"
     )

@@ -1,4 +1,4 @@
-"""The process lane: what dies there is told apart from what fails there."""
+"""The process executor: crashes, errors and the lifecycle of children."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def arguments(*args: object) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("handler", "args", "words"),
+    ("handler", "args", "message"),
     [
         ("process.exit_with", (3,), "exited with code 3"),
         ("process.exit_with", (0,), "exited with code 0"),
@@ -48,13 +48,13 @@ def arguments(*args: object) -> bytes:
     ],
 )
 def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
-    handler: str, args: tuple[object, ...], words: str
+    handler: str, args: tuple[object, ...], message: str
 ) -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), OPTIONS) as it:
-            ending = await it.broker.settlement(it.broker.submit(handler, arguments(*args)))
-            assert ending.cause == Cause.CRASH
-            assert words in ending.error
+            outcome = await it.broker.settlement(it.broker.submit(handler, arguments(*args)))
+            assert outcome.cause == Cause.CRASH
+            assert message in outcome.error
             after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
             assert msgpack.unpackb(after.result) == 42
 
@@ -66,13 +66,13 @@ def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives(
         async with running_worker(victim.make_app(), OPTIONS) as it:
             before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
             for payload, word in ((arguments("x", "y"), "TypeError"), (b"\xc1", "msgpack")):
-                ending = await it.broker.settlement(it.broker.submit("process.double", payload))
-                assert ending.cause == Cause.ERROR
-                assert word in ending.error
+                outcome = await it.broker.settlement(it.broker.submit("process.double", payload))
+                assert outcome.cause == Cause.ERROR
+                assert word in outcome.error
             for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
-                ending = await it.broker.settlement(it.broker.submit(handler, arguments()))
-                assert ending.cause == Cause.ERROR
-                assert "SystemExit: 7" in ending.error
+                outcome = await it.broker.settlement(it.broker.submit(handler, arguments()))
+                assert outcome.cause == Cause.ERROR
+                assert "SystemExit: 7" in outcome.error
             after = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
             assert before.result == after.result
 
@@ -83,16 +83,15 @@ def test_progress_and_extension_reach_the_broker_from_a_child() -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), OPTIONS) as it:
             key = it.broker.submit("process.tell_and_extend", arguments())
-            ending = await it.broker.settlement(key)
-            assert msgpack.unpackb(ending.result)[1:] == [1, key[1]]
+            outcome = await it.broker.settlement(key)
+            assert msgpack.unpackb(outcome.result)[1:] == [1, key[1]]
             await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
-            assert it.broker.of_type(Extend)[0].items[0][:2] == key  # type: ignore[attr-defined]
+            assert it.broker.of_type(Extend)[0].items[0][:2] == key
 
     run(scenario())
 
 
-def test_a_thread_that_a_task_left_in_its_child_says_nothing_of_the_next_task() -> None:
-    """The next one got the hour that was asked for, and showed the progress."""
+def test_leftover_thread_cannot_report_for_the_next_task() -> None:
 
     async def scenario() -> None:
         async with running_worker(victim.make_app(), OPTIONS) as it:
@@ -100,14 +99,14 @@ def test_a_thread_that_a_task_left_in_its_child_says_nothing_of_the_next_task() 
             key = it.broker.submit("process.wake_thread", arguments())
             assert (await it.broker.settlement(key)).cause == Cause.DONE
             await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
-            items = [item for asked in it.broker.of_type(Extend) for item in asked.items]  # type: ignore[attr-defined]
+            items = [item for asked in it.broker.of_type(Extend) for item in asked.items]
             assert [item[:2] for item in items] == [key]
             assert items[0][2] <= 30_000
 
     run(scenario())
 
 
-def test_progress_travels_with_the_next_heartbeat() -> None:
+def test_progress_is_sent_with_the_next_heartbeat() -> None:
     async def scenario() -> None:
         app = App()
         release = asyncio.Event()
@@ -120,7 +119,7 @@ def test_progress_travels_with_the_next_heartbeat() -> None:
         async with running_worker(app, OPTIONS) as it:
             key = it.broker.submit("slow", arguments())
             told = (key[0], 250, "a quarter")
-            await it.broker.until(lambda: any(told in beat.progress for beat in it.broker.of_type(Heartbeat)))  # type: ignore[attr-defined]
+            await it.broker.until(lambda: any(told in beat.progress for beat in it.broker.of_type(Heartbeat)))
 
     run(scenario())
 
@@ -150,16 +149,16 @@ def test_a_handler_that_leaves_the_directory_does_not_keep_children_from_finding
     run(scenario())
 
 
-def test_a_task_whose_child_cannot_load_the_app_any_more_goes_back_uncharged(module: Path) -> None:
+def test_task_is_requeued_when_children_cannot_load_the_app(module: Path) -> None:
     async def scenario() -> None:
         async with running_worker(
             victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
         ) as it:
             await asyncio.to_thread(module.write_text, "raise RuntimeError('half a deployment')\n")
             await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
-            ending = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
-            assert (ending.cause, ending.delay_ms > 0) == (Cause.RELEASED, True)
-            assert "it did not run" in ending.error
+            outcome = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+            assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
+            assert "it did not run" in outcome.error
 
     run(scenario())
 
@@ -168,7 +167,7 @@ def test_a_task_whose_child_cannot_load_the_app_any_more_goes_back_uncharged(mod
 async def waiting_for_a_child(
     module: Path, clock: ManualClock
 ) -> AsyncIterator[tuple[RunningWorker, LeaseKey]]:
-    """A task of 60 s whose only child is still importing the app, and is until somebody writes to `gate`."""
+    """Submit a 60 s task whose only child blocks in the App's import until `gate` is written."""
     gate = module.with_name("gate")
     os.mkfifo(gate)
     options = replace(OPTIONS, app_path=f"{module.stem}:make_app")
@@ -181,18 +180,18 @@ async def waiting_for_a_child(
         yield it, key
 
 
-def test_a_task_that_no_child_took_within_its_time_limit_goes_back_uncharged(module: Path) -> None:
+def test_task_is_requeued_when_no_child_starts_before_its_timeout(module: Path) -> None:
     async def scenario() -> None:
         clock = ManualClock()
         async with waiting_for_a_child(module, clock) as (it, key):
             clock.advance(60_000)
-            ending = await it.broker.settlement(key)
-            assert (ending.cause, ending.delay_ms) == (Cause.RELEASED, 0)
+            outcome = await it.broker.settlement(key)
+            assert (outcome.cause, outcome.delay_ms) == (Cause.RELEASED, 0)
 
     run(scenario())
 
 
-def test_a_task_that_waited_for_its_child_has_all_its_time_at_the_broker_too(module: Path) -> None:
+def test_lease_is_extended_after_waiting_for_a_child(module: Path) -> None:
     async def scenario() -> None:
         clock = ManualClock()
         async with waiting_for_a_child(module, clock) as (it, key):
@@ -200,19 +199,19 @@ def test_a_task_that_waited_for_its_child_has_all_its_time_at_the_broker_too(mod
             await asyncio.to_thread(module.with_name("gate").write_text, "")
             assert (await it.broker.settlement(key)).cause == Cause.DONE
             (extend,) = it.broker.of_type(Extend)
-            assert extend.items == ((*key, 71_000),)  # type: ignore[attr-defined]
+            assert extend.items == ((*key, 71_000),)
 
     run(scenario())
 
 
-def test_a_child_that_is_stopped_at_its_time_limit_is_not_said_to_be_out_of_memory() -> None:
+def test_timed_out_child_is_not_reported_as_out_of_memory() -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), OPTIONS) as it:
-            ending = await it.broker.settlement(
+            outcome = await it.broker.settlement(
                 it.broker.submit("process.block", arguments(), timeout_ms=100)
             )
-            assert ending.cause == Cause.TIMEOUT
-            assert "memory" not in ending.error
+            assert outcome.cause == Cause.TIMEOUT
+            assert "memory" not in outcome.error
 
     run(scenario())
 
@@ -223,9 +222,9 @@ def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -
             first = it.broker.submit("process.end_when_told", arguments(str(tmp_path)))
             second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
             await until(lambda: it.worker.counts.running == 2)
-            # The worker stands still while the ending comes, so that the cancel is there before it.
+            # Block the worker while the result arrives, so that it sees the cancel first.
             (tmp_path / "end").touch()
-            wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the ending was not sent")
+            wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the outcome was not sent")
             it.worker.on_abort(Abort(((*first, "by request"),)))
             assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
             assert (await it.broker.settlement(second)).cause == Cause.DONE
@@ -245,8 +244,8 @@ def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch:
         async with running_worker(victim.make_app(), OPTIONS) as it:
             monkeypatch.setattr(socket, "socketpair", scarce)
             await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
-            ending = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
-            assert (ending.cause, failures) == (Cause.DONE, [])
+            outcome = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+            assert (outcome.cause, failures) == (Cause.DONE, [])
 
     run(scenario())
 
@@ -254,8 +253,8 @@ def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch:
 def test_children_end_when_their_worker_ends() -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), OPTIONS) as it:
-            ending = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
-            pid = msgpack.unpackb(ending.result)
+            outcome = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+            pid = msgpack.unpackb(outcome.result)
         await until(lambda: not os.path.exists(f"/proc/{pid}"))
 
     run(scenario())
@@ -272,7 +271,7 @@ def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:
     run(scenario())
 
 
-def test_process_tasks_without_an_app_path_are_refused_in_words() -> None:
+def test_process_tasks_require_an_app_path() -> None:
     async def scenario() -> None:
         with pytest.raises(BadRequest, match="MODULE:APP"):
             Worker(victim.make_app(), WorkerOptions(), ConnectOptions((Address("127.0.0.1", 1),), "", None))

@@ -1,4 +1,4 @@
-"""A worker far away from its brokers: what is large takes longer than a broker that lives takes to answer."""
+"""A worker on a slow network, where large payloads delay pings and heartbeats."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BYTES_PER_S = 3_000_000
 
 
 class FarBroker(BrokerDouble):
-    """Under two names, over a slow line."""
+    """A scripted broker with two addresses, behind a slow connection."""
 
     def __init__(self, lines: SlowProxies) -> None:
         super().__init__()
@@ -50,17 +50,15 @@ def test_large_result_gets_through_though_pings_wait_behind_it(
 
     async def scenario() -> None:
         async with running_worker(app, broker=FarBroker(lines)) as it:
-            ending = await it.broker.settlement(it.broker.submit("large"))
-            assert (len(ending.result), it.broker.registrations) == (RESULT_BYTES, 1)
+            outcome = await it.broker.settlement(it.broker.submit("large"))
+            assert (len(outcome.result), it.broker.registrations) == (RESULT_BYTES, 1)
 
     with SlowProxies(BYTES_PER_S) as lines:
         run(scenario())
 
 
-def test_a_worker_that_is_stopped_while_its_last_result_is_under_way_waits_for_it(
-    app: App, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Though the one that looks after the connection looks at the same bytes, and a moment before."""
+def test_drain_waits_for_a_result_in_flight(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The connection's own liveness check must not consume the progress that the drain looks for."""
     monkeypatch.setattr(runtime, "SETTLE_WAIT_S", 0.1)
     monkeypatch.setattr(connection, "PING_S", 0.001)
     monkeypatch.setattr(connection, "PING_ANSWER_S", WAIT_S)
@@ -77,8 +75,8 @@ def test_a_worker_that_is_stopped_while_its_last_result_is_under_way_waits_for_i
         run(scenario())
 
 
-def test_what_takes_longer_than_heartbeats_may_stay_out_is_run_once(tmp_path: Path) -> None:
-    """The worker's beats wait behind it, or at the broker, which reads nothing from who has so much to read itself."""
+def test_transfer_longer_than_the_heartbeat_timeout_runs_once(tmp_path: Path) -> None:
+    """Heartbeats queue behind the payload, or go unread while the broker applies backpressure."""
     with SlowProxies(2 * BYTES_PER_S) as lines, start_broker(tmp_path, *TCP_ONLY) as broker:
         address = broker_address(broker)
         far = f"127.0.0.1:{lines.to(int(address.rpartition(':')[2]))}"

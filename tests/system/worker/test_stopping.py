@@ -1,4 +1,4 @@
-"""Every lane gives its slot back within a second of a time limit or a cancel, whatever the handler does."""
+"""Every executor frees the slot within a second of a timeout or cancel."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
             # A first task, so that the measured one does not wait for a child process to start.
             await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             stuck = it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS)
-            ending, seconds = await seconds_of(it.broker.settlement(stuck))
-            assert ending.cause == Cause.TIMEOUT
-            assert "time limit of 0.3 s" in ending.error
+            outcome, seconds = await seconds_of(it.broker.settlement(stuck))
+            assert outcome.cause == Cause.TIMEOUT
+            assert "time limit of 0.3 s" in outcome.error
             assert seconds < LIMIT_MS / 1000 + FREE_WITHIN_S
             after = await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             assert msgpack.unpackb(after.result) == 42
@@ -72,9 +72,9 @@ def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
             stuck = it.broker.submit(handler, NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             it.broker.abort(stuck, "not needed any more")
-            ending, seconds = await seconds_of(it.broker.settlement(stuck))
-            assert ending.cause == Cause.CANCELLED
-            assert ending.error == "not needed any more"
+            outcome, seconds = await seconds_of(it.broker.settlement(stuck))
+            assert outcome.cause == Cause.CANCELLED
+            assert outcome.error == "not needed any more"
             assert seconds < FREE_WITHIN_S
             after = await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
             assert msgpack.unpackb(after.result) == 42
@@ -83,7 +83,7 @@ def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
 
 
 @pytest.mark.parametrize("handler", ["thread.spin", "thread.sleep_python", "async.spin_async"])
-def test_python_code_is_thrown_out_of_its_thread(handler: str) -> None:
+def test_python_code_is_interrupted(handler: str) -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), options()) as it:
             await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
@@ -93,7 +93,7 @@ def test_python_code_is_thrown_out_of_its_thread(handler: str) -> None:
 
 
 @pytest.mark.parametrize("handler", ["thread.block", "async.swallow_async", "async.block_async"])
-def test_what_cannot_be_stopped_is_abandoned_and_counted(handler: str) -> None:
+def test_unstoppable_handler_is_abandoned_and_counted(handler: str) -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), options()) as it:
             await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
@@ -103,15 +103,15 @@ def test_what_cannot_be_stopped_is_abandoned_and_counted(handler: str) -> None:
 
 
 SWEEPS = 2
-"""Looks at the clock by which the worker has seen how late it is."""
+"""Clock reads after which the worker has noticed the stall."""
 
 
 STEPS = 300
-"""Of a handler, until it has gone on too far: three seconds of them, and a thread is looked at ten times a second."""
+"""Handler steps that take three seconds, far longer than the interrupt retry interval."""
 
 
 class ShiftedClock(SystemClock):
-    """The machine's, ahead by as much as the test says; counts how often it was looked at."""
+    """The system clock plus an offset. Counts reads."""
 
     def __init__(self) -> None:
         self.ahead_ms = 0
@@ -122,8 +122,7 @@ class ShiftedClock(SystemClock):
         return super().monotonic_ms() + self.ahead_ms
 
 
-def test_a_handler_that_had_no_time_to_leave_is_not_abandoned() -> None:
-    """A worker that stood still for half a second after a cancel gave up handlers that had been told a moment ago."""
+def test_worker_stall_does_not_count_toward_abandonment() -> None:
 
     async def scenario() -> None:
         app, clock = App(), ShiftedClock()
@@ -153,17 +152,17 @@ def test_a_handler_that_had_no_time_to_leave_is_not_abandoned() -> None:
         run(scenario())
 
 
-def test_tasks_on_a_blocked_loop_are_handed_back_uncharged() -> None:
+def test_tasks_on_a_blocked_loop_are_requeued() -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), options(3)) as it:
             patient = it.broker.submit("async.sleep_async", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             blocker = it.broker.submit("async.block_async", NO_ARGUMENTS, timeout_ms=LIMIT_MS)
             assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
-            ending = await it.broker.settlement(patient)
-            assert ending.cause == Cause.RELEASED
-            assert "blocked by async.block_async" in ending.error
-            assert ending.delay_ms == 0
+            outcome = await it.broker.settlement(patient)
+            assert outcome.cause == Cause.RELEASED
+            assert "blocked by async.block_async" in outcome.error
+            assert outcome.delay_ms == 0
 
     run(scenario())
 
@@ -175,7 +174,7 @@ def test_heartbeats_go_on_while_a_handler_blocks_its_loop() -> None:
             it.broker.submit("async.spin_async", NO_ARGUMENTS, timeout_ms=60_000)
             before = len(it.broker.of_type(Heartbeat))
             await it.broker.until(lambda: len(it.broker.of_type(Heartbeat)) >= before + 5)
-            assert it.broker.of_type(Heartbeat)[-1].running == 1  # type: ignore[attr-defined]
+            assert it.broker.of_type(Heartbeat)[-1].running == 1
 
     run(scenario())
 
@@ -189,9 +188,7 @@ def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> None:
         @app.task(name="stuck")
         def stuck() -> None:
             waiting.recv(1)
-            for _ in range(
-                STEPS
-            ):  # in many steps: one that takes long because nobody runs is no more than one
+            for _ in range(STEPS):  # count steps, so that a stall counts only once
                 never.wait(LOOK_S)
             went_on.set()
 

@@ -1,4 +1,4 @@
-"""A worker under a debugger, a profiler or coverage; in a process of its own, for what goes wrong here stops every thread."""
+"""A worker under a tracer or profiler. Runs in a subprocess, because a failure stalls every thread."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ LARGE_BYTES = 32 * 1024 * 1024
 
 
 @pytest.mark.parametrize("hook", ["settrace", "setprofile"])
-@pytest.mark.parametrize("lane", ["thread", "async"])
-def test_worker_goes_on_when_a_handler_blocks_just_after_it_was_told_to_stop(lane: str, hook: str) -> None:
-    subprocess.run([sys.executable, "-m", __name__, lane, hook], check=True, timeout=WAIT_S)
+@pytest.mark.parametrize("executor", ["thread", "async"])
+def test_worker_survives_a_handler_that_blocks_right_after_a_stop(executor: str, hook: str) -> None:
+    subprocess.run([sys.executable, "-m", __name__, executor, hook], check=True, timeout=WAIT_S)
 
 
-async def scenario(lane: str) -> None:
+async def scenario(executor: str) -> None:
     app = App()
     near, far = socket.socketpair()
     near.settimeout(WAIT_S)  # without one the kernel sends all of it in one call
@@ -52,8 +52,8 @@ async def scenario(lane: str) -> None:
         return blocks_late(payload)
 
     async with running_worker(app) as it:
-        ending = await it.broker.settlement(it.broker.submit(lane, timeout_ms=500))
-        assert ending.cause == Cause.TIMEOUT
+        outcome = await it.broker.settlement(it.broker.submit(executor, timeout_ms=500))
+        assert outcome.cause == Cause.TIMEOUT
         await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
         await asyncio.to_thread(far.recv, LARGE_BYTES // 2, socket.MSG_WAITALL)
         assert await asyncio.to_thread(fate.get) == "Stopped"

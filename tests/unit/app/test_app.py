@@ -34,13 +34,13 @@ def add(a: int, b: int) -> int:
 def test_direct_call_runs_locally() -> None:
     assert add(1, b=2) == 3
     coroutine = send_mail("a@b.c")
-    assert coroutine.cr_code is not None  # type: ignore[attr-defined]
+    assert coroutine.cr_code is not None
     coroutine.close()
 
 
 def test_a_task_function_keeps_the_functions_name_and_docstring() -> None:
     assert send_mail.__doc__ == "Send it."
-    assert send_mail.__name__ == "send_mail"  # type: ignore[attr-defined]
+    assert send_mail.__name__ == "send_mail"
     assert send_mail.name == f"{__name__}.send_mail"
 
 
@@ -96,14 +96,14 @@ def test_arguments_that_do_not_fit_the_signature_are_refused_at_send(
     arguments: tuple[int, ...], message: str
 ) -> None:
     with pytest.raises(BadRequest) as caught:
-        add.prepare(*arguments)  # type: ignore[call-arg, arg-type]
+        add.prepare(*arguments)
     assert message in caught.value.text
     assert f"{__name__}.add(a: int, b: int)" in caught.value.text.replace("'int'", "int")
 
 
 def test_an_option_that_does_not_exist_is_named() -> None:
     with pytest.raises(BadRequest, match="colour: no such option; valid options: delay"):
-        add.options(colour="red")  # type: ignore[call-arg]
+        add.options(colour="red")
 
 
 @pytest.mark.parametrize(
@@ -115,14 +115,14 @@ def test_an_option_that_does_not_exist_is_named() -> None:
         ({"timeout": 0}, "timeout is 0"),
         ({"max_retries": -1}, "max_retries is -1"),
         ({"retry": Retry(jitter=2)}, "jitter must be between 0 and 1"),
-        ({"retry": Retry("sometimes")}, "'sometimes' is not one of"),  # type: ignore[arg-type]
+        ({"retry": Retry("sometimes")}, "'sometimes' is not one of"),
         ({"retry": Retry("custom")}, "custom needs 1 to 100 delays"),
         ({"queue": ""}, "queue is ''"),
     ],
 )
 def test_invalid_option_is_rejected_at_decoration(options: dict[str, object], message: str) -> None:
     with pytest.raises(BadRequest) as caught:
-        App().task(name="t", **options)(add.definition.function)  # type: ignore[call-overload]
+        App().task(name="t", **options)(add.definition.function)
     assert caught.value.text.startswith("task 't': ")
     assert message in caught.value.text
 
