@@ -17,7 +17,18 @@ import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from tq import ids
 from tq.app.definition import Definition, Kind, define, in_lane_of
@@ -52,6 +63,9 @@ class Dialing(TypedDict):
 
 class App:
     """A set of tasks with their middleware and hooks. It connects to the broker on first use."""
+
+    _worker_dialing: ClassVar[Dialing | None] = None
+    """The connection of the worker that runs in this process, if any."""
 
     def __init__(
         self,
@@ -307,8 +321,26 @@ class App:
             for each, task_id in zip(prepared, task_ids, strict=True)
         ]
 
+    def adopt_worker_connection(self, dialing: Dialing) -> None:
+        """Connect as the worker does. Called by `tq-worker` on the App that it serves.
+
+        Other Apps in the process follow, unless they were given their own address.
+        """
+        App._worker_dialing = dialing
+        self._broker_addr = self._api_key = self._tls = None
+        with self._client_lock:
+            # Not closed: the application may have kept a reference at import.
+            self._client = self._async_client = None
+
     def dialing(self) -> Dialing:
         """Return the addresses, API key and TLS setting that the App's clients use."""
+        worker = App._worker_dialing
+        if worker is not None and not self._broker_addr:
+            return {
+                "addresses": worker["addresses"],
+                "api_key": self._api_key or worker["api_key"],
+                "tls": worker["tls"] if self._tls is None else self._tls,
+            }
         tls = self._tls
         if tls is None:
             from tq.client.tls import context_of_environment
@@ -333,6 +365,22 @@ class Decorator(Protocol):
 
 
 async def _call_hook(hook: Callable[[], object]) -> None:
-    result = hook()
+    """Call a hook on the event loop, which sync hooks may use. If it refuses to run there, use a thread."""
+    try:
+        result = hook()
+    except Exception as error:
+        if not _rejects_event_loop(error):
+            raise
+        import asyncio  # deferred: programs that only send do not need it
+
+        result = await asyncio.to_thread(hook)
     if inspect.isawaitable(result):
         await result
+
+
+def _rejects_event_loop(error: Exception) -> bool:
+    """Whether this is the error that Django's ORM or asyncio raises when called inside a running loop."""
+    if isinstance(error, RuntimeError):
+        texts = ("from a running event loop", "loop is already running", "another loop is running")
+        return any(text in str(error) for text in texts)
+    return type(error).__name__ == "SynchronousOnlyOperation"

@@ -16,7 +16,7 @@ from tq.clock import Clock
 from tq.limits import PROGRESS_CHARS_MAX
 from tq.messages import Delivery
 from tq.task import TIMEOUT_MS_MAX, lease_ms
-from tq.telemetry.logs import Logger, get_logger
+from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
 
 WAITED_MS_MAX = 1_000
@@ -132,9 +132,11 @@ class TaskContext:
         self._reporter.request_extension(self._delivery, ms)
 
     @property
-    def logger(self) -> Logger:
+    def logger(self) -> TaskLogger:
         """A logger that adds the task id, task type and attempt to every line."""
-        return get_logger("task").bind(task_id=self.task_id, task_type=self.task_type, attempt=self.attempt)
+        return TaskLogger(
+            "task", {"task_id": self.task_id, "task_type": self.task_type, "attempt": self.attempt}
+        )
 
     # The remaining members are for the worker.
 

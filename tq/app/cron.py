@@ -33,7 +33,7 @@ class Cron:
             next(CronSim(expression, datetime.now(self._zone)))
         except CronSimError as error:
             raise BadRequest(
-                f"cron {expression!r}: {error}; expected five fields, such as '0 3 * * *' for every day at 3:00"
+                f"cron {expression!r}: {error}; expected five fields, such as '0 3 * * *' for 03:00 daily"
             ) from None
         except StopIteration:
             raise BadRequest(f"cron {expression!r}: there is no such day") from None
@@ -62,5 +62,5 @@ def _zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):
         raise BadRequest(
-            f"tz: no time zone {name!r} is installed; use an IANA name such as Europe/Paris, or install tzdata"
+            f"tz: no time zone {name!r} is installed; use a name such as Europe/Paris, or install tzdata"
         ) from None

@@ -121,7 +121,8 @@ class SubmitOptions:
         unknown = changes.keys() - OPTION_NAMES
         if unknown:
             raise BadRequest(
-                f"{', '.join(sorted(unknown))}: no such option; valid options: {', '.join(sorted(OPTION_NAMES))}"
+                f"{', '.join(sorted(unknown))}: no such option; "
+                f"valid options: {', '.join(sorted(OPTION_NAMES))}"
             )
         changed = replace(self, **changes)
         if changes.get("unique_ttl") is not None and not changed.unique_key:

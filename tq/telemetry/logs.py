@@ -92,6 +92,12 @@ class Logger:
         _output.write(event, line)
 
 
+def level_name(number: int) -> Level:
+    """Round a `logging` level down to a named one."""
+    names: tuple[Level, ...] = ("critical", "error", "warning", "info")
+    return next((name for name in names if number >= LEVELS[name]), "debug")
+
+
 def get_logger(component: str) -> Logger:
     """Return a logger whose lines have this `component` field."""
     return Logger(component, {})

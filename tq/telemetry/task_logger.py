@@ -1,0 +1,59 @@
+"""The logger behind `current().logger`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from tq.telemetry.logs import LEVELS, Logger, level_name
+
+
+class TaskLogger(Logger):
+    """Accepts both `info("event", "message", field=1)` and the calls of a standard `logging.Logger`."""
+
+    __slots__ = ()
+
+    def bind(self, **fields: object) -> TaskLogger:
+        return TaskLogger(self._component, {**self._fields, **fields})
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802  the name in `logging`
+        return self.is_enabled(level_name(level))
+
+    def log(self, level: int, event: object, /, *args: object, **fields: Any) -> None:
+        if not self.isEnabledFor(level):
+            return
+        fields.pop("stacklevel", None)
+        if isinstance(fields.get("extra"), Mapping):
+            fields = {**fields.pop("extra"), **fields}
+        self._write(level_name(level), str(event), _format_message(str(event), args), fields)
+
+    def debug(self, event: object, /, *args: object, **fields: object) -> None:
+        self.log(LEVELS["debug"], event, *args, **fields)
+
+    def info(self, event: object, /, *args: object, **fields: object) -> None:
+        self.log(LEVELS["info"], event, *args, **fields)
+
+    def warning(self, event: object, /, *args: object, **fields: object) -> None:
+        self.log(LEVELS["warning"], event, *args, **fields)
+
+    def error(self, event: object, /, *args: object, **fields: object) -> None:
+        self.log(LEVELS["error"], event, *args, **fields)
+
+    def critical(self, event: object, /, *args: object, **fields: object) -> None:
+        self.log(LEVELS["critical"], event, *args, **fields)
+
+    def exception(self, event: object, /, *args: object, **fields: object) -> None:
+        """Log an error with the traceback of the exception being handled."""
+        self.error(event, *args, **{"exc_info": True, **fields})
+
+    warn = warning
+    fatal = critical
+
+
+def _format_message(event: str, args: tuple[object, ...]) -> str:
+    """Treat `event` as a %-format if the arguments fit it. Otherwise the arguments are the message."""
+    if args and "%" in event:
+        with suppress(TypeError, ValueError, KeyError):
+            return event % (args[0] if len(args) == 1 and isinstance(args[0], Mapping) else args)
+    return " ".join(map(str, args))
