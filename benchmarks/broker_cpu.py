@@ -1,4 +1,4 @@
-"""What the broker costs at 5,000 full tasks a second: submitted, leased, settled."""
+"""Broker CPU use at 5,000 tasks per second, each submitted, leased and settled."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq import AsyncClient
 CPU = Target("broker CPU at 5,000 full tasks/s", "% of a core", must=50, aim=25, more_is_better=False)
 RATE_PER_SECOND = 5_000
 GROUP = 10
-"""Requests sent at a time, 500 times a second: a client cannot wake up 5,000 times a second on a shared core."""
+"""Requests per burst: a client on a shared core cannot wake 5,000 times per second."""
 CONCURRENCY = 256
 WARM_UP_SECONDS = 2
 RUNS = 3
@@ -27,14 +27,15 @@ async def measure(*, quick: bool) -> list[Row]:
             runs = [await _run(running, client, seconds) for _ in range(RUNS)]
     shares = [cpu_per_task * RATE_PER_SECOND * 100 for cpu_per_task, _ in runs]
     how = (
-        f"CPU per task times {RATE_PER_SECOND:,}; median of {RUNS} runs of {seconds} s, {WARM_UP_SECONDS} s to warm up; "
-        f"one task a request, {GROUP} at a time; completed {median([rate for _, rate in runs]):,.0f}/s"
+        f"CPU per task times {RATE_PER_SECOND:,}; median of {RUNS} runs of {seconds} s, "
+        f"{WARM_UP_SECONDS} s to warm up; "
+        f"one task per request, {GROUP} at a time; completed {median([rate for _, rate in runs]):,.0f}/s"
     )
     return [Row(CPU, median(shares), how)]
 
 
 async def _run(running: Lab, client: AsyncClient, seconds: int) -> tuple[float, float]:
-    """(seconds of CPU the broker used for each task that completed, tasks that completed a second)."""
+    """Return (broker CPU seconds per task, completed tasks per second)."""
     completed, cpu, start = (
         (await client.stats()).completed_count,
         cpu_seconds_of(running.broker),

@@ -1,4 +1,4 @@
-"""What a cluster of three costs when nothing goes wrong: submitting, draining, starting tasks, memory."""
+"""Throughput, latency and memory of a healthy three-node cluster."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ async def measure_single(*, quick: bool) -> list[Row]:
         async with AsyncClient(running.addresses) as client:
             await submit_one_by_one(client, WARM_UP)
             took = await submit_one_by_one(client, total)
-    how = f"{total:,} tasks of 200 B over one connection to the leader, {WARM_UP} to warm up; {spread(took, 'ms')}"
+    how = (
+        f"{total:,} tasks of 200 B over one connection to the leader, {WARM_UP} to warm up; "
+        f"{spread(took, 'ms')}"
+    )
     return [Row(SINGLE_P50, percentile(took, 50), how), Row(SINGLE_P99, percentile(took, 99), how)]
 
 
@@ -48,8 +51,8 @@ async def measure_many(*, quick: bool) -> list[Row]:
     with cluster_lab() as running:
         async with AsyncClient(running.addresses) as client:
             await submit_one_by_one(client, WARM_UP)
-            single = await _rate(client, total, batch=1, side_by_side=SUBMITTERS)
-            batches = await _rate(client, total, batch=BATCH_TASKS, side_by_side=BATCHES_IN_FLIGHT)
+            single = await _rate(client, total, batch=1, in_flight=SUBMITTERS)
+            batches = await _rate(client, total, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
     how = f"{total:,} tasks of 200 B over one connection to the leader"
     return [
         Row(IN_FLIGHT, single, f"{how}, one a call"),
@@ -62,7 +65,10 @@ async def measure_end_to_end(*, quick: bool) -> list[Row]:
     rates = {workers: await _end_to_end(total, workers) for workers in (1, 2)}
     best = max(rates, key=lambda workers: rates[workers])
     tried = ", ".join(f"{workers}: {rate:,.0f}/s" for workers, rate in rates.items())
-    how = f"{total:,} tasks of 200 B in batches of {BATCH_TASKS} while {best} worker processes run them ({tried})"
+    how = (
+        f"{total:,} tasks of 200 B in batches of {BATCH_TASKS} while {best} worker processes run them "
+        f"({tried})"
+    )
     return [Row(END_TO_END, rates[best], how)]
 
 
@@ -74,7 +80,10 @@ async def measure_start(*, quick: bool) -> list[Row]:
             await client.wait_for_result(await client.submit_task("started", b""), timeout=30)
             await _start_ms(client, WARM_UP)
             took = await _start_ms(client, total)
-    how = f"{total:,} tasks at {RATE_PER_SECOND}/s, one worker with 64 slots, async handler; {spread(took, 'ms')}"
+    how = (
+        f"{total:,} tasks at {RATE_PER_SECOND}/s, one worker with 64 slots, async handler; "
+        f"{spread(took, 'ms')}"
+    )
     return [Row(START_P50, percentile(took, 50), how), Row(START_P99, percentile(took, 99), how)]
 
 
@@ -83,13 +92,13 @@ async def measure_memory(*, quick: bool) -> list[Row]:
     with cluster_lab() as running:
         empty = _largest(running)
         async with AsyncClient(running.addresses) as client:
-            await _rate(client, PENDING, batch=BATCH_TASKS, side_by_side=BATCHES_IN_FLIGHT)
+            await _rate(client, PENDING, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
         await asyncio.sleep(SETTLE_SECONDS)
         full = _largest(running)
     return [Row(MEMORY, full, f"RSS of the largest of the three; {empty:.0f} MB when empty")]
 
 
-async def _rate(client: AsyncClient, total: int, *, batch: int, side_by_side: int) -> float:
+async def _rate(client: AsyncClient, total: int, *, batch: int, in_flight: int) -> float:
     """Tasks acknowledged a second."""
     turns = iter(range(total // batch))
 
@@ -101,7 +110,7 @@ async def _rate(client: AsyncClient, total: int, *, batch: int, side_by_side: in
                 await client.submit_tasks([Task("noop", PAYLOAD) for _ in range(batch)])
 
     start = time.perf_counter()
-    await asyncio.gather(*(submit() for _ in range(side_by_side)))
+    await asyncio.gather(*(submit() for _ in range(in_flight)))
     return total / (time.perf_counter() - start)
 
 
@@ -113,7 +122,7 @@ async def _end_to_end(total: int, workers: int) -> float:
             warm = [await client.submit_task("noop", PAYLOAD) for _ in range(WARM_UP)]
             await client.wait_for_results(warm, timeout=COMPLETE_SECONDS_MAX)
             start = time.perf_counter()
-            await _rate(client, total, batch=BATCH_TASKS, side_by_side=BATCHES_IN_FLIGHT)
+            await _rate(client, total, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
             while (await client.stats()).completed_count < total + WARM_UP:
                 if time.perf_counter() - start > COMPLETE_SECONDS_MAX:
                     raise TimeoutError(f"{total:,} tasks were not completed in {COMPLETE_SECONDS_MAX:.0f} s")
@@ -122,7 +131,7 @@ async def _end_to_end(total: int, workers: int) -> float:
 
 
 async def _start_ms(client: AsyncClient, total: int) -> list[float]:
-    """From before the submit until the handler runs."""
+    """Latencies from submit to handler start."""
     sent: list[tuple[int, asyncio.Task[str]]] = []
     async for _ in paced(RATE_PER_SECOND, total):
         sent.append((time.monotonic_ns(), asyncio.create_task(client.submit_task("started", b""))))

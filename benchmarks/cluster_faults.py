@@ -1,4 +1,4 @@
-"""What a cluster of three costs when something goes wrong: how long writes stop, and whom a slow follower disturbs."""
+"""Write downtime and latency of a three-node cluster during faults."""
 
 from __future__ import annotations
 
@@ -31,23 +31,22 @@ BEHIND_P99 = Target(
 )
 
 LOAD_SECONDS_MAX = 0.5
-"""Load before a kill: a random part of this, so that it strikes anywhere between two heartbeats."""
+"""Load runs for a random fraction of this, so that kills fall anywhere between heartbeats."""
 BLIP_SECONDS, BLIP_PAUSE_SECONDS = 2.0, 0.5
 TRANSFER_SECONDS = 1.0
 """Load around each transfer."""
 FLEET = 4
-"""Submits in flight while a follower falls behind: entries are what counts, and more would only share them."""
+"""Submits in flight while a follower lags. More would share entries instead of adding them."""
 ROUND = 2_500
 CALM_SECONDS = 12.0
-"""Before and after; together about as long as catching up takes. A disk that stands still for a moment now and then counts on both
-sides, and so does a machine that grows slower in the ten minutes between."""
+"""The baseline is measured before and after the catch-up, to cancel drift in disk and CPU speed."""
 CATCH_UP_SECONDS_MAX = 600.0
 POLL_SECONDS = 0.2
 IN_FLIGHT = 200
 
 
 async def measure_kill(*, quick: bool) -> list[Row]:
-    """Kill -9 the leader under load, again and again; who was killed is back before the next."""
+    """Repeatedly kill the leader under load, restarting it before the next kill."""
     kills, rng = 5 if quick else 100, random.Random(1)
     recoveries, acknowledged = list[float](), list[str]()
     with cluster_lab() as running:
@@ -74,7 +73,7 @@ async def measure_kill(*, quick: bool) -> list[Row]:
 
 
 async def measure_blips(*, quick: bool) -> list[Row]:
-    """A follower hears nothing and is not heard for 2 s, again and again; clients reach everybody."""
+    """Repeatedly partition a follower from its peers for 2 s."""
     blips = 2 if quick else 9
     gates = ProxyNetwork(NODES)
     try:
@@ -84,20 +83,23 @@ async def measure_blips(*, quick: bool) -> list[Row]:
             ways = [way for node in NODES if node != follower for way in ((node, follower), (follower, node))]
             async with AsyncClient(running.addresses) as client:
                 await submit_one_by_one(client, WARM_UP)
-                before, calm = running.leaders(), await _load(client, blips * BLIP_SECONDS)
-                stormy: list[float] = []
+                before, baseline = running.leaders(), await _load(client, blips * BLIP_SECONDS)
+                partitioned: list[float] = []
                 for _ in range(blips):
                     gates.cut(ways, resets=False)
-                    stormy += await _load(client, BLIP_SECONDS)
+                    partitioned += await _load(client, BLIP_SECONDS)
                     gates.heal()
-                    stormy += await _load(client, BLIP_PAUSE_SECONDS)
+                    partitioned += await _load(client, BLIP_PAUSE_SECONDS)
             changes = running.leaders() - before
     finally:
         gates.close()
-    how = f"{blips} times, one submit at a time through gates: {spread(stormy, 'ms')}; baseline {spread(calm, 'ms')}"
+    how = (
+        f"{blips} times, one submit at a time through proxies: {spread(partitioned, 'ms')}; baseline "
+        f"{spread(baseline, 'ms')}"
+    )
     return [
         Row(BLIP_LEADERS, changes, how),
-        Row(BLIP_P99, percentile(stormy, 99) / percentile(calm, 99), how),
+        Row(BLIP_P99, percentile(partitioned, 99) / percentile(baseline, 99), how),
     ]
 
 
@@ -117,8 +119,7 @@ async def measure_transfer(*, quick: bool) -> list[Row]:
 
 
 async def measure_behind(*, quick: bool) -> list[Row]:
-    """A follower stands still while the log grows without it, and catches up while load goes on: with a snapshot that it
-    starts again on, and then from the log."""
+    """Pause a follower while the log grows; it then catches up under load, by snapshot and log."""
     entries = 2_000 if quick else 200_000
     with cluster_lab() as running:
         brokers = running.brokers
@@ -126,7 +127,7 @@ async def measure_behind(*, quick: bool) -> list[Row]:
         follower = next(node for node in NODES if node != leader)
         async with AsyncClient(brokers.address(leader)) as client:
             await submit_one_by_one(client, WARM_UP)
-            calm = await _load(client, CALM_SECONDS)
+            baseline = await _load(client, CALM_SECONDS)
             brokers.pause(follower)
             await _grow(client, entries)
             brokers.resume(follower)
@@ -135,16 +136,16 @@ async def measure_behind(*, quick: bool) -> list[Row]:
                 loaded += await _load(client, POLL_SECONDS)
             took = time.perf_counter() - start
             lag = await _lag(client, follower)
-            calm += await _load(client, CALM_SECONDS)
+            baseline += await _load(client, CALM_SECONDS)
     how = (
         f"{entries:,} entries behind, {lag:,} left after {took:.1f} s; "
-        f"{spread(loaded, 'ms')}; baseline {spread(calm, 'ms')}"
+        f"{spread(loaded, 'ms')}; baseline {spread(baseline, 'ms')}"
     )
-    return [Row(BEHIND_P99, percentile(loaded, 99) / percentile(calm, 99), how)]
+    return [Row(BEHIND_P99, percentile(loaded, 99) / percentile(baseline, 99), how)]
 
 
 async def _load(client: AsyncClient, seconds: float) -> list[float]:
-    """Milliseconds of each submit, one at a time for so long."""
+    """Submit one task at a time for `seconds` and return the latencies in milliseconds."""
     took: list[float] = []
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
@@ -153,7 +154,7 @@ async def _load(client: AsyncClient, seconds: float) -> list[float]:
 
 
 async def _grow(client: AsyncClient, entries: int) -> None:
-    """Submit until the log is so many entries longer."""
+    """Submit until the log has grown by `entries`."""
     aim = await _last_entry(client) + entries
 
     while await _last_entry(client) < aim:

@@ -1,4 +1,4 @@
-"""Three brokers of one cluster on this machine, for the measures of clusters. The rules of `harness` hold."""
+"""A local three-node cluster for benchmarks, following the method in `harness`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ WARM_UP = 300
 
 
 class ClusterLab:
-    """A fresh directory with a running cluster in it, and workers as they are wanted."""
+    """A running cluster and its workers in a temporary directory."""
 
-    def __init__(self, directory: Path, seats: AddressPlan) -> None:
+    def __init__(self, directory: Path, network: AddressPlan) -> None:
         self.directory = directory
-        self.brokers = Brokers(directory, seats, NODES)
+        self.brokers = Brokers(directory, network, NODES)
         self._workers: list[Process] = []
 
     def start(self) -> None:
@@ -37,7 +37,7 @@ class ClusterLab:
 
     @property
     def addresses(self) -> str:
-        """The leader's first, so that no figure holds the way there."""
+        """The leader comes first, so that no measurement includes a redirect."""
         leader = self.brokers.wait_for_leader()
         return ",".join(self.brokers.address(node) for node in sorted(NODES, key=lambda node: node != leader))
 
@@ -60,22 +60,22 @@ class ClusterLab:
 
 
 @contextmanager
-def cluster_lab(seats: AddressPlan | None = None) -> Iterator[ClusterLab]:
-    """A ClusterLab that is stopped and removed when the block ends. seats: None = with nothing between the nodes."""
+def cluster_lab(network: AddressPlan | None = None) -> Iterator[ClusterLab]:
+    """Run a ClusterLab for the block. By default the nodes connect directly."""
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(dir=SCRATCH))
-        if seats is None:
-            seats = direct = Direct(NODES)
+        if network is None:
+            network = direct = Direct(NODES)
             stack.callback(direct.close)
-        running = ClusterLab(Path(directory), seats)
+        running = ClusterLab(Path(directory), network)
         stack.callback(running.close)
         running.start()
         yield running
 
 
 async def submit_one_by_one(client: AsyncClient, total: int) -> list[float]:
-    """Milliseconds of each, from before it left until it was acknowledged."""
+    """Return each submit's latency in milliseconds."""
     took = []
     for _ in range(total):
         start = time.perf_counter()
@@ -85,6 +85,6 @@ async def submit_one_by_one(client: AsyncClient, total: int) -> list[float]:
 
 
 def spread(values: Sequence[float], unit: str) -> str:
-    """How figures are told beside the one that is judged."""
+    """Format the distribution for a result's notes."""
     shown = [f"p{percent} {percentile(values, percent):.3g}" for percent in (50, 90, 99)]
     return f"{', '.join(shown)}, longest {max(values):.3g} {unit}"

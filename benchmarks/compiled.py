@@ -1,7 +1,4 @@
-"""Unary gRPC calls by a client that costs next to nothing: h2load, nghttp2's load generator, written in C++.
-
-What grpcio's client does in Python is a good part of how long its calls take: beside that figure this one shows the broker's.
-"""
+"""Time unary gRPC calls with h2load, to separate the broker's latency from the Python client's."""
 
 from __future__ import annotations
 
@@ -18,10 +15,10 @@ STACKDUCK = "stackduck.StackDuckService"
 
 
 def one_by_one(address: str, method: str, request: Message, total: int) -> list[float]:
-    """Seconds each of so many calls took, one after the other on one connection, after a tenth more to warm up.
+    """Return the seconds taken by each of `total` sequential calls, after a 10 % warm-up.
 
-    method: `package.Service/Method`. Whether the answers were those wanted only the broker knows: a gRPC status is in
-    trailers, which h2load does not look at.
+    `method` is `package.Service/Method`. h2load ignores the gRPC status, so the caller must verify the effect
+    at the broker.
     """
     if shutil.which(NAME) is None:
         raise SystemExit(f"{NAME} is missing: `make {NAME}` installs it")

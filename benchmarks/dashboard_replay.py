@@ -1,8 +1,8 @@
-"""Dashboards without a browser: each listens to the feed and asks for what its page was seen to ask for.
+"""Simulate open dashboards: subscribe to events and replay recorded requests.
 
     python -m benchmarks.dashboard_replay ORIGIN 'PATH=RATE PATH=RATE ...' ...
 
-One argument for each dashboard. Prints `open` once all of them are, and goes on until it is ended.
+Each argument is one dashboard. Prints `open` once all are connected, then runs until stopped.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ EVENTS = "/api/v1/events?types=stats,worker_update"
 
 
 async def replay(origin: str, dashboards: list[dict[str, float]]) -> None:
-    """dashboards: path -> calls a second, for each of them."""
+    """Each dashboard maps paths to requests per second."""
     async with httpx.AsyncClient(base_url=origin, trust_env=False) as http:
         await http.get("/api/v1/me")
         works = [_listen(origin) for _ in dashboards]
         for number, calls in enumerate(dashboards):
-            # Spread over the time between two calls, as visitors are who came at different times.
-            late = number / len(dashboards)
-            works += [_ask(http, path, rate, late) for path, rate in calls.items()]
+            # Stagger the dashboards, like users who opened them at different times.
+            offset = number / len(dashboards)
+            works += [_poll(http, path, rate, offset) for path, rate in calls.items()]
         print("open", flush=True)
         await asyncio.gather(*works)
 
@@ -37,8 +37,8 @@ async def _listen(origin: str) -> None:
             pass
 
 
-async def _ask(http: httpx.AsyncClient, path: str, rate: float, late: float) -> None:
-    await asyncio.sleep(late / rate)
+async def _poll(http: httpx.AsyncClient, path: str, rate: float, offset: float) -> None:
+    await asyncio.sleep(offset / rate)
     while True:
         (await http.get(path)).raise_for_status()
         await asyncio.sleep(1 / rate)

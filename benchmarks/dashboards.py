@@ -1,4 +1,4 @@
-"""How soon each page of the dashboard can be used while a million tasks are stored, from a browser that was never there."""
+"""Load time of each dashboard page with a cold browser cache and a million stored tasks."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ PAYLOAD = b"x" * 200
 
 
 async def measure(*, quick: bool) -> list[Row]:
-    """The row of the slowest page; the others are told beside it."""
+    """Report the slowest page, with the others in the notes."""
     total = TASKS_QUICK if quick else TASKS
     with lab() as running, _worker(running):
         await _fill(running, total)
         paths = await _paths(running)
         async with chromium() as browser:
-            await _load(browser, running, "/")  # the browser's own first page
+            await _load(browser, running, "/")  # warm up the browser
             took = {name: [await _load(browser, running, path) for _ in range(LOADS)] for name, path in paths}
             group = f"/dlq?group={await _largest_group(running)}"
             took["dead letters, one group"] = [await _load(browser, running, group) for _ in range(LOADS)]
@@ -56,11 +56,11 @@ async def measure(*, quick: bool) -> list[Row]:
     return [Row(INTERACTIVE, middle[slowest], how)]
 
 
-# ---------------------------------------------------------------- what is stored
+# Test data
 
 
 class Share(NamedTuple):
-    """What becomes of one in ten batches."""
+    """The outcome of a tenth of the batches."""
 
     waits: int = 6
     scheduled: int = 1
@@ -78,7 +78,7 @@ def _worker(running: Lab) -> Process:
 
 
 async def _fill(running: Lab, total: int) -> None:
-    """Tasks of every sort: waiting, scheduled, completed, running, and dead of handlers and of dependencies."""
+    """Store tasks in every state, including dead letters from handlers and from dependencies."""
     async with AsyncClient(running.address) as client:
         cancelled = [await client.submit_task("echo") for _ in range(total // BATCH)]
         for task_id in cancelled:
@@ -90,7 +90,7 @@ async def _fill(running: Lab, total: int) -> None:
                 await client.submit_tasks(tasks)
 
         await asyncio.gather(submit(), submit())
-        # The last of its queue: when it is done, all before it are, too.
+        # The queue is FIFO, so wait for its last task.
         await client.wait_for_result(await _last(client), timeout=RAN_S_MAX)
         await client.submit_tasks([Task("sleep", b"600", queue=SERVED) for _ in range(RUNNING)])
         await client.wait_for_result(await _last(client), timeout=RAN_S_MAX)
@@ -120,7 +120,7 @@ def _type(number: int) -> str:
 
 
 def _ran(number: int) -> Task:
-    """One that is done, or one that fails with a text of its own."""
+    """A task that either completes or fails with a distinct error."""
     if number % 2:
         return Task("echo", PAYLOAD, queue=SERVED)
     error = f"ConnectionError: host-{number} did not answer within {number} ms (request {number:032x})"
@@ -128,7 +128,7 @@ def _ran(number: int) -> Task:
 
 
 async def _paths(running: Lab) -> list[tuple[str, str]]:
-    """(name, address) of every page, and of what can be asked of the long ones."""
+    """Return (name, URL) for every page and for the filters of the long lists."""
     async with AsyncClient(running.address) as client:
         waiting = (await client.list_tasks(status="pending", limit=1)).tasks[0].task_id
         dead = (await client.list_tasks(status="dead_letter", queue=SERVED, limit=1)).tasks[0].task_id
@@ -167,7 +167,7 @@ async def _largest_group(running: Lab) -> str:
 
 @asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
-    """Debian's Chromium without a window."""
+    """Headless Chromium."""
     path = shutil.which("chromium")
     assert path, "this measure needs Chromium; `make chromium` installs it"
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []

@@ -1,8 +1,7 @@
-"""What ten open dashboards take from a broker: no-op tasks completed without them and beside them.
+"""The effect of ten open dashboards on no-op task throughput.
 
-The calls are those that a dashboard in Chromium is seen to make while the broker works, page by page. They are made by a
-process without a browser: ten Chromiums would share the machine's cores with the broker, which on two cores says more
-about Chromium than about the broker.
+Requests are recorded in Chromium and replayed without it, because ten browsers would compete with the broker
+for CPU.
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ MIXED = Target("throughput beside ten dashboards on all pages", "%", must=95, ai
 DASHBOARDS = 10
 PAGES = ("/", "/tasks", "/workers", "/queues", "/dlq", "/cluster")
 RECORD_S, RECORD_S_QUICK = 24.0, 12.0
-"""How long a page is watched: what it reads most seldom, it reads every 20 s."""
+"""Recording time per page; its least frequent request comes every 20 s."""
 PAIRS, PAIRS_QUICK = 9, 4
 WINDOW_S = 4.0
 CONCURRENCY = 256
 SUBMITTERS = 4
 BATCH = 1_000
 BACKLOG = 5_000
-"""Tasks kept waiting for the worker, so that it never has to wait itself."""
+"""The backlog that keeps the worker busy."""
 OPEN_S_MAX = 30.0
 
 
 class Call(NamedTuple):
-    """What a page asks for, and how often in a second."""
+    """A page's request and its rate per second."""
 
     path: str
     rate: float
@@ -79,10 +78,13 @@ def _how(
 ) -> str:
     a_second = ", ".join(f"{page} {sum(call.rate for call in calls[page]):.2g}" for page in pages)
     return (
-        f"no-op tasks completed, median of {len(pairs)} times {WINDOW_S:g} s beside them against {WINDOW_S:g} s without "
+        f"no-op tasks completed, median of {len(pairs)} times {WINDOW_S:g} s beside them against "
+        f"{WINDOW_S:g} s without "
         f"(half before, half after); pairs from {min(kept):.1f} to {max(kept):.1f} %; alone "
-        f"{median([alone.rate for alone, _ in pairs]):,.0f}/s; broker CPU a task {median(cpu):+.1f} %; of a broker that does "
-        f"nothing else they take {idle:.1f} % of a core; each is the live feed and the calls a second that its page in "
+        f"{median([alone.rate for alone, _ in pairs]):,.0f}/s; broker CPU per task {median(cpu):+.1f} "
+        "%; of a broker that does "
+        f"nothing else they take {idle:.1f} % of a core; each is the live feed and the calls a "
+        "second that its page in "
         f"Chromium was seen to make ({a_second}), replayed without a browser"
     )
 
@@ -96,7 +98,7 @@ class Window(NamedTuple):
 
 
 async def _pair(running: Lab, client: AsyncClient, calls: dict[str, list[Call]]) -> tuple[Window, Window]:
-    """(alone, beside them): the half before them and the half after them, so that a drift of the machine cancels out."""
+    """Measure (without, with) dashboards. The baseline is split before and after, to cancel drift."""
     before = await _window(running, client, WINDOW_S / 2)
     async with _dashboards(running, calls):
         beside = await _window(running, client, WINDOW_S)
@@ -114,7 +116,7 @@ async def _window(running: Lab, client: AsyncClient, seconds: float) -> Window:
 
 
 async def _idle(running: Lab, client: AsyncClient, calls: dict[str, list[Call]]) -> float:
-    """Percent of a core that they take of a broker that is asked for nothing else: what noise cannot hide."""
+    """The percentage of a core that the dashboards cost an otherwise idle broker."""
     while (await client.stats()).pending_count:  # noqa: ASYNC110  what is left of the load
         await asyncio.sleep(0.1)
 
@@ -129,7 +131,7 @@ async def _idle(running: Lab, client: AsyncClient, calls: dict[str, list[Call]])
 
 
 async def _load_on(client: AsyncClient) -> None:
-    """Keep a backlog before the worker, until cancelled."""
+    """Maintain the backlog until cancelled."""
 
     async def submit() -> None:
         while True:
@@ -139,7 +141,7 @@ async def _load_on(client: AsyncClient) -> None:
     await asyncio.gather(*(submit() for _ in range(SUBMITTERS)))
 
 
-# ---------------------------------------------------------------- what a page asks for
+# Recording
 
 
 async def _recorded(running: Lab, pages: tuple[str, ...], seconds: float) -> dict[str, list[Call]]:
@@ -158,7 +160,7 @@ async def _recorded(running: Lab, pages: tuple[str, ...], seconds: float) -> dic
 
 
 async def _watch(browser: Browser, at: str, page: str, counts: dict[str, int]) -> Callable[[], None]:
-    """Open a page in a tab of its own and count its calls; what ends the counting."""
+    """Open a page in a new tab and count its requests. Returns a function that stops counting."""
     tab = await (await browser.new_context()).new_page()
 
     def note(request: Request) -> None:
@@ -172,12 +174,12 @@ async def _watch(browser: Browser, at: str, page: str, counts: dict[str, int]) -
     return lambda: tab.remove_listener("request", note)
 
 
-# ---------------------------------------------------------------- ten of them
+# Replay
 
 
 @asynccontextmanager
 async def _dashboards(running: Lab, calls: dict[str, list[Call]]) -> AsyncIterator[None]:
-    """Ten of them, in a process of their own."""
+    """Replay ten dashboards in a subprocess."""
     child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "benchmarks.dashboard_replay", origin(running), *_spread(calls)),
         stdout=asyncio.subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""How fast tq-worker empties a full queue of tasks that do nothing: one process, and the best number of them."""
+"""No-op drain throughput with one worker process, and with the best number of them."""
 
 from __future__ import annotations
 
@@ -37,19 +37,22 @@ async def measure_best(*, quick: bool) -> list[Row]:
 
 
 def _how(total: int, runs: str) -> str:
-    return f"{runs} of {total:,} tasks of 200 B, async handler, concurrency {CONCURRENCY}; from the first completion on"
+    return (
+        f"{runs} of {total:,} tasks of 200 B, async handler, concurrency {CONCURRENCY}; from the first "
+        "completion on"
+    )
 
 
 async def _drain(total: int, *, workers: int) -> float:
-    """Tasks a second from the first sight of a completed task to the last: starting a worker is not in it."""
+    """Tasks per second from the first completion to the last, which excludes worker start-up."""
     with lab() as running:
         async with AsyncClient(running.address) as client:
             for _ in range(total // BATCH):
                 await client.submit_tasks([Task("noop", PAYLOAD) for _ in range(BATCH)])
             _start_workers(running, workers)
-            first_count, first_moment = await _completed_at_least(client, 1)
-            last_count, last_moment = await _completed_at_least(client, total)
-            return (last_count - first_count) / (last_moment - first_moment)
+            first_count, first_at = await _completed_at_least(client, 1)
+            last_count, last_at = await _completed_at_least(client, total)
+            return (last_count - first_count) / (last_at - first_at)
 
 
 def _start_workers(running: Lab, workers: int) -> None:
@@ -58,7 +61,7 @@ def _start_workers(running: Lab, workers: int) -> None:
 
 
 async def _completed_at_least(client: AsyncClient, least: int) -> tuple[int, float]:
-    """(completed tasks, moment) of the first look at the statistics that finds so many."""
+    """Poll until `least` tasks have completed; return (count, timestamp)."""
     deadline = time.perf_counter() + DRAIN_SECONDS_MAX
     while time.perf_counter() < deadline:
         completed = (await client.stats()).completed_count

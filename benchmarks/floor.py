@@ -1,7 +1,6 @@
-"""What the machine itself gives: one message over TCP, written and synced on a thread, one answer, and nothing else.
+"""The machine's baseline for one submit: a TCP round trip with a write and sync on a thread.
 
-A queue's figure for one task at a time says little without it: the round trip over the loopback, two wake-ups of
-threads and an fdatasync cost more than most of what a broker does. `python -m benchmarks.floor FILE` is the server.
+These costs exceed most of a broker's own work. `python -m benchmarks.floor FILE` runs the server.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ def floor_rate(total: int) -> float:
 
 
 def sync_seconds(total: int) -> list[float]:
-    """What the disk takes to have each of so many records, appended to a file one after the other."""
+    """Time each of `total` sequential synced appends."""
     SCRATCH.mkdir(parents=True, exist_ok=True)
     path = SCRATCH / "synced"
     descriptor = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)

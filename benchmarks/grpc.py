@@ -1,7 +1,4 @@
-"""The gRPC door: submits one a call, a worker's stream, and StackDuck's clients.
-
-Clients are grpcio's own, in Python; how long one call takes is asked by a compiled one, too.
-"""
+"""gRPC unary submits, the worker stream and StackDuck's calls, using grpcio and h2load."""
 
 from __future__ import annotations
 
@@ -83,7 +80,10 @@ async def _submit(channel: grpc.aio.Channel, broker: Process, total: int) -> Row
         await asyncio.gather(*(caller(total // CALLERS) for _ in range(CALLERS)))
         rates.append(total // CALLERS * CALLERS / (time.perf_counter() - start))
     cpu = (cpu_seconds_of(broker) - cpu) / (RUNS * total)
-    how = f"median of {RUNS} runs of {total:,} tasks of 200 B, {CALLERS} calls in flight on one connection; broker CPU a task {cpu * 1e6:.0f} µs"
+    how = (
+        f"median of {RUNS} runs of {total:,} tasks of 200 B, {CALLERS} calls in flight on one "
+        f"connection; broker CPU per task {cpu * 1e6:.0f} µs"
+    )
     return Row(SUBMIT, median(rates), how)
 
 
@@ -106,7 +106,10 @@ async def _work(channel: grpc.aio.Channel, broker: Process, total: int) -> Row:
     rate = total / (time.perf_counter() - start)
     cpu = (cpu_seconds_of(broker) - cpu) / total
     call.cancel()
-    how = f"{total:,} tasks of 200 B waiting, capacity {CAPACITY:,}, each message settled by one; broker CPU a task {cpu * 1e6:.0f} µs"
+    how = (
+        f"{total:,} tasks of 200 B waiting, capacity {CAPACITY:,}, each message settled by one; broker "
+        f"CPU per task {cpu * 1e6:.0f} µs"
+    )
     return Row(WORK, rate, how)
 
 
@@ -133,7 +136,7 @@ def _latency(target: Target, took: list[float], bare: list[float]) -> Row:
 
 
 def _one_by_one(call: Callable[[], object], total: int) -> list[float]:
-    """Seconds that each of so many calls took, after 500 to warm up."""
+    """Return the seconds taken by each call, after 500 to warm up."""
     took = []
     for number in range(total + 500):
         start = time.perf_counter()

@@ -1,4 +1,4 @@
-"""The handlers the measures run: `tq-worker benchmarks.handlers:app`."""
+"""Handlers for benchmarks: `tq-worker benchmarks.handlers:app`."""
 
 from __future__ import annotations
 
@@ -12,17 +12,16 @@ app = App()
 
 @app.handler("noop")
 async def noop(payload: bytes) -> bytes:
-    """Nothing, so that all of the time is tq's."""
     return b""
 
 
 @app.handler("started")
 async def started(payload: bytes) -> bytes:
-    """When this ran: nanoseconds of the monotonic clock, which all processes of a machine share."""
+    """Return the start time in nanoseconds of the system-wide monotonic clock."""
     return struct.pack(">q", time.monotonic_ns())
 
 
 @app.handler("started_wall")
 async def started_wall(payload: bytes) -> bytes:
-    """When this ran: nanoseconds of the wall clock, which schedules are told in."""
+    """Return the start time in nanoseconds of the wall clock, which schedules use."""
     return struct.pack(">q", time.time_ns())

@@ -1,8 +1,7 @@
-"""What every measure needs: real processes, what they cost, a bound to hold them to, and a row to say so.
+"""Processes, resource measurements and result rows shared by the benchmarks.
 
-Rules that keep the figures honest: broker, client and workers are processes of their own on one machine and share
-its cores, the client's cost is in every figure, durability is strict, the data directory is on the disk that the
-working directory is on (never a memory file system), and what was left out of a figure is said in its row.
+Method: broker, client and workers are separate processes that share one machine. Every figure includes the
+client's cost. Durability is strict, with data on the repository's disk. Each row states what it excludes.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ ROOT = Path(__file__).parents[1]
 SCRATCH = ROOT / "build" / "bench"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 DEPTH_MAX = 5_000_000
-"""More than any measure keeps waiting: the measures are of speed and memory, not of admission."""
+"""High enough that no benchmark reaches the queue depth limit."""
 
 
 class Target(NamedTuple):
-    """What is measured, and how good it must be and aims to be."""
+    """A measurement with its required (`must`) and desired (`aim`) values."""
 
     name: str
     unit: str
@@ -70,7 +69,7 @@ def _figure(value: float) -> str:
 
 
 class Lab:
-    """A fresh directory with one broker in it, and workers as they are wanted."""
+    """One broker and its workers in a temporary directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -115,10 +114,10 @@ def lab() -> Iterator[Lab]:
 
 
 class Memory(NamedTuple):
-    """Of one process, in MB of 10^6 bytes. resident = anonymous + file + shared: what `ps` shows as RSS.
+    """A process's memory in MB (10^6 bytes).
 
-    anonymous: its own heap and stacks. file: pages of programs, libraries and data files it has mapped, which the
-    kernel may drop and which other processes may share; counted in full here.
+    `resident` is the RSS, `anonymous` its heap and stacks, and `file` its mapped files, counted in full even
+    if shared.
     """
 
     resident: float
@@ -135,13 +134,12 @@ def memory_of(process: Process) -> Memory:
 
 
 def cpu_seconds_of(process: Process) -> float:
-    """Processor time the process itself has used so far, in user and in kernel mode, all threads."""
+    """User and system CPU time of all the process's threads, excluding children."""
     fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The smallest value that percent of all do not exceed."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]
 
@@ -151,15 +149,15 @@ def median(values: Sequence[float]) -> float:
 
 
 async def paced(rate_per_second: int, total: int) -> AsyncIterator[int]:
-    """0 to total - 1 at an even pace. A late step is made up for at once, so that the rate holds."""
+    """Yield 0 to total - 1 at an even rate, catching up after delays."""
     start = time.perf_counter()
     for number in range(total):
         await until(start + number / rate_per_second)
         yield number
 
 
-async def until(moment: float) -> None:
-    """Return when time.perf_counter() has reached the moment; at once when it has passed."""
-    delay = moment - time.perf_counter()
+async def until(deadline: float) -> None:
+    """Sleep until `time.perf_counter()` reaches `deadline`."""
+    delay = deadline - time.perf_counter()
     if delay > 0:
         await asyncio.sleep(delay)

@@ -1,4 +1,4 @@
-"""What waiting tasks cost in memory, and how soon a broker that holds a million of them hands out the first again."""
+"""Memory used by waiting tasks, and restart time with a million of them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ RESTART = Target("restart with 1,000,000 pending tasks", "s", must=20, aim=5, mo
 BATCH = 1_000
 BATCHES_IN_FLIGHT = 2
 SETTLE_SECONDS = 3.0
-"""After the last submit, so that what the store does in the background is in the figure."""
+"""A pause after the last submit, to include the store's background work."""
 RESTART_SECONDS_MAX = 120.0
 DIAL_SECONDS = 0.01
 
@@ -45,7 +45,10 @@ async def measure_large(*, quick: bool) -> list[Row]:
         took, broker = await _restart(running)
         after = memory_of(broker)
     note = f"; only {total:,} tasks (--quick)" if quick else ""
-    how = f"from exec after kill -9 to the first delivery in a waiting worker; RSS then {after.resident:.0f} MB{note}"
+    how = (
+        "from exec after kill -9 to the first delivery in a waiting worker; RSS then "
+        f"{after.resident:.0f} MB{note}"
+    )
     return [Row(LARGE, full.resident, _how(empty, full) + note), Row(RESTART, took, how)]
 
 
@@ -79,7 +82,7 @@ async def _restart(running: Lab) -> tuple[float, Process]:
 
 
 async def _first_delivery(address: str) -> None:
-    """Be a worker with one slot that dials until the broker answers, and return when it has a task."""
+    """Connect as a one-slot worker, retrying until the broker is up, and wait for a task."""
     delivered = asyncio.Event()
 
     def on_push(push: Push) -> None:

@@ -1,4 +1,4 @@
-"""Submit over REST: one task a request, and a thousand a request, from one Python process with keep-alive."""
+"""REST submit throughput, with one task and with 1,000 tasks per request."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAGE = Target("REST: first page of a status, p99", "ms", must=20, aim=10, more_i
 PAYLOAD = b64encode(b"x" * 200).decode()
 BATCH = 1_000
 CONNECTIONS = 16
-"""Of the one client: each waits for its answer before it asks again."""
+"""Keep-alive connections, each with one request in flight."""
 PAGES = 200
 RUNS = 3
 
@@ -36,8 +36,9 @@ async def measure_single(*, quick: bool) -> list[Row]:
         for _ in range(RUNS):
             alone.append(await _repeat(address, request, 1, total // 10))
     how = (
-        f"{CONNECTIONS} connections of one client; median of {RUNS} runs of {total:,} tasks of 200 B, a tenth to "
-        f"warm up; CPU a task: broker {spent * 1e6:.0f} µs; over a single connection {median(alone):,.0f}/s"
+        f"{CONNECTIONS} connections of one client; median of {RUNS} runs of {total:,} tasks of 200 "
+        "B, a tenth to "
+        f"warm up; CPU per task: broker {spent * 1e6:.0f} µs; over a single connection {median(alone):,.0f}/s"
     )
     return [Row(SINGLE, median(rates), how)]
 
@@ -54,8 +55,9 @@ async def measure_batches(*, quick: bool) -> list[Row]:
         page = await _page_ms(running)
     stored = (requests * RUNS + requests // 10) * BATCH
     how = (
-        f"batches of {BATCH:,} tasks of 200 B, 2 in flight; median of {RUNS} runs of {requests * BATCH:,} tasks; the "
-        f"body is made once; CPU a task: broker {spent * 1e6:.1f} µs"
+        f"batches of {BATCH:,} tasks of 200 B, 2 in flight; median of {RUNS} runs of "
+        f"{requests * BATCH:,} tasks; the "
+        f"body is made once; CPU per task: broker {spent * 1e6:.1f} µs"
     )
     page_how = f"100 of {stored:,} pending tasks; {PAGES} pages one after the other"
     return [Row(BATCHES, median(rates), how), Row(PAGE, page, page_how)]
@@ -77,7 +79,7 @@ async def _page_ms(running: Lab) -> float:
 
 
 async def _repeat(address: tuple[str, int], request: bytes, connections: int, total: int) -> float:
-    """Send it so often; requests a second."""
+    """Send the request `total` times and return requests per second."""
     numbers = iter(range(total))
     start = time.perf_counter()
     await asyncio.gather(*(_connection(address, request, numbers, []) for _ in range(connections)))
@@ -87,7 +89,7 @@ async def _repeat(address: tuple[str, int], request: bytes, connections: int, to
 async def _connection(
     address: tuple[str, int], request: bytes, numbers: Iterator[int], took: list[float]
 ) -> None:
-    """One keep-alive connection. Sockets and a search for two header fields: the client should not be the measure."""
+    """A minimal HTTP client, so that its own cost does not dominate."""
     reader, writer = await asyncio.open_connection(*address)
     for _ in numbers:
         start = time.perf_counter()

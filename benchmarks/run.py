@@ -1,4 +1,4 @@
-"""Runs measures and prints their figures as a Markdown table; exits 1 when one misses what it must reach."""
+"""Run benchmarks and print a Markdown table. Exits 1 if a required target is missed."""
 
 from __future__ import annotations
 
@@ -84,9 +84,10 @@ def main() -> int:
 
 
 def _run(names: list[str], *, quick: bool) -> bool:
-    """Whether every figure reached what it must."""
+    """Return whether every required target was met."""
     print(
-        f"{os.cpu_count()} cores, Python {platform.python_version()}, {platform.system()} {platform.release()}\n"
+        f"{os.cpu_count()} cores, Python {platform.python_version()}, {platform.system()} "
+        f"{platform.release()}\n"
     )
     print(HEADER, flush=True)
     reached = True

@@ -1,8 +1,8 @@
-"""The rustq library on RabbitMQ and Redis, beside a program on bare aio-pika that keeps the same promises.
+"""Compare the rustq library with a plain aio-pika program that gives the same guarantees.
 
-Both are one worker process and one producer. Bare means what one writes by hand: persistent messages with confirms, a
-queue consumed with prefetch, and for each job the same changes of the record, before it runs and after, then its
-acknowledgement. `python -m benchmarks.rustq KIND NAME REDIS AMQP TOTAL` is the worker's process.
+Each has one producer and one worker. The plain program uses persistent messages, confirms and prefetch, and
+updates the job's Redis record before and after it runs. `python -m benchmarks.rustq KIND NAME REDIS AMQP
+TOTAL` runs a worker.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ ADD_COST = Target(
 )
 
 
-class Place(NamedTuple):
+class QueueLocation(NamedTuple):
     name: str
     redis_url: str
     amqp_url: str
 
 
 class Cost(NamedTuple):
-    """rate: jobs a second. microseconds: processor time of this process for each. ended: wall time of the last one's end."""
+    """Jobs per second, CPU microseconds per job, and the wall time at which the last job finished."""
 
     rate: float
     microseconds: float
@@ -61,43 +61,49 @@ async def measure(*, quick: bool) -> list[Row]:
     total = 4_000 if quick else 20_000
     with RedisServer() as redis, RabbitServer() as rabbit:
 
-        def place() -> Place:
-            return Place(f"bench-{uuid.uuid4().hex[:8]}", redis.url, rabbit.url)
+        def location() -> QueueLocation:
+            return QueueLocation(f"bench-{uuid.uuid4().hex[:8]}", redis.url, rabbit.url)
 
-        end_to_end = [await added_and_run(place(), total) for _ in range(RUNS)]
-        ours, bare = place(), place()
-        our_add = await costed(add_ours(ours, total), total)
-        our_run = await worked("ours", ours, total)
-        bare_add = await costed(add_bare(bare, total), total)
-        bare_run = await worked("bare", bare, total)
-    how = f"{total} jobs of 60 bytes, concurrency {CONCURRENCY}; RabbitMQ, Redis (synced at every write), producer and worker share the cores"
+        end_to_end = [await end_to_end_rate(location(), total) for _ in range(RUNS)]
+        ours, bare = location(), location()
+        our_add = await measure_cost(add_ours(ours, total), total)
+        our_run = await drain("ours", ours, total)
+        bare_add = await measure_cost(add_bare(bare, total), total)
+        bare_run = await drain("bare", bare, total)
+    how = (
+        f"{total} jobs of 60 bytes, concurrency {CONCURRENCY}; RabbitMQ, Redis (synced at every write), "
+        "producer and worker share the cores"
+    )
     return [
         Row(END_TO_END, median(end_to_end), f"median of {RUNS} runs; {how}"),
         Row(DRAIN, our_run.rate, f"{how}; bare aio-pika {bare_run.rate:,.0f} jobs/s"),
-        Row(WORKER_COST, our_run.microseconds / bare_run.microseconds, _beside(our_run, bare_run)),
-        Row(ADD_COST, our_add.microseconds / bare_add.microseconds, _beside(our_add, bare_add)),
+        Row(WORKER_COST, our_run.microseconds / bare_run.microseconds, _compare(our_run, bare_run)),
+        Row(ADD_COST, our_add.microseconds / bare_add.microseconds, _compare(our_add, bare_add)),
     ]
 
 
-def _beside(ours: Cost, bare: Cost) -> str:
-    return f"{ours.microseconds:.0f} µs a job, bare aio-pika {bare.microseconds:.0f} µs; {ours.rate:,.0f} and {bare.rate:,.0f} jobs/s"
+def _compare(ours: Cost, bare: Cost) -> str:
+    return (
+        f"{ours.microseconds:.0f} µs a job, bare aio-pika {bare.microseconds:.0f} µs; {ours.rate:,.0f} "
+        f"and {bare.rate:,.0f} jobs/s"
+    )
 
 
-async def added_and_run(place: Place, total: int) -> float:
-    """Jobs a second from the first add to the last end, while both go on."""
-    worker = await started("ours", place, total)
+async def end_to_end_rate(location: QueueLocation, total: int) -> float:
+    """End-to-end jobs per second, with producer and worker running concurrently."""
+    worker = await started("ours", location, total)
     start = time.time()
-    await add_ours(place, total)
+    await add_ours(location, total)
     return total / ((await ended(worker)).ended - start)
 
 
-async def worked(kind: str, place: Place, total: int) -> Cost:
-    """A worker's process for the queue as it is."""
-    return await ended(await started(kind, place, total))
+async def drain(kind: str, location: QueueLocation, total: int) -> Cost:
+    """Drain the queue with a worker process."""
+    return await ended(await started(kind, location, total))
 
 
-async def started(kind: str, place: Place, total: int) -> asyncio.subprocess.Process:
-    command = [sys.executable, "-m", "benchmarks.rustq", kind, *place, str(total)]
+async def started(kind: str, location: QueueLocation, total: int) -> asyncio.subprocess.Process:
+    command = [sys.executable, "-m", "benchmarks.rustq", kind, *location, str(total)]
     worker = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, cwd=ROOT)
     assert worker.stdout is not None
     assert await worker.stdout.readline() == b"ready\n"
@@ -110,7 +116,7 @@ async def ended(worker: asyncio.subprocess.Process) -> Cost:
     return Cost(*json.loads(out))
 
 
-async def costed(work: Awaitable[None], total: int) -> Cost:
+async def measure_cost(work: Awaitable[None], total: int) -> Cost:
     start, before = time.perf_counter(), _processor_seconds()
     await work
     seconds = time.perf_counter() - start
@@ -125,13 +131,13 @@ def _processor_seconds() -> float:
 # ---------------------------------------------------------------- the library
 
 
-async def add_ours(place: Place, total: int) -> None:
-    async with AsyncQueue(*place) as queue:
+async def add_ours(location: QueueLocation, total: int) -> None:
+    async with AsyncQueue(*location) as queue:
         await queue.add_many("mail", [DATA] * total)
 
 
-async def work_ours(place: Place, total: int, ready: Callable[[], None]) -> Cost:
-    async with AsyncQueue(*place) as queue:
+async def work_ours(location: QueueLocation, total: int, ready: Callable[[], None]) -> Cost:
+    async with AsyncQueue(*location) as queue:
         worker = queue.create_worker(WorkerOptions(concurrency=CONCURRENCY))
         meter = Meter(total, worker.close)
         worker.process_async("mail", meter.handle)
@@ -168,19 +174,26 @@ def body_by_hand(job_id: str) -> bytes:
     now = int(time.time())
     return json.dumps(
         {
-            "id": job_id, "job_type": "mail", "payload": list(json.dumps(DATA).encode()), "status": "Pending",
-            "created_at": now, "updated_at": now, "retry_count": 0, "max_retries": 3, "last_error": None,
+            "id": job_id,
+            "job_type": "mail",
+            "payload": list(json.dumps(DATA).encode()),
+            "status": "Pending",
+            "created_at": now,
+            "updated_at": now,
+            "retry_count": 0,
+            "max_retries": 3,
+            "last_error": None,
             "backoff": {"Exponential": {"secs": 1, "nanos": 0}},
         },
         separators=(",", ":"),
-    ).encode()  # fmt: skip
+    ).encode()
 
 
-async def add_bare(place: Place, total: int) -> None:
-    redis = Redis.from_url(place.redis_url, max_connections=IN_FLIGHT, socket_connect_timeout=60)
-    async with await aio_pika.connect(place.amqp_url) as connection:
+async def add_bare(location: QueueLocation, total: int) -> None:
+    redis = Redis.from_url(location.redis_url, max_connections=IN_FLIGHT, socket_connect_timeout=60)
+    async with await aio_pika.connect(location.amqp_url) as connection:
         channel = await connection.channel()
-        await channel.declare_queue(place.name, durable=True)
+        await channel.declare_queue(location.name, durable=True)
         slots = asyncio.Semaphore(IN_FLIGHT)
 
         async def add() -> None:
@@ -195,15 +208,15 @@ async def add_bare(place: Place, total: int) -> None:
                     pipe.sadd("job:types", "mail")
                     await pipe.execute()
                 message = aio_pika.Message(body, delivery_mode=aio_pika.DeliveryMode.PERSISTENT)
-                await channel.default_exchange.publish(message, place.name)
+                await channel.default_exchange.publish(message, location.name)
 
         await asyncio.gather(*(add() for _ in range(total)))
     await redis.aclose()
 
 
-async def work_bare(place: Place, total: int, ready: Callable[[], None]) -> Cost:
+async def work_bare(location: QueueLocation, total: int, ready: Callable[[], None]) -> Cost:
     redis, over = (
-        Redis.from_url(place.redis_url, max_connections=IN_FLIGHT, socket_connect_timeout=60),
+        Redis.from_url(location.redis_url, max_connections=IN_FLIGHT, socket_connect_timeout=60),
         asyncio.Event(),
     )
     meter = Meter(total, over.set)
@@ -222,10 +235,10 @@ async def work_bare(place: Place, total: int, ready: Callable[[], None]) -> Cost
         await move(job["id"], "Processing", "Completed")
         await message.ack()
 
-    async with await aio_pika.connect(place.amqp_url) as connection:
+    async with await aio_pika.connect(location.amqp_url) as connection:
         channel = await connection.channel()
         await channel.set_qos(prefetch_count=CONCURRENCY)
-        queue = await channel.declare_queue(place.name, durable=True)
+        queue = await channel.declare_queue(location.name, durable=True)
         ready()
         await queue.consume(run)
         await over.wait()
@@ -236,7 +249,7 @@ async def work_bare(place: Place, total: int, ready: Callable[[], None]) -> Cost
 
 async def work(kind: str, name: str, redis_url: str, amqp_url: str, total: str) -> None:
     run = work_ours if kind == "ours" else work_bare
-    cost = await run(Place(name, redis_url, amqp_url), int(total), lambda: print("ready", flush=True))
+    cost = await run(QueueLocation(name, redis_url, amqp_url), int(total), lambda: print("ready", flush=True))
     print(json.dumps(cost))
 
 

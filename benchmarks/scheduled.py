@@ -17,7 +17,7 @@ DUE_PER_SECOND = 2_000
 BATCH = 1_000
 CONCURRENCY = 256
 LEAD_SECONDS = 10.0
-"""Between the last submit of what will fall due and the first due time."""
+"""The gap between the last submit and the first due time."""
 
 
 async def measure(*, quick: bool) -> list[Row]:
@@ -29,7 +29,8 @@ async def measure(*, quick: bool) -> list[Row]:
             lateness_ms = await _lateness_ms(running, client, due)
     how = (
         f"{total:,} waiting, of which {due:,} fall due one by one at {DUE_PER_SECOND:,}/s; "
-        f"from schedule_at to the handler's start; p50 {percentile(lateness_ms, 50):.1f} ms; one worker, async handler"
+        f"from schedule_at to the handler's start; p50 {percentile(lateness_ms, 50):.1f} ms; one "
+        "worker, async handler"
     )
     return [Row(LATENESS, percentile(lateness_ms, 99), how)]
 

@@ -26,7 +26,7 @@ PAGE_TASKS = 100
 PAGES = 200
 DEEP_PAGE = 1_000
 WALK_S_MAX = 300.0
-"""For the walk to that page: a page in a third of a second is a broker that cannot be measured."""
+"""The timeout for paging to the deep page."""
 
 
 async def measure(*, quick: bool) -> list[Row]:
@@ -42,10 +42,14 @@ async def measure(*, quick: bool) -> list[Row]:
             times_ms = [await asyncio.to_thread(_scrape_ms, addresses["rest"]) for _ in range(SCRAPES)]
             pages = await asyncio.to_thread(_pages, addresses["rest"], min(DEEP_PAGE, total // PAGE_TASKS))
     how = (
-        f"{total:,} pending tasks of {TYPES} types in {QUEUES} queues; {SCRAPES} scrapes one after the other at the REST"
+        f"{total:,} pending tasks of {TYPES} types in {QUEUES} queues; {SCRAPES} scrapes one after "
+        "the other at the REST"
         f" port, a connection each; p50 {percentile(times_ms, 50):.1f} ms; the broker has nothing else to do"
     )
-    deep = f"of {PAGE_TASKS} of {total:,} pending tasks, reached by {pages.number - 1:,} cursors; asked for {PAGES} times"
+    deep = (
+        f"of {PAGE_TASKS} of {total:,} pending tasks, reached by {pages.number - 1:,} cursors; asked "
+        f"for {PAGES} times"
+    )
     return [
         Row(SCRAPE, percentile(times_ms, 99), how),
         Row(
@@ -80,7 +84,7 @@ def _pages(address: str, number: int) -> _Pages:
 
 
 def _page(connection: http.client.HTTPConnection, cursor: str) -> tuple[float, str]:
-    """(milliseconds, the next cursor), over a connection that is kept."""
+    """Fetch a page on a keep-alive connection; return (milliseconds, next cursor)."""
     start = time.perf_counter()
     connection.request("GET", f"/api/v1/tasks?status=pending&limit={PAGE_TASKS}{cursor}")
     body = connection.getresponse().read()

@@ -1,7 +1,7 @@
-"""The backend on StackDuck's stores: enqueues one by one, over gRPC and in batches, and what one consumer gets done.
+"""Enqueue and consume throughput of the StackDuck backend.
 
-PostgreSQL is durable (fsync on, a commit waits for it), because it is the record. Redis syncs its append-only file every
-second, as it does by itself: what it loses is put back from the record.
+PostgreSQL is the source of truth and syncs each commit. Redis uses `appendfsync everysec`; lost entries are
+rebuilt from PostgreSQL.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ CALLERS = 64
 BATCH = 1_000
 BATCHES_IN_FLIGHT = 4
 CONCURRENCY = 512
-"""A job is away for as long as three statements take: so many keep all of them busy."""
+"""Each job takes three statements, so this many in flight keep the pipeline full."""
 WORKER_SECONDS_MAX = 120.0
 INSERT_BARE = "INSERT INTO bare VALUES ($1)"
 LEFT = "SELECT 1 FROM jobs WHERE job_type = 'noop' AND status IN ('Queued', 'running') LIMIT 1"
@@ -108,12 +108,15 @@ async def _one_by_tq(client: AsyncClient, total: int, postgres: PostgresServer) 
     waits = await _waits(total, lambda: client.submit_task("single", PAYLOAD.encode()))
     floor = median(await _waits(total, client.ping))
     alone = await _row_alone(postgres, total)
-    how = f"p99 {percentile(waits, 99):.2f} ms; a ping {floor:.2f} ms; PostgreSQL alone, for a row without an index, {alone:.2f} ms"
+    how = (
+        f"p99 {percentile(waits, 99):.2f} ms; a ping {floor:.2f} ms; PostgreSQL alone, for a row "
+        f"without an index, {alone:.2f} ms"
+    )
     return Row(ONE_TQ, median(waits), how)
 
 
 async def _row_alone(postgres: PostgresServer, total: int) -> float:
-    """Milliseconds of a plain insert, committed and synced: no broker that waits for PostgreSQL can beat it."""
+    """Milliseconds for a plain committed insert, the lower bound for an enqueue."""
     connection = await asyncpg.connect(postgres.url)
     try:
         await connection.execute("CREATE TABLE bare (payload text)")
@@ -123,7 +126,7 @@ async def _row_alone(postgres: PostgresServer, total: int) -> float:
 
 
 async def _waits(total: int, call: Callable[[], Awaitable[object]]) -> list[float]:
-    """Milliseconds each, one after the other; a tenth before to warm up."""
+    """Latencies of sequential calls in milliseconds, after a 10 % warm-up."""
     waits = []
     for _ in range(total + total // 10):
         began = time.perf_counter()
@@ -164,7 +167,7 @@ async def _consume(stub: duck_stubs.StackDuckServiceStub, total: int) -> Row:
 
 
 async def _by_node(address: str, total: int) -> list[Row]:
-    """Python's own gRPC takes most of the time of the calls above; this is what others see."""
+    """Repeat the measurements from Node, because grpcio's overhead dominates them in Python."""
     node = shutil.which("node") or shutil.which("nodejs")
     assert node, "run `make node` first"
     client = await asyncio.create_subprocess_exec(

@@ -1,4 +1,4 @@
-"""From before the submit leaves the client until the handler runs, with free workers, paced."""
+"""Latency from submit to handler start, at a steady rate with free worker slots."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ async def measure(*, quick: bool) -> list[Row]:
             await client.wait_for_result(await client.submit_task("started", b""), timeout=30)
             await _latencies_ms(client, WARM_UP)
             took = await _latencies_ms(client, total)
-    how = f"{total:,} tasks at {RATE_PER_SECOND}/s, {WARM_UP} to warm up; one worker, {CONCURRENCY} slots, async handler"
+    how = (
+        f"{total:,} tasks at {RATE_PER_SECOND}/s, {WARM_UP} to warm up; one worker, {CONCURRENCY} "
+        "slots, async handler"
+    )
     return [Row(P50, percentile(took, 50), how), Row(P99, percentile(took, 99), how)]
 
 

@@ -1,8 +1,8 @@
-"""What the disk costs: synced commits, the hop to the disk thread, loading heads, verifying a store.
+"""Storage costs: synced commits, the disk thread handoff, loading live tasks and verification.
 
     python benchmarks/storage.py [--commits 2000] [--heads 1000000] [--payload-bytes 1000] [--directory DIR]
 
-The data lies in a temporary directory inside DIR and is removed.
+Data goes to a temporary directory inside DIR.
 """
 
 from __future__ import annotations

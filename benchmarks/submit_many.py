@@ -1,4 +1,4 @@
-"""Submit in batches of 1,000, and one task a request with 256 requests in flight."""
+"""Submit in batches of 1,000, and one task per request with 256 requests in flight."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ IN_FLIGHT = Target("submit with 256 in flight", "/s", must=40_000, aim=80_000, m
 PAYLOAD = b"x" * 200
 BATCH = 1_000
 BATCHES_IN_FLIGHT = 4
-"""One is written to the disk, one taken apart by the broker, one on its way, and one packed by the client."""
+"""One batch per stage: being encoded, sent, decoded and written."""
 REQUESTS_IN_FLIGHT = 256
 RUNS = 3
 
@@ -27,14 +27,14 @@ async def measure(*, quick: bool) -> list[Row]:
     rows = []
     for target, submit, shape in (
         (BATCHES, _in_batches, f"batches of {BATCH:,}, {BATCHES_IN_FLIGHT} in flight"),
-        (IN_FLIGHT, _in_flight, "one task a request"),
+        (IN_FLIGHT, _in_flight, "one task per request"),
     ):
         with lab() as running:
             async with AsyncClient(running.address) as client:
                 await submit(client, total // 10)
                 runs = [await _run(running, client, submit, total) for _ in range(RUNS)]
         how = (
-            f"{shape}; median of {RUNS} runs of {total:,} tasks of 200 B, a tenth to warm up; CPU a task: "
+            f"{shape}; median of {RUNS} runs of {total:,} tasks of 200 B, a tenth to warm up; CPU per task: "
             f"client {median([run.client_us for run in runs]):.1f} µs, "
             f"broker {median([run.broker_us for run in runs]):.1f} µs"
         )
@@ -43,7 +43,7 @@ async def measure(*, quick: bool) -> list[Row]:
 
 
 class Run(NamedTuple):
-    """rate: tasks a second. The others: processor time a task, in microseconds."""
+    """Tasks per second, and CPU microseconds per task."""
 
     rate: float
     client_us: float

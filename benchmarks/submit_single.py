@@ -31,7 +31,7 @@ async def measure(*, quick: bool) -> list[Row]:
                 p99s.append(percentile(took, 99) * 1000)
             own, broker = time.process_time() - own, cpu_seconds_of(running.broker) - broker
     how = (
-        f"median of {RUNS} runs of {total:,} tasks of 200 B, after {WARM_UP} to warm up; CPU a task: "
+        f"median of {RUNS} runs of {total:,} tasks of 200 B, after {WARM_UP} to warm up; CPU per task: "
         f"client {own / total / RUNS * 1e6:.0f} µs, broker {broker / total / RUNS * 1e6:.0f} µs; "
         f"a bare echo that syncs on a thread: {floor:,.0f}/s"
     )

@@ -1,1 +1,1 @@
-"""Real brokers and workers as processes of their own, for the demo, the benchmarks, the crash campaign and tests."""
+"""Run real brokers, workers and servers as subprocesses, for tests, benchmarks and the demo."""

@@ -1,4 +1,4 @@
-"""The cluster's processes: start, kill, pause, and what their logs say of who leads."""
+"""Start, kill and pause a cluster's brokers, and track leadership from their logs."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ SECRET = "not a secret but long enough to be one"
 LEADER_SECONDS_MAX = 60.0
 DEPTH_MAX = 10_000_000
 EXIT_SECONDS_MAX = 60.0
-"""A broker's 10 s to stop, and what the kernel takes to end a process that is in a write to a slow disk."""
+"""The broker's 10 s shutdown limit, plus time for the kernel to finish a write to a slow disk."""
 
 
 class Role(NamedTuple):
-    """What a node last said it was."""
+    """The role that a node last logged."""
 
     term: int
     name: str
 
 
 class Brokers:
-    """Nodes n1, n2, ... of one cluster, each with a directory of its own."""
+    """Nodes n1, n2, ... of one cluster, each in its own directory."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class Brokers:
         command: Callable[[str], Sequence[str]] = lambda _: [program("tq-broker")],
         election_ms: int = 1000,
     ) -> None:
-        """data_dir, env, command: of a node, by its name. Nothing is started."""
+        """`data_dir`, `env` and `command` map a node's name to its setting. No node is started."""
         self.names = tuple(names)
         self._directory = directory
         self._network = network
@@ -62,12 +62,11 @@ class Brokers:
         return self._network.address_of(name).client_address
 
     def raft_address(self, name: str) -> str:
-        """Where its peers reach a node."""
         seat = self._network.address_of(name)
         return f"{seat.advertised_host}:{seat.raft_port}"
 
     def home(self, name: str) -> Path:
-        """Configuration and log of a node."""
+        """The directory of the node's configuration and log."""
         return self._directory / name
 
     def data_dir(self, name: str) -> Path:
@@ -80,11 +79,11 @@ class Brokers:
         self._running[name] = Process(command, log_path=self.home(name) / "log", env=self._env(name))
 
     def ready(self, name: str) -> None:
-        """Wait until it serves. Raises ProcessFailed with the end of its log."""
+        """Wait until the node is ready. Raises ProcessFailed with the end of its log."""
         self._running[name].wait_for_event("ready")
 
     def kill(self, *names: str) -> None:
-        """SIGKILL to all of them, then wait for all: together, as far as a machine can."""
+        """Send SIGKILL to all the nodes before waiting for any, so that they die together."""
         for name in names:
             self._running[name].send(signal.SIGKILL)
         for name in names:
@@ -102,11 +101,11 @@ class Brokers:
             self._paused.discard(name)
 
     def stop(self, name: str) -> int:
-        """SIGTERM and wait; the exit code."""
+        """Send SIGTERM and return the exit code."""
         return self._running[name].stop(EXIT_SECONDS_MAX)
 
     def wait(self, name: str) -> int:
-        """The exit code of one that has ended, or is about to."""
+        """Wait for the node to exit and return its exit code."""
         return self._running[name].wait(EXIT_SECONDS_MAX)
 
     def process(self, name: str) -> Process:
@@ -117,11 +116,11 @@ class Brokers:
 
     @property
     def working(self) -> list[str]:
-        """Those that run and are not paused."""
+        """The nodes that are running and not paused."""
         return [name for name in self.names if self.is_running(name) and name not in self._paused]
 
     def leader(self) -> str:
-        """The working node that says it leads, of the highest term; empty = none does."""
+        """The working node that logged leadership in the highest term, or ""."""
         self.roles.read()
         found = [
             (role.term, name)
@@ -138,7 +137,7 @@ class Brokers:
             process.kill()
 
     def _config(self, name: str) -> str:
-        """Everybody is known by the address of the seat, so that all bytes pass the network."""
+        """Nodes advertise their planned addresses, so that all traffic crosses the test network."""
         seats = {node: self._network.address_of(node) for node in self.names}
         own = seats[name]
         config = {
@@ -159,18 +158,18 @@ class Brokers:
             },
             "api": {"rest_port": own.rest_port, "grpc_port": own.grpc_port},
         }
-        return json.dumps(config)  # which is YAML
+        return json.dumps(config)  # JSON is valid YAML
 
 
 class Roles:
-    """What the nodes' logs say of roles, read once each line, over all their lives."""
+    """Role changes read incrementally from the nodes' logs, across restarts."""
 
     def __init__(self, logs: dict[str, Path]) -> None:
         self._logs = logs
         self._read_to = dict.fromkeys(logs, 0)
         self.latest: dict[str, Role] = {}
         self.leaders: dict[int, set[str]] = {}
-        """term -> who ever led in it"""
+        """term -> the nodes that led in it"""
         self.warnings: list[str] = []
 
     def read(self) -> None:
@@ -194,6 +193,6 @@ class Roles:
 
     @property
     def split_terms(self) -> dict[int, set[str]]:
-        """Terms with more than one leader: none, or the cluster is broken."""
+        """Terms with more than one leader, each a safety violation."""
         self.read()
         return {term: names for term, names in self.leaders.items() if len(names) > 1}

@@ -1,4 +1,4 @@
-"""For who damages files on purpose: where the data is."""
+"""Locate the data in a file, for tests that corrupt it."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ from pathlib import Path
 
 
 def data_bytes(path: Path) -> int:
-    """Length of a file without the zeros at its end: a log has room there, and what happens to that harms nobody."""
+    """The file's length without trailing zeros, which are only preallocated WAL space."""
     return len(path.read_bytes().rstrip(b"\0"))

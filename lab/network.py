@@ -1,4 +1,4 @@
-"""Where the nodes of a cluster are, and what lies between them."""
+"""Node addresses and the interface of a test network."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ Direction: TypeAlias = tuple[str, str]
 """(from, to): one direction between two nodes, or between a node and CLIENTS."""
 
 CLIENTS = "clients"
-"""Everything that is no node: submitters, readers, workers, the judge."""
+"""Stands for all clients and workers in a Direction."""
 
 
 class NodeAddress(NamedTuple):
-    """Where a node listens and where everybody else finds it; command stands before that of the broker.
+    """A node's listening and advertised addresses.
 
-    rest_port, grpc_port: None = that door stays shut.
+    `command` prefixes the broker's command line. A port of None disables that API.
     """
 
     host: str
@@ -38,26 +38,29 @@ class AddressPlan(Protocol):
 
 
 class Network(AddressPlan, Protocol):
-    """Carries everything between nodes, and between clients and nodes, until it is told not to."""
+    """Carries all traffic to and between nodes, and injects faults into it."""
 
     def cut(self, ways: Collection[Direction], *, resets: bool) -> None:
-        """Let nothing more pass these ways and everything pass all others. resets: connections are broken and
-        refused; without, they stay open and silent, and what was held back arrives after `heal`."""
+        """Block exactly these directions.
+
+        With `resets`, connections are reset and refused. Otherwise they stay open, and held data arrives
+        after `heal`.
+        """
         ...
 
     def slow(self, ways: Collection[Direction], seconds: float) -> None:
-        """Let what passes these ways arrive so much later, and nothing else late."""
+        """Delay traffic in exactly these directions."""
         ...
 
     def heal(self) -> None:
-        """Let everything pass at once."""
+        """Remove all faults."""
         ...
 
     def close(self) -> None: ...
 
 
 class Direct:
-    """Nothing between anybody, and nothing that breaks: for measures and traces. A seat each, no ways."""
+    """Plain loopback addresses without fault injection, for benchmarks and traces."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self._ports: list[ReservedPort] = []
@@ -70,7 +73,7 @@ class Direct:
         return self._seats[node]
 
     def close(self) -> None:
-        """Give the nodes' ports back."""
+        """Release the ports."""
         for port in self._ports:
             port.close()
 

@@ -1,7 +1,7 @@
-"""Starts tq's programs, knows when they are ready, and ends every one it started.
+"""Start tq's programs, wait until they are ready, and stop them.
 
-A program runs in a process group of its own, so that a Ctrl-C in the terminal reaches only the caller, who ends
-the others in order, and so that a killed worker takes its children with it. What a program says goes to a log file.
+Each runs in its own process group, so Ctrl-C reaches only the caller and killing a worker also kills its
+children. Output goes to a log file.
 """
 
 from __future__ import annotations
@@ -19,28 +19,26 @@ from types import TracebackType
 from typing import TypeVar
 
 READY_SECONDS_MAX = 120.0
-"""From exec to the ready line, on a loaded machine and with a large store to read back; or to the end of one that is
-refused its start."""
+"""Allows for a loaded machine and a large store."""
 STOP_SECONDS_MAX = 40.0
-"""The broker promises 10 s, and then Python ends; a worker whose tasks are short drains sooner. Whoever looks at the
-promise itself measures it."""
+"""Well above the broker's 10 s shutdown limit, which has its own test."""
 ABORT_SECONDS_MAX = 2.0
 FAULTHANDLER_ENV = {"PYTHONFAULTHANDLER": "1"}
-"""For Python: the stack of every thread goes to the log on SIGABRT, and when it crashes."""
+"""Makes Python log every thread's stack on SIGABRT or a crash."""
 POLL_SECONDS = 0.005
 LOG_TAIL_LINES = 30
 TCP_ONLY = ("--rest-port", "null", "--grpc-port", "null")
-"""A broker that serves nothing else is ready in half the time."""
+"""Halves the broker's start-up time."""
 
 T = TypeVar("T")
 
 
 class ProcessFailed(Exception):
-    """A program ended or stayed silent when it should have been running; the text holds the end of its log."""
+    """A program exited or timed out unexpectedly. The message includes the end of its log."""
 
 
 class Process:
-    """One program of ours, running. Leaving the `with` block stops it."""
+    """A running subprocess. Leaving the `with` block stops it."""
 
     def __init__(
         self,
@@ -50,7 +48,7 @@ class Process:
         env: Mapping[str, str] | None = None,
         directory: Path | None = None,
     ) -> None:
-        """Start it. env: beside what this process has. directory: where it runs; None = here."""
+        """Start `command` in `directory`, with `env` added to the current environment."""
         self.log_path = log_path
         self._log_start = log_path.stat().st_size if log_path.exists() else 0
         with log_path.open("ab") as log:
@@ -73,32 +71,31 @@ class Process:
         return self._child.poll() is None
 
     def kill(self) -> None:
-        """SIGKILL to the program and its children; returns when it is gone. Calling it twice is allowed."""
+        """Send SIGKILL to the process group and wait for the exit. Idempotent."""
         self.send(signal.SIGKILL)
         self._child.wait()
 
     def send(self, number: int) -> None:
-        """A signal to the program and its children, SIGSTOP and SIGCONT for two; returns at once."""
-        with suppress(ProcessLookupError):  # everything in the group has ended already
+        """Signal the process group without waiting."""
+        with suppress(ProcessLookupError):  # the group has already exited
             os.killpg(self._child.pid, number)
 
     def terminate(self) -> None:
-        """SIGTERM to the program alone, as a service manager or a container would; returns at once."""
+        """Send SIGTERM to the main process only, as a service manager would. Does not wait."""
         if self.is_running:
             self._child.terminate()
 
     def wait(self, timeout: float = READY_SECONDS_MAX) -> int:
-        """The exit code, negative for a signal. Raises ProcessFailed when it is still running after timeout seconds."""
+        """Return the exit code, negative for a signal. Raises ProcessFailed after `timeout` seconds."""
         try:
             return self._child.wait(timeout)
         except subprocess.TimeoutExpired as error:
             raise ProcessFailed(f"still running after {timeout:.0f} s\n{self.log_tail()}") from error
 
     def stop(self, timeout: float = STOP_SECONDS_MAX) -> int:
-        """SIGTERM, then SIGKILL to whatever is left after timeout seconds. The exit code.
+        """Send SIGTERM, then SIGKILL after `timeout` seconds, and return the exit code.
 
-        Before that the log gets the stack of every thread, and where in the kernel each is: why a program does not stop
-        is seldom seen twice.
+        Thread stacks are logged before the kill, because a hang at shutdown is hard to reproduce.
         """
         self.terminate()
         try:
@@ -113,17 +110,17 @@ class Process:
             self.kill()
 
     def _log_threads(self) -> None:
-        """One that the kernel holds (a write to a slow disk) says nothing itself."""
+        """Log kernel wait states: a thread blocked in a system call cannot dump its own stack."""
         with self.log_path.open("a") as log:
             for thread in sorted(Path(f"/proc/{self.pid}/task").glob("*")):
-                with suppress(OSError):  # it has ended since
+                with suppress(OSError):  # the thread has exited
                     state = (thread / "stat").read_text().rpartition(")")[2].split()[0]
                     waits_in = (thread / "wchan").read_text()
                     name = (thread / "comm").read_text().strip()
                     log.write(f"thread {thread.name} {name}: state {state}, in the kernel at {waits_in}\n")
 
     def events(self) -> Iterator[dict[str, object]]:
-        """The JSON log lines of this run so far; other lines are passed over."""
+        """The JSON log lines of this run so far. Other lines are skipped."""
         with self.log_path.open("rb") as log:
             log.seek(self._log_start)
             for line in log.read().splitlines():
@@ -134,7 +131,7 @@ class Process:
                         return
 
     def wait_for_event(self, name: str, timeout: float = READY_SECONDS_MAX) -> dict[str, object]:
-        """The first log line with this `event`. Raises ProcessFailed when the program ends or timeout passes first."""
+        """Return the first log line with this `event`. Raises ProcessFailed on exit or timeout."""
 
         def logged() -> dict[str, object] | None:
             ended = not self.is_running
@@ -165,9 +162,9 @@ def start_broker(
     log_path: Path | None = None,
     command: Sequence[str] = (),
 ) -> Process:
-    """A broker on 127.0.0.1 with its data in directory/data, its other doors on free ports. Not ready yet.
+    """Start a broker on 127.0.0.1 with its data in `directory`/data, without waiting for it.
 
-    port: 0 = a free one; `broker_address` says which. command: what runs in tq-broker's place, with its flags.
+    REST and gRPC get free ports, as does TCP if `port` is 0. `command` replaces `tq-broker`.
     """
     command = [
         *(command or (program("tq-broker"),)),
@@ -192,7 +189,7 @@ def start_worker(
     python_path: Path | None = None,
     env: Mapping[str, str] | None = None,
 ) -> Process:
-    """A worker that dials address. python_path: where MODULE:APP is imported from. env: for its handlers."""
+    """Start a worker for the broker at `address`. MODULE:APP is imported from `python_path`."""
     command = [
         program("tq-worker"),
         *arguments,
@@ -211,7 +208,7 @@ def program(name: str) -> str:
 
 
 def has_ended(pid: int) -> bool:
-    """Of any process, not only a child; one whose exit code nobody has asked for yet has ended."""
+    """Whether any process, not only a child, has exited. Zombies count as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
@@ -221,7 +218,7 @@ def has_ended(pid: int) -> bool:
 def wait_until(
     condition: Callable[[], T | None], timeout: float, *, what: Callable[[], str], every: float = POLL_SECONDS
 ) -> T:
-    """The condition's first true value, asked for every so many seconds. Raises ProcessFailed with what() after timeout."""
+    """Poll for the condition's first truthy value. Raises ProcessFailed with `what()` on timeout."""
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         value = condition()
@@ -233,7 +230,7 @@ def wait_until(
 
 @contextmanager
 def stop_on_signals() -> Iterator[None]:
-    """Inside, SIGTERM and SIGHUP end the caller the way Ctrl-C does, so that `with` blocks run."""
+    """Turn SIGTERM and SIGHUP into KeyboardInterrupt, so that context managers clean up."""
 
     def interrupt(number: int, _frame: object) -> None:
         raise KeyboardInterrupt(signal.Signals(number).name)

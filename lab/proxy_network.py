@@ -1,11 +1,10 @@
-"""A network of loopback addresses with a gate in front of every node: it works on every machine, without rights.
+"""A test network with a TCP proxy in front of each node. It needs no privileges.
 
-Node k listens at 127.0.1.k and is known as 127.0.2.k, where its gate listens at the same ports and carries every byte
-on. Who dials a node's Raft port says so in the hello of the peers' protocol, which the gate reads; who dials
-another port is a client. So a connection belongs to a pair of names and its two directions to two ways, and each can be
-held, slowed or broken by itself. What a gate cannot do is lose a packet: TCP's own time-outs never go off behind it.
+Node k listens on 127.0.1.k and advertises 127.0.2.k, where its proxy listens on the same ports. The proxy
+identifies peers by their Raft handshake and treats other ports as client traffic, so each direction can be
+blocked, delayed or reset separately. It cannot drop packets, so TCP's own timeouts never fire.
 
-Gates run on an event loop in a thread of their own: a harness that is busy must not look like a slow network.
+The proxies run in their own thread, so that a busy test does not look like a slow network.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from tq.errors import ProtocolError
 CHUNK_BYTES = 64 * 1024
 LENGTH_BYTES = 4
 HELLO_SECONDS = 5.0
-"""As long as the peers themselves wait for one."""
+"""The peers' own handshake timeout."""
 CALL_SECONDS = 10.0
 
 _T = TypeVar("_T")
@@ -32,36 +31,36 @@ _Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Corou
 
 
 class ProxyNetwork:
-    """Serves `network.Network`. Made, it is open."""
+    """Implements `network.Network`. It listens as soon as it is constructed."""
 
     def __init__(self, nodes: Sequence[str], *, all_apis: bool = False) -> None:
-        """all_doors: the nodes serve REST and gRPC, too."""
-        self._all_doors = all_apis
+        """With `all_apis`, the nodes also serve REST and gRPC."""
+        self._all_apis = all_apis
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="gates", daemon=True)
         self._thread.start()
-        self._weather = _LinkFaults()
+        self._faults = _LinkFaults()
         self._servers: list[asyncio.Server] = []
         self._serving: set[asyncio.Task[None]] = set()
-        self._seats: dict[str, NodeAddress] = {}
+        self._addresses: dict[str, NodeAddress] = {}
         for number, node in enumerate(nodes, start=1):
-            self._seats[node] = self._call(self._open(node, f"127.0.1.{number}", f"127.0.2.{number}"))
+            self._addresses[node] = self._call(self._open(node, f"127.0.1.{number}", f"127.0.2.{number}"))
 
     def address_of(self, node: str) -> NodeAddress:
-        return self._seats[node]
+        return self._addresses[node]
 
     def cut(self, ways: Collection[Direction], *, resets: bool) -> None:
         held, broken = ((), ways) if resets else (ways, ())
-        self._call(self._weather.change(held=held, broken=broken))
+        self._call(self._faults.change(held=held, broken=broken))
 
     def slow(self, ways: Collection[Direction], seconds: float) -> None:
-        self._call(self._weather.change(late=dict.fromkeys(ways, seconds)))
+        self._call(self._faults.change(late=dict.fromkeys(ways, seconds)))
 
     def heal(self) -> None:
-        self._call(self._weather.change())
+        self._call(self._faults.change())
 
     def close(self) -> None:
-        """Break every connection and end the thread."""
+        """Close every connection and stop the thread."""
         self._call(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(CALL_SECONDS)
@@ -70,26 +69,26 @@ class ProxyNetwork:
     def _call(self, work: Coroutine[None, None, _T]) -> _T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_SECONDS)
 
-    async def _open(self, node: str, host: str, known_as: str) -> NodeAddress:
-        """A gate for each door of clients and one for peers, at ports that the system chose."""
+    async def _open(self, node: str, host: str, advertised_host: str) -> NodeAddress:
+        """Open a proxy on a free port for each client API and for Raft."""
 
-        async def open_door() -> int:
+        async def open_api_proxy() -> int:
             async def from_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                await self._carry(reader, writer, (CLIENTS, node), (host, port), b"")
+                await self._forward(reader, writer, (CLIENTS, node), (host, port), b"")
 
-            port = await self._listen(known_as, from_client)
+            port = await self._listen(advertised_host, from_client)
             return port
 
         async def from_peer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             peer, hello = await _hello(reader)
-            await self._carry(reader, writer, (peer, node), (host, raft_port), hello)
+            await self._forward(reader, writer, (peer, node), (host, raft_port), hello)
 
-        tcp_port = await open_door()
-        raft_port = await self._listen(known_as, from_peer)
-        seat = NodeAddress(host, known_as, tcp_port, raft_port)
-        if self._all_doors:
-            return seat._replace(rest_port=await open_door(), grpc_port=await open_door())
-        return seat
+        tcp_port = await open_api_proxy()
+        raft_port = await self._listen(advertised_host, from_peer)
+        address = NodeAddress(host, advertised_host, tcp_port, raft_port)
+        if self._all_apis:
+            return address._replace(rest_port=await open_api_proxy(), grpc_port=await open_api_proxy())
+        return address
 
     async def _listen(self, host: str, serve: _Serve) -> int:
         async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -99,7 +98,7 @@ class ProxyNetwork:
             try:
                 await serve(reader, writer)
             except (OSError, ProtocolError, TimeoutError, asyncio.IncompleteReadError, RuntimeError):
-                pass  # one end is gone (uvloop: RuntimeError), the way is broken, or nobody we know dialled
+                pass  # closed (RuntimeError in uvloop), reset by a fault, or an unknown peer
             finally:
                 self._serving.discard(task)
                 writer.transport.abort()
@@ -109,21 +108,21 @@ class ProxyNetwork:
         port: int = server.sockets[0].getsockname()[1]
         return port
 
-    async def _carry(
+    async def _forward(
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        way: Direction,
+        direction: Direction,
         target: tuple[str, int],
         first: bytes,
     ) -> None:
-        """Both directions of one connection, until both have ended or it is broken. first: was read already."""
-        await self._weather.lets_pass(way)
+        """Forward both directions until they end or are reset. `first` is data already read."""
+        await self._faults.wait_until_open(direction)
         onward, outward = await asyncio.open_connection(*target, limit=CHUNK_BYTES)
-        there = self._pump(reader, outward, way, first)
-        back = self._pump(onward, writer, way[::-1], b"")
+        there = self._pump(reader, outward, direction, first)
+        back = self._pump(onward, writer, direction[::-1], b"")
         pumps = [asyncio.ensure_future(pump) for pump in (there, back)]
-        breaking = self._weather.on_break(way, (writer.transport, outward.transport))
+        breaking = self._faults.on_break(direction, (writer.transport, outward.transport))
         try:
             await asyncio.gather(*pumps)
         finally:
@@ -133,16 +132,16 @@ class ProxyNetwork:
             outward.transport.abort()
 
     async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction, data: bytes
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction, data: bytes
     ) -> None:
         data = data or await _read(reader)
         while data:
-            await self._weather.lets_pass(way)
+            await self._faults.wait_until_open(direction)
             writer.write(data)
             await writer.drain()
             data = await _read(reader)
-        # The end of a stream waits like any other packet: who is cut off does not hear that the other one died.
-        await self._weather.lets_pass(way)
+        # EOF is blocked like data: a partitioned node must not learn that its peer died.
+        await self._faults.wait_until_open(direction)
         if not writer.transport.is_closing():
             writer.write_eof()
 
@@ -156,7 +155,7 @@ class ProxyNetwork:
 
 
 class _LinkFaults:
-    """What happens to which way. Belongs to the gates' loop."""
+    """The current fault in each direction. Used only on the proxies' event loop."""
 
     def __init__(self) -> None:
         self._held: set[Direction] = set()
@@ -174,32 +173,34 @@ class _LinkFaults:
         self._held, self._broken, self._late = set(held), set(broken), late or {}
         self._changed.set()
         self._changed = asyncio.Event()
-        for way, transports in list(self._open.values()):
-            if self._is_broken(way):
+        for direction, transports in list(self._open.values()):
+            if self._is_broken(direction):
                 for transport in transports:
                     transport.abort()
 
-    def on_break(self, way: Direction, transports: tuple[asyncio.WriteTransport, ...]) -> Callable[[], None]:
-        """Abort these when the way is broken in either direction, until the returned function is called."""
+    def on_break(
+        self, direction: Direction, transports: tuple[asyncio.WriteTransport, ...]
+    ) -> Callable[[], None]:
+        """Abort the transports if either direction is reset. Returns a function that unregisters them."""
         key = object()
-        self._open[key] = (way, transports)
+        self._open[key] = (direction, transports)
 
-        def forget() -> None:
+        def unregister() -> None:
             del self._open[key]
 
-        return forget
+        return unregister
 
-    async def lets_pass(self, way: Direction) -> None:
-        """Return when bytes may go this way. Raises ConnectionResetError when the connection is broken."""
-        if way in self._late:
-            await asyncio.sleep(self._late[way])
-        while way in self._held:
+    async def wait_until_open(self, direction: Direction) -> None:
+        """Wait until data may pass. Raises ConnectionResetError if the connection is reset."""
+        if direction in self._late:
+            await asyncio.sleep(self._late[direction])
+        while direction in self._held:
             await self._changed.wait()
-        if self._broken and self._is_broken(way):
-            raise ConnectionResetError(f"{way} is broken")
+        if self._broken and self._is_broken(direction):
+            raise ConnectionResetError(f"{direction} is broken")
 
-    def _is_broken(self, way: Direction) -> bool:
-        return way in self._broken or way[::-1] in self._broken
+    def _is_broken(self, direction: Direction) -> bool:
+        return direction in self._broken or direction[::-1] in self._broken
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
@@ -210,7 +211,7 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _hello(reader: asyncio.StreamReader) -> tuple[str, bytes]:
-    """The first frame of a peer: its node id and the bytes."""
+    """Read a peer's handshake frame; return its node id and the raw bytes."""
     async with asyncio.timeout(HELLO_SECONDS):
         length = await reader.readexactly(LENGTH_BYTES)
         if int.from_bytes(length, "big") > HELLO_BYTES_MAX:

@@ -1,7 +1,7 @@
-"""Starts private Redis, RabbitMQ and PostgreSQL servers from Debian's packages, breaks them, and ends every one.
+"""Private Redis, RabbitMQ and PostgreSQL servers for tests. `make servers` installs them.
 
-Each has a directory of its own and ports of its own, so that any number run side by side, as root too, next to whatever
-the machine runs. `make servers` installs the packages. A killed server is started again on the same port and data.
+Each has its own directory and ports, so any number can run at once, also as root. A killed server restarts on
+the same port and data.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from lab.ports import ReservedPort
 from lab.processes import Process, ProcessFailed, has_ended, wait_until
 
 READY_SECONDS_MAX = 100.0
-"""RabbitMQ takes 4 s on an idle core, and several times that beside others."""
+"""RabbitMQ takes 4 s on an idle core, and several times that under load."""
 STOP_SECONDS_MAX = 20.0
 
 
@@ -44,26 +44,26 @@ class Server(ABC):
     @property
     @abstractmethod
     def url(self) -> str:
-        """Where clients find it."""
+        """The URL for clients."""
 
     @abstractmethod
     def _command(self) -> Sequence[str]:
-        """The server in the foreground, with everything it is told."""
+        """The command that runs the server in the foreground."""
 
     @abstractmethod
-    def _answers(self) -> bool:
-        """Is it ready for clients?"""
+    def _is_ready(self) -> bool:
+        """Whether the server accepts clients."""
 
     def _env(self) -> Mapping[str, str]:
-        """Beside what this process has."""
+        """Additional environment variables."""
         return {}
 
     def kill(self) -> None:
-        """SIGKILL; what it had not written is gone."""
+        """Send SIGKILL."""
         self._process.kill()
 
     def pause(self) -> None:
-        """SIGSTOP: connections stay open and nobody answers."""
+        """Send SIGSTOP: connections stay open but get no replies."""
         self._process.send(signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -74,7 +74,7 @@ class Server(ABC):
         self._process = self._started()
 
     def stop(self) -> None:
-        """End it and remove what it wrote."""
+        """Stop the server and delete its data."""
         self.resume()
         self._process.stop(STOP_SECONDS_MAX)
         self._remove()
@@ -93,7 +93,7 @@ class Server(ABC):
         def answers() -> bool:
             if not process.is_running:
                 raise ProcessFailed(f"{self.name} ended with {process.wait()}\n{process.log_tail()}")
-            return self._answers()
+            return self._is_ready()
 
         try:
             wait_until(answers, READY_SECONDS_MAX, what=process.log_tail, every=0.02)
@@ -108,7 +108,7 @@ class Server(ABC):
 
 
 class RedisServer(Server):
-    """Redis with an append-only file. fsync: `always` keeps every write it acknowledged; `everysec` is Redis' own default."""
+    """Redis with an append-only file. `fsync` is its `appendfsync` setting."""
 
     name = "redis"
 
@@ -127,12 +127,12 @@ class RedisServer(Server):
             *("--appendonly", "yes", "--appendfsync", self._fsync, "--save", "", "--daemonize", "no"),
         )
 
-    def _answers(self) -> bool:
-        return command_output(self.port, b"PING\r\n").startswith(b"+PONG")
+    def _is_ready(self) -> bool:
+        return probe(self.port, b"PING\r\n").startswith(b"+PONG")
 
 
 class RabbitServer(Server):
-    """RabbitMQ without plugins, its name server for Erlang beside it on a port of its own."""
+    """RabbitMQ without plugins, with a private epmd."""
 
     name = "rabbitmq"
 
@@ -146,7 +146,7 @@ class RabbitServer(Server):
         try:
             super().__init__()
         except BaseException:
-            self._end_names()
+            self._stop_epmd()
             raise
 
     @property
@@ -159,9 +159,9 @@ class RabbitServer(Server):
 
     def stop(self) -> None:
         super().stop()
-        self._end_names()
+        self._stop_epmd()
 
-    def _end_names(self) -> None:
+    def _stop_epmd(self) -> None:
         self._names.kill()
         self._names_port.close()
         self._dist_port.close()
@@ -176,7 +176,7 @@ class RabbitServer(Server):
         return {
             "HOME": directory,  # where the Erlang cookie is made
             "ERL_EPMD_PORT": str(self._names_port.number),
-            # Schedulers that spin while they wait take the cores from what is tested.
+            # Busy-waiting Erlang schedulers would starve the code under test.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
             "RABBITMQ_CONFIG_FILE": f"{directory}/rabbitmq.conf",
             "RABBITMQ_CONF_ENV_FILE": f"{directory}/none",
@@ -190,15 +190,15 @@ class RabbitServer(Server):
             "RABBITMQ_PID_FILE": f"{directory}/pid",
         }
 
-    def _answers(self) -> bool:
-        # What is no AMQP header is answered with the header that would be right.
-        return command_output(self.port, b"AMQP\x00\x00\x00\x00").startswith(b"AMQP")
+    def _is_ready(self) -> bool:
+        # RabbitMQ replies to an invalid protocol header with a valid one.
+        return probe(self.port, b"AMQP\x00\x00\x00\x00").startswith(b"AMQP")
 
 
 class PostgresServer(Server):
-    """PostgreSQL with one superuser `tq` and one database of that name, no passwords.
+    """PostgreSQL with a superuser and a database named `tq`, without passwords.
 
-    fsync: off, a commit outlives the server's death and not the machine's; many small databases are made faster then.
+    Turning `fsync` off speeds up creating databases. Commits still survive a kill of the server.
     """
 
     name = "postgres"
@@ -212,12 +212,12 @@ class PostgresServer(Server):
         return f"postgresql://tq@127.0.0.1:{self.port}/tq"
 
     def kill(self) -> None:
-        """SIGKILL; returns when its backends are gone, too.
+        """Send SIGKILL and wait for the backends to exit.
 
-        Each has a session of its own and ends by itself. While one is left no other server takes the data
-        ("pre-existing shared memory block is still in use").
+        They run in their own sessions, and while one remains a restart fails with "pre-existing shared memory
+        block is still in use".
         """
-        self.pause()  # it starts no more of them
+        self.pause()  # so that it forks no more backends
         pid = self._process.pid
         backends = (
             Path(f"/proc/{pid}/task/{pid}/children").read_text().split() if self._process.is_running else []
@@ -231,7 +231,7 @@ class PostgresServer(Server):
         )
 
     def stop(self) -> None:
-        # An immediate shutdown: it would wait for whoever is connected, and write back what is removed with its directory.
+        # Immediate shutdown: skip waiting for clients and the final checkpoint.
         self._process.send(signal.SIGQUIT)
         super().stop()
 
@@ -247,7 +247,7 @@ class PostgresServer(Server):
         )
 
     def _make(self, data: Path) -> None:
-        """initdb, and the database, in the only way that needs no server: one user at a time."""
+        """Run initdb and create the database in single-user mode."""
         if os.geteuid() == 0:
             shutil.chown(self.directory, POSTGRES_USER, POSTGRES_USER)
         log = self.directory / "initdb.log"
@@ -264,11 +264,10 @@ class PostgresServer(Server):
                 if process.wait(READY_SECONDS_MAX):
                     raise ProcessFailed(f"postgres was not set up\n{process.log_tail()}")
 
-    def _answers(self) -> bool:
-        # An SSLRequest is answered with one letter by a server that takes connections; while it recovers too,
-        # so what comes next is a start-up packet, which is refused until then.
+    def _is_ready(self) -> bool:
+        # The server answers an SSLRequest even during recovery, so probe with a start-up packet.
         packet = b"\x00\x03\x00\x00user\x00tq\x00database\x00tq\x00\x00"
-        return command_output(self.port, (len(packet) + 4).to_bytes(4, "big") + packet).startswith(b"R")
+        return probe(self.port, (len(packet) + 4).to_bytes(4, "big") + packet).startswith(b"R")
 
 
 POSTGRES_USER = "postgres"
@@ -276,14 +275,14 @@ POSTGRES_USER = "postgres"
 
 
 def unprivileged() -> tuple[str, ...]:
-    """What stands before a command that must not run as root."""
+    """The prefix for a command that must not run as root."""
     if os.geteuid() != 0:
         return ()
     return ("setpriv", f"--reuid={POSTGRES_USER}", f"--regid={POSTGRES_USER}", "--clear-groups", "--")
 
 
 def binary(name: str) -> str:
-    """A server's program. Debian keeps some where no PATH leads; its wrappers insist on the system's own instance."""
+    """Find a server binary. Debian keeps some off PATH, behind wrappers for the system instance."""
     for pattern in ("usr/lib/postgresql/*/bin", "usr/lib/rabbitmq/bin"):
         found = sorted(Path("/").glob(f"{pattern}/{name}"))
         if found:
@@ -294,11 +293,11 @@ def binary(name: str) -> str:
     return path
 
 
-def command_output(port: int, question: bytes) -> bytes:
-    """The first bytes a server answers with; empty when it does not."""
+def probe(port: int, request: bytes) -> bytes:
+    """Send a request and return the first bytes of the reply, or b"" if there is none."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=1) as connection:
-            connection.sendall(question)
+            connection.sendall(request)
             return connection.recv(64)
     except OSError:
         return b""

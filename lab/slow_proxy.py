@@ -1,4 +1,4 @@
-"""Lines that carry so many bytes a second, to servers on this machine."""
+"""Bandwidth-limited TCP proxies to local servers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHUNK_BYTES = 64 * 1024
 
 
 class SlowProxies:
-    """Any number of them, each way of each connection at this pace. They run in a thread until the `with` block ends."""
+    """Limits each direction of each connection. Runs in a thread until the `with` block ends."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self._chunk_s = CHUNK_BYTES / bytes_per_s
@@ -35,11 +35,11 @@ class SlowProxies:
         self._loop.close()
 
     def to(self, port: int) -> int:
-        """The port of a new line that leads to this one."""
+        """Open a proxy to `port` and return the proxy's port."""
         return asyncio.run_coroutine_threadsafe(self._listen(port), self._loop).result()
 
     async def _listen(self, port: int) -> int:
-        # What is on its way must wait where it came from, not in a buffer here.
+        # Keep the receive buffer small, so that the sender sees the backpressure.
         listener = socket.create_server(("127.0.0.1", 0))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
 

@@ -1,4 +1,4 @@
-"""What judges of every campaign ask when the faults have ended."""
+"""Checks that every fault campaign runs at its end."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ IN_FLIGHT = 500
 POLL_SECONDS = 0.05
 
 Ask: TypeAlias = Callable[[Request], Awaitable[Reply]]
-"""A client's way of asking; raises what the request was answered with."""
+"""Sends a request and returns the reply, or raises the broker's error."""
 
 
-async def drained(ask: Ask, queue: str, seconds: float) -> bool:
-    """Whether everything in this queue ended in time."""
+async def drained(call: Ask, queue: str, seconds: float) -> bool:
+    """Whether every task in the queue finished within `seconds`."""
     deadline = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < deadline:
-        stats = await ask(GetStats())
+        stats = await call(GetStats())
         assert isinstance(stats, Stats), stats
         if not any(
             each.pending + each.in_progress + each.scheduled + each.blocked + each.retrying
@@ -33,11 +33,11 @@ async def drained(ask: Ask, queue: str, seconds: float) -> bool:
     return False
 
 
-async def views_of(ask: Ask, task_ids: Sequence[bytes]) -> dict[bytes, TaskView]:
-    """task id -> view, of those that exist. Raises AssertionError for any answer but a view or *not found*."""
+async def views_of(call: Ask, task_ids: Sequence[bytes]) -> dict[bytes, TaskView]:
+    """Fetch the tasks that exist, by id. Raises AssertionError on any error but TaskNotFound."""
     found: dict[bytes, TaskView] = {}
     for first in range(0, len(task_ids), IN_FLIGHT):
-        asked = [ask(GetTask(task_id)) for task_id in task_ids[first : first + IN_FLIGHT]]
+        asked = [call(GetTask(task_id)) for task_id in task_ids[first : first + IN_FLIGHT]]
         for answer in await asyncio.gather(*asked, return_exceptions=True):
             if isinstance(answer, TaskView):
                 found[answer.task_id] = answer
@@ -47,7 +47,7 @@ async def views_of(ask: Ask, task_ids: Sequence[bytes]) -> dict[bytes, TaskView]
 
 
 def partial_batches(batches: Iterable[Sequence[bytes]], existing: Collection[bytes]) -> list[str]:
-    """What is wrong with batches of which some tasks exist and some do not."""
+    """Describe each batch that was stored only in part."""
     kept = ((len(batch), sum(task_id in existing for task_id in batch)) for batch in batches)
     return [
         f"of a batch of {size} tasks {count} exist: all or none was promised"

@@ -1,11 +1,10 @@
-"""tq beside other Python task queues on the same machine in one run: `make peers`.
+"""Compare tq with other Python task queues in one run: `make peers`.
 
-Each has a module here with the same three things:
+Each system's module defines:
 
-- `submit()`: one task of 200 bytes that does nothing, as its own documents tell to send one. Returns when it is accepted.
-- `left()`: how many tasks are not done yet.
-- `WORKER`: the command of one worker process.
+- `submit()`: send one 200-byte no-op task and wait until it is accepted.
+- `left()`: the number of unfinished tasks.
+- `WORKER`: the command for one worker process.
 
-They are told to lose nothing that they accepted, which none but tq does by itself: Redis syncs each write, and a task
-counts as done when it is done, not when a worker has fetched it.
+All are configured for durability: Redis syncs each write, and tasks are acknowledged after they run.
 """

@@ -1,4 +1,4 @@
-"""Measures tq and other Python task queues by turns, and prints a Markdown table of medians."""
+"""Measure the systems in interleaved rounds and print a Markdown table of medians."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def main() -> None:
 
 
 def _measure(name: str, total: int, processes: int) -> dict[str, float]:
-    with _home(name) as address:
+    with _server(name) as address:
         command = (sys.executable, "-m", "benchmarks.peers.one", name, str(total), str(processes))
         env = {**os.environ, "PEERS_ADDRESS": address}
         done = subprocess.run(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True)
@@ -47,7 +47,7 @@ def _measure(name: str, total: int, processes: int) -> dict[str, float]:
 
 
 @contextmanager
-def _home(name: str) -> Iterator[str]:
+def _server(name: str) -> Iterator[str]:
     """A broker of tq, or a Redis that syncs each write."""
     if name == "tq":
         with lab() as running:

@@ -22,7 +22,7 @@ redis = Redis.from_url(ADDRESS)
 
 @app.task
 def noop(payload: str) -> None:
-    """Nothing, so that all of the time is the queue's."""
+    """Do nothing, to measure only the queue's overhead."""
 
 
 def submit() -> None:

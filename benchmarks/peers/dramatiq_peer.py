@@ -1,4 +1,4 @@
-"""Dramatiq on Redis. It acknowledges when a task is done, by itself."""
+"""Dramatiq on Redis. It acknowledges after the task by default."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ redis = Redis.from_url(ADDRESS)
 
 @dramatiq.actor
 def noop(payload: str) -> None:
-    """Nothing, so that all of the time is the queue's."""
+    """Do nothing, to measure only the queue's overhead."""
 
 
 def submit() -> None:

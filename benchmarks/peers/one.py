@@ -1,4 +1,4 @@
-"""One queue, in a process of its own: `python -m benchmarks.peers.one NAME TASKS PROCESSES` prints two rates as JSON."""
+"""Measure one system: `python -m benchmarks.peers.one NAME TASKS PROCESSES` prints JSON."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _start(command: tuple[str, ...], log: Path) -> Process:
 
 
 def _drained(left: Callable[[], int]) -> float:
-    """Tasks a second, from the first look that finds fewer than before to the one that finds none."""
+    """Tasks per second, from when the backlog first shrinks until it is empty."""
     everything = left()
     first = _wait(lambda: 0 if (now := left()) == everything else now)
     began = time.perf_counter()

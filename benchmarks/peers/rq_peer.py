@@ -16,7 +16,7 @@ queue = Queue(connection=redis)
 
 
 def noop(payload: str) -> None:
-    """Nothing, so that all of the time is the queue's."""
+    """Do nothing, to measure only the queue's overhead."""
 
 
 def submit() -> None:

@@ -1,4 +1,4 @@
-"""tq, as it is."""
+"""tq with strict durability and 256 async slots."""
 
 from __future__ import annotations
 
