@@ -19,6 +19,7 @@ from tq.broker.backend import Answer
 from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.machine.commands import GATED_COMMANDS, Command
 from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.replication.raft import messages
@@ -50,12 +51,12 @@ class Proposer:
         log: ReplicatedLog,
         *,
         stamp: Callable[[], int],
-        version: Callable[[], int],
         apply: Apply,
         proposed: Callable[[], None],
         act: Callable[[ApplyResult], None],
         on_fatal: Callable[[BaseException], None],
         wait_ms: int,
+        version: Callable[[], int] = lambda: BASE_VERSION,
         elapsed_ns: Callable[[], int] = no_time,
     ) -> None:
         """apply: applies an entry. proposed: called when an entry is on its way to the disk, and there is time. act: performs the outcome's effects, after the answers.

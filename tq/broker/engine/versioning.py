@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from asyncio import get_running_loop
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import TypeVar
 
 import msgpack
 
+from tq.broker.awaiting import awaited
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import RaiseVersion
 from tq.broker.machine.state import MachineState
@@ -58,13 +59,7 @@ class VersionManager:
                 f" {self.current}, which cannot be lowered; to roll back, restore an earlier backup",
             )
         elif is_standalone and self.allowed > self.current:
-            replied = get_running_loop().create_future()
-            self._proposer.add(
-                RaiseVersion(self.allowed),
-                lambda reply: None if replied.done() else replied.set_result(reply),
-            )
-            if isinstance(reply := await replied, TqError):
-                raise reply
+            await awaited(partial(self._proposer.add, RaiseVersion(self.allowed)))
 
     def raise_to(self, version: int) -> None:
         """Propose a version that every member allows. Leader only; repeat until `current` reaches it."""
