@@ -1,11 +1,10 @@
-"""Makes the blocking client out of the async one, so that there is one source and no drift.
+"""Generate the blocking clients from the async ones by text substitution.
 
     python scripts/unasync.py           write the files
-    python scripts/unasync.py --check   exit 1 if a file is not what would be written
+    python scripts/unasync.py --check   exit 1 if a file is out of date
 
-The replacements are words and names, listed below; a rule that no longer applies to anything is an error too.
-What truly differs (sockets, waits) is not made here: `link`/`sync_link` and `aio_waits`/`sync_waits` are written
-by hand, with the same names in both.
+An unused rule is an error. The connection and wait modules differ too much to generate; their `aio_` and
+`sync_` versions are written by hand with the same interface.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 
-MADE_FROM = {
+SOURCES = {
     "tq/client/sync.py": "tq/client/aio.py",
     "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
     "tq/integrations/rustq/sync.py": "tq/integrations/rustq/aio.py",
 }
-"""made file -> its source."""
+"""The source of each generated file."""
 
 RULES = [
     (r"\basync def\b", "def"),
@@ -41,13 +40,13 @@ RULES = [
 ]
 """(pattern, replacement), applied in order to the whole text."""
 
-OPENING = re.compile(r'\A""".*?"""\n', re.DOTALL)
+MODULE_DOCSTRING = re.compile(r'\A""".*?"""\n', re.DOTALL)
 HEADER = '''"""The blocking {what}.
 
 Generated from `{source}` by `scripts/unasync.py`. Do not edit.
 """
 '''
-WHAT = {
+TITLES = {
     "tq/client/sync.py": "client",
     "tq/client/transport/sync_pool.py": "connection pool",
     "tq/integrations/rustq/sync.py": "Queue and Worker of rustq",
@@ -55,7 +54,7 @@ WHAT = {
 
 
 def main() -> int:
-    """0 = written, or all as it should be; 1 = --check found a difference; its diff is shown."""
+    """Return 1 if a rule is unused or --check finds a difference."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
         "--check", action="store_true", help="change nothing, exit 1 if something would change"
@@ -63,9 +62,9 @@ def main() -> int:
     check = parser.parse_args().check
     used: set[str] = set()
     stale = 0
-    for made, source in MADE_FROM.items():
-        wanted = make(made, source, used)
-        path = ROOT / made
+    for target, source in SOURCES.items():
+        wanted = generate(target, source, used)
+        path = ROOT / target
         found = path.read_text() if path.exists() else ""
         if wanted == found:
             continue
@@ -73,7 +72,7 @@ def main() -> int:
         if check:
             sys.stdout.writelines(
                 difflib.unified_diff(
-                    found.splitlines(True), wanted.splitlines(True), made, f"made from {source}"
+                    found.splitlines(True), wanted.splitlines(True), target, f"made from {source}"
                 )
             )
         else:
@@ -85,26 +84,28 @@ def main() -> int:
     return 1 if check and stale else 0
 
 
-def make(made: str, source: str, used: set[str]) -> str:
-    """The text of the made file. used: gets the patterns that applied."""
+def generate(target: str, source: str, used: set[str]) -> str:
+    """Return the generated text, and add the patterns that matched to `used`."""
     text = (ROOT / source).read_text()
     for pattern, replacement in RULES:
         text, count = re.subn(pattern, replacement, text)
         if count:
             used.add(pattern)
-    text, found = OPENING.subn(lambda _: HEADER.format(what=WHAT[made], source=source), text, count=1)
+    text, found = MODULE_DOCSTRING.subn(
+        lambda _: HEADER.format(what=TITLES[target], source=source), text, count=1
+    )
     if not found:
         raise SystemExit(f"{source} does not begin with a docstring")
-    return _formatted(text, made)
+    return _formatted(text, target)
 
 
-def _formatted(text: str, made: str) -> str:
-    """Import order and line breaks as ruff has them: words that went away move both."""
+def _formatted(text: str, target: str) -> str:
+    """Sort imports and reformat with ruff, since substitutions affect both."""
     for arguments in (["check", "--select", "I", "--fix", "--quiet"], ["format", "--quiet"]):
-        command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(ROOT / made), "-"]
+        command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(ROOT / target), "-"]
         run = subprocess.run(command, input=text, capture_output=True, text=True, cwd=ROOT, check=False)
         if run.returncode:
-            raise SystemExit(f"ruff could not format {made}: {run.stderr}")
+            raise SystemExit(f"ruff could not format {target}: {run.stderr}")
         text = run.stdout
     return text
 

@@ -1,4 +1,4 @@
-"""tq: a distributed, durable task queue. What programs import; nothing is loaded before it is used."""
+"""tq: a distributed, durable task queue. Public names are imported lazily."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     __version__: str
 
-_HOME = {
+_EXPORTS = {
     "App": "tq.app.app:App",
     "Retry": "tq.app.options:Retry",
     "Snooze": "tq.app.control:Snooze",
@@ -80,7 +80,7 @@ _HOME = {
     "TqError": "tq.errors:TqError",
     "Unsupported": "tq.errors:Unsupported",
 }
-"""name -> module:attribute; total over __all__ (a test checks it)."""
+"""Location of each name in `__all__`, as module:attribute."""
 
 __all__ = [
     "App",
@@ -123,11 +123,11 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Import what is asked for, when it is asked for (PEP 562), and keep it here."""
-    home = _HOME.get(name)
-    if home is None:
+    """Import a public name on first use and cache it (PEP 562)."""
+    location = _EXPORTS.get(name)
+    if location is None:
         raise AttributeError(f"module 'tq' has no attribute {name!r}")
-    module, _, attribute = home.partition(":")
+    module, _, attribute = location.partition(":")
     value = getattr(import_module(module), attribute)
     globals()[name] = value
     return value

@@ -1,4 +1,4 @@
-"""Ending asyncio tasks that run other people's libraries."""
+"""Reliable cancellation of asyncio tasks that call third-party libraries."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Iterable
 
 RECANCEL_SECONDS = 0.5
-"""What a task has to clean up in before it is cancelled once more."""
+"""Time a task gets to clean up before it is cancelled again."""
 
 
 async def cancel_all(tasks: Iterable[asyncio.Task[object]]) -> None:
-    """Cancel until they have ended: on Python 3.11 `wait_for`, which redis-py and aiormq use, may swallow a cancellation.
+    """Cancel tasks repeatedly until they finish, without retrieving their exceptions.
 
-    What they raise is left with them.
+    On Python 3.11, `wait_for` (used by redis-py and aiormq) can swallow a cancellation.
     """
     pending = set(tasks)
     while pending:

@@ -1,4 +1,4 @@
-"""The only reader of time. Wall time is integer milliseconds UTC; durations come from the monotonic clock."""
+"""Injectable clocks. Timestamps are integer milliseconds UTC; durations use the monotonic clock."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """What everything that needs time is given."""
+    """A source of wall and monotonic time."""
 
     def now_ms(self) -> int:
-        """Wall time, milliseconds since 1970 UTC. May step; never compare it between machines."""
+        """Milliseconds since the epoch. May jump; do not compare values from different machines."""
         ...
 
     def monotonic_ms(self) -> int:
-        """Milliseconds that never go back; only differences mean anything."""
+        """Monotonic milliseconds from an arbitrary origin."""
         ...
 
     def monotonic_ns(self) -> int:
-        """The same in nanoseconds, for what takes less than a millisecond."""
+        """Monotonic nanoseconds from an arbitrary origin."""
         ...
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The operating system's clocks."""
 
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000
@@ -36,7 +36,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock for tests that moves only when told to."""
+    """A test clock that moves only when advanced."""
 
     def __init__(self, now_ms: int = 1_700_000_000_000) -> None:
         self._now_ms = now_ms
@@ -57,5 +57,5 @@ class ManualClock:
         self._monotonic_ms += ms
 
     def step_wall(self, ms: int) -> None:
-        """Set the wall clock off by ms, back or forth, as an operator or NTP would."""
+        """Step only the wall clock, in either direction, as NTP or an operator might."""
         self._now_ms += ms

@@ -1,29 +1,7 @@
-"""Every error a caller can act on, in one tree.
+"""The exception hierarchy.
 
-A class is a thing a caller can do something about. It carries a stable ``code`` (what it is, the same word
-at every door) and an ``outcome`` (what became of the request):
-
-    TqError
-      BadRequest            rejected     a field is wrong; the text names it
-      PayloadTooLarge       rejected
-      TaskNotFound          rejected
-      WorkerNotFound        rejected
-      InvalidStatus         rejected     the task's state does not allow it
-      LeaseLost             rejected     somebody else holds the task now
-      Unsupported           rejected     this backend cannot do it
-      AuthenticationFailed  rejected
-      PermissionDenied      rejected
-      ProtocolError         rejected     the peer broke the wire's rules; the connection ends
-      QueueFull             unavailable  try again after ``retry_after_ms``
-      RateLimited           unavailable
-      BrokerUnavailable     unavailable
-        NotLeader           unavailable  ``leader`` says where to go
-        TooManyConnections  unavailable
-      OutcomeUnknown        unknown      may have happened: submit again with the same task id
-      TaskFailed            rejected     raised by clients for a task that ended without a result
-      StoreDamaged          rejected     data on disk is not what was written
-
-The docstring of a class is its default message.
+Each class has a stable `code`, which is the same in every API, and an `outcome`, which says whether the
+request took effect. The first line of a class's docstring is its default message.
 """
 
 from __future__ import annotations
@@ -32,31 +10,31 @@ from enum import StrEnum
 
 
 class Outcome(StrEnum):
-    """What became of a request that was not answered with success."""
+    """Whether a failed request took effect."""
 
     REJECTED = "rejected"
-    """It did not happen and will not, however often it is sent."""
+    """It had no effect, and a retry will fail too."""
     UNAVAILABLE = "unavailable"
-    """It did not happen; the same request may succeed later."""
+    """It had no effect; a retry may succeed."""
     UNKNOWN = "unknown"
-    """It may have happened; sending it again is safe only with the same task id."""
+    """It may have taken effect. Retry only if it is idempotent, such as a submit with the same task id."""
 
 
 class TqError(Exception):
-    """Something went wrong in tq."""
+    """An internal error occurred in tq."""
 
     code = "INTERNAL"
     outcome = Outcome.UNKNOWN
 
     def __init__(self, text: str = "", *, retry_after_ms: int = 0, leader: str = "") -> None:
-        """text: what, which, and what to do. retry_after_ms: 0 = no advice. leader: host:port or empty."""
+        """retry_after_ms: suggested retry delay, or 0. leader: the leader's host:port, if known."""
         super().__init__(text or (type(self).__doc__ or "").strip().splitlines()[0])
         self.retry_after_ms = retry_after_ms
         self.leader = leader
 
     @property
     def text(self) -> str:
-        """The sentence for people."""
+        """The human-readable message."""
         return str(self.args[0])
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -110,35 +88,35 @@ class LeaseLost(TqError):
 
 
 class Unsupported(TqError):
-    """This broker's backend cannot do this."""
+    """The broker does not support this request."""
 
     code = "UNSUPPORTED"
     outcome = Outcome.REJECTED
 
 
 class AuthenticationFailed(TqError):
-    """The key is missing or not known."""
+    """The API key is missing or unknown."""
 
     code = "AUTHENTICATION_FAILED"
     outcome = Outcome.REJECTED
 
 
 class PermissionDenied(TqError):
-    """The key does not permit this."""
+    """The API key lacks the required permission."""
 
     code = "PERMISSION_DENIED"
     outcome = Outcome.REJECTED
 
 
 class ProtocolError(TqError):
-    """The peer broke the protocol."""
+    """The peer violated the protocol."""
 
     code = "PROTOCOL_ERROR"
     outcome = Outcome.REJECTED
 
 
 class QueueFull(TqError):
-    """The broker holds as many waiting tasks as it is configured to."""
+    """The broker has reached its limit of waiting tasks."""
 
     code = "QUEUE_DEPTH_EXCEEDED"
     outcome = Outcome.UNAVAILABLE
@@ -152,20 +130,20 @@ class RateLimited(TqError):
 
 
 class BrokerUnavailable(TqError):
-    """The broker cannot take this now."""
+    """The broker is temporarily unavailable."""
 
     code = "BROKER_UNAVAILABLE"
     outcome = Outcome.UNAVAILABLE
 
 
 class NotLeader(BrokerUnavailable):
-    """This node does not lead the cluster."""
+    """This node is not the leader."""
 
     code = "NOT_LEADER"
 
 
 class TooManyConnections(BrokerUnavailable):
-    """The broker has as many connections as it is configured to."""
+    """The broker has reached its connection limit."""
 
     code = "TOO_MANY_CONNECTIONS"
 
@@ -176,7 +154,7 @@ class OutcomeUnknown(TqError):
     code = "OUTCOME_UNKNOWN"
     outcome = Outcome.UNKNOWN
     task_ids: tuple[str, ...] = ()
-    """Of a submit at a door that makes ids; the wire, whose clients make their own, does not carry them."""
+    """Ids that REST or gRPC generated for the submit. Not sent over TCP, where clients generate them."""
 
 
 class TaskFailed(TqError):
@@ -196,8 +174,10 @@ class TaskFailed(TqError):
         cause: str = "",
         error: str = "",
     ) -> None:
-        """task_id: UUID text. status: `dead_letter`, `cancelled`, `expired`. cause: of the last attempt, as in
-        `tq.task.Cause` but lower case, empty = none was made. error: what the worker told, traceback and all."""
+        """status: dead_letter, cancelled or expired.
+        cause: lower-case `tq.task.Cause` of the last attempt; empty if the task never ran.
+        error: the worker's error text, including the traceback.
+        """
         super().__init__(text, retry_after_ms=retry_after_ms, leader=leader)
         self.task_id = task_id
         self.status = status
@@ -213,7 +193,7 @@ def _rebuild_failed(text: str, task_id: str, status: str, cause: str, error: str
 
 
 class StoreDamaged(TqError):
-    """Data on disk is not what was written."""
+    """Data on disk is corrupt."""
 
     code = "STORE_DAMAGED"
     outcome = Outcome.REJECTED
@@ -224,9 +204,9 @@ def _tree(base: type[TqError]) -> list[type[TqError]]:
 
 
 BY_CODE: dict[str, type[TqError]] = {kind.code: kind for kind in _tree(TqError)}
-"""code -> class; total over the tree, and no code stands twice (a test checks both)."""
+"""The error class for each code."""
 
 
 def from_code(code: str, text: str, *, retry_after_ms: int = 0, leader: str = "") -> TqError:
-    """The error a peer named. An unknown code from a newer peer becomes OutcomeUnknown, the careful reading."""
+    """Build the error for a code. An unknown code becomes OutcomeUnknown, the safe assumption."""
     return BY_CODE.get(code, OutcomeUnknown)(text, retry_after_ms=retry_after_ms, leader=leader)

@@ -1,4 +1,4 @@
-"""Task and session ids: 16 bytes inside, UUID text outside."""
+"""Task and session ids: 16 bytes internally, UUID strings in public APIs."""
 
 from __future__ import annotations
 
@@ -12,16 +12,13 @@ ID_BYTES = 16
 
 
 def new_id() -> bytes:
-    """A fresh UUIDv7 (RFC 9562 section 5.7): 48 bits of milliseconds, version, 74 random bits.
-
-    Ids made one after the other sort roughly by time, which keeps the store's writes close together.
-    """
+    """Generate a UUIDv7 (RFC 9562, section 5.7). Time-ordered ids improve the store's write locality."""
     random = int.from_bytes(os.urandom(10), "big") & _RANDOM_BITS
     return (time.time_ns() // 1_000_000 << 80 | random | _MARKS).to_bytes(ID_BYTES, "big")
 
 
 def random_id() -> bytes:
-    """A fresh UUIDv4, which tells nothing of when it was made. By way of `uuid` it takes three times as long."""
+    """Generate a UUIDv4, which reveals no creation time. Three times faster than `uuid.uuid4`."""
     made = bytearray(os.urandom(ID_BYTES))
     made[6] = made[6] & 0x0F | 0x40
     made[8] = made[8] & 0x3F | 0x80
@@ -29,9 +26,9 @@ def random_id() -> bytes:
 
 
 _MARKS = 0x7 << 76 | 0b10 << 62
-"""Version and variant, which say that the layout is RFC 9562's."""
+"""The RFC 9562 version and variant bits."""
 _RANDOM_BITS = (1 << 80) - 1 ^ (0xF << 76 | 0b11 << 62)
-"""Where neither the time is nor a mark."""
+"""Mask of the bits that are not timestamp, version or variant."""
 
 
 def to_text(task_id: bytes) -> str:
@@ -40,9 +37,9 @@ def to_text(task_id: bytes) -> str:
 
 
 def from_text(text: str) -> bytes:
-    """Any UUID text, with or without hyphens, in either case. Raises BadRequest on anything else."""
+    """Parse a UUID in either case, with or without hyphens. Raises BadRequest."""
     try:
-        # Four times as fast as by way of UUID, for the ways an id is nearly always written.
+        # Fast path for the usual spellings: four times faster than uuid.UUID.
         digits = text.replace("-", "")
         if len(digits) == 2 * ID_BYTES and len(found := bytes.fromhex(digits)) == ID_BYTES:
             return found

@@ -1,6 +1,7 @@
-"""Replies as documents: the plain maps, with the REST names, that REST answers and `tq-admin` prints.
+"""JSON representations of replies, shared by the REST API and `tq-admin`.
 
-Times are ISO 8601 UTC with milliseconds, bytes are base64 text, ids are UUID text; what is not there is null.
+Timestamps are ISO 8601 UTC with milliseconds, bytes are base64, ids are UUID strings, and missing values are
+null.
 """
 
 from __future__ import annotations
@@ -37,13 +38,12 @@ from tq.task import STATUS_OF_STATE, Attempt, Cause, TaskView
 
 Document: TypeAlias = dict[str, object]
 
-_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  in UTC, which needs no saying here and takes time to say
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  UTC; a naive datetime formats faster
 MINUTE_CACHE_SIZE = 2_048
-"""Texts of minutes: what is shown together is mostly of the same day, and the date takes most of the time."""
+"""Formatting the date is the slow part, and the timestamps in one reply are usually close together."""
 
 
 def of_task(task: TaskView) -> Document:
-    """Everything that is known of one task."""
     return {
         "task_id": ids.to_text(task.task_id),
         "task_type": task.task_type,
@@ -77,7 +77,7 @@ def of_task(task: TaskView) -> Document:
 
 
 def of_attempt(attempt: Attempt) -> Document:
-    """One run. outcome: null while it runs, else the cause in lower case: `done`, `error`, `timeout`, ..."""
+    """`outcome` is the lower-case cause, or null while the attempt is running."""
     return {
         "number": attempt.number,
         "worker_id": attempt.worker_id,
@@ -90,7 +90,6 @@ def of_attempt(attempt: Attempt) -> Document:
 
 
 def of_progress(progress: tuple[int, str]) -> Document:
-    """What a handler told last: how far it is, and in words."""
     return {"fraction": progress[0] / 1000, "text": progress[1]}
 
 
@@ -107,7 +106,7 @@ def of_retry(policy: RetryPolicy) -> Document:
 
 
 def of_submitted(task_id: bytes, state: int, created_ms: int) -> Document:
-    """The answer to a submit, and to anything else that names a task and its new status."""
+    """The id, status and creation time of a submitted or changed task."""
     return {
         "task_id": ids.to_text(task_id),
         "status": STATUS_OF_STATE[state],
@@ -116,7 +115,7 @@ def of_submitted(task_id: bytes, state: int, created_ms: int) -> Document:
 
 
 def of_page(page: TaskPage) -> Document:
-    """A page of a list. next_cursor: text, opaque; null = no more."""
+    """`next_cursor` is an opaque string, or null on the last page."""
     return {
         "tasks": [of_task(task) for task in page.tasks],
         "total": page.total,
@@ -131,7 +130,6 @@ def of_purged(purged: Purged) -> Document:
 
 
 def of_stats(stats: Stats) -> Document:
-    """Counts, ages and one entry a queue."""
     fields = stats._asdict()
     for tier in _tiers(stats):
         del fields[f"depth_{tier}"]
@@ -143,7 +141,7 @@ def of_stats(stats: Stats) -> Document:
 
 
 def of_depths(stats: Stats) -> Document:
-    """Pending tasks by priority tier and by queue: the part of the stats that a depth is."""
+    """Pending tasks by priority tier and by queue."""
     return {
         "pending_count": stats.pending_count,
         "oldest_pending_age_ms": stats.oldest_pending_age_ms,
@@ -188,7 +186,7 @@ def of_series(series: Series) -> Document:
 
 
 def of_latest(series: Series) -> Document:
-    """The last minute of a series, as it goes with every stats event."""
+    """The current minute of a series, as sent with each stats event."""
     minutes = len(series.submitted)
     return {
         "minute": {
@@ -207,7 +205,7 @@ def of_failures(failures: Failures) -> Document:
 
 
 def of_dead_letters(found: DeadLetters) -> Document:
-    """Groups of dead letters. complete: all that there are were looked at."""
+    """`complete` is true once every dead letter has been scanned."""
     return {
         "groups": [_group(group) for group in found.groups],
         "total": found.total,
@@ -217,7 +215,7 @@ def of_dead_letters(found: DeadLetters) -> Document:
 
 
 def of_changed(changed: Changed) -> Document:
-    """A step of a change of many tasks. next_cursor: text, opaque; null = that was all."""
+    """`next_cursor` is an opaque string, or null after the last step."""
     return {
         "done": changed.done,
         "skipped": changed.skipped,
@@ -273,7 +271,7 @@ def of_backup(backup: BackedUp) -> Document:
 
 
 def iso_timestamp(ms: int) -> str | None:
-    """Milliseconds since 1970 as ISO 8601; 0 is never, and null. Years past 9999, which ISO cannot say, too."""
+    """Format epoch milliseconds as ISO 8601. Returns None for 0 and for years after 9999."""
     if not ms:
         return None
     minutes, rest = divmod(ms, 60_000)
@@ -284,17 +282,16 @@ def iso_timestamp(ms: int) -> str | None:
 
 
 def base64(data: bytes | None) -> str | None:
-    """Bytes as text; None stays None."""
     return None if data is None else b64encode(data).decode()
 
 
 def seconds(ms: int) -> int | float:
-    """A whole number where it is one."""
+    """Convert to seconds, as an int where that is exact."""
     return ms // 1000 if ms % 1000 == 0 else ms / 1000
 
 
 def cause_name(cause: int) -> str:
-    """`timeout` for Cause.TIMEOUT; a newer broker's cause is its number."""
+    """Return the lower-case name of a cause, or its number if it is unknown."""
     try:
         return Cause(cause).name.lower()
     except ValueError:
@@ -303,7 +300,7 @@ def cause_name(cause: int) -> str:
 
 @lru_cache(maxsize=MINUTE_CACHE_SIZE)
 def _minute(minutes: int) -> str:
-    """Raises OverflowError for a year that ISO cannot say."""
+    """Raises OverflowError for years after 9999."""
     return (_EPOCH + timedelta(minutes=minutes)).isoformat(timespec="minutes")
 
 

@@ -1,4 +1,4 @@
-"""When a failed task runs again. Pure integer arithmetic: every node works out the same delay."""
+"""Retry backoff. Uses only integer arithmetic, so that every replica computes the same delay."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ EXPONENTIAL, FIXED, LINEAR, CUSTOM = 0, 1, 2, 3
 STRATEGIES = ("exponential", "fixed", "linear", "custom")
 
 DELAY_MS_MAX = 365 * 24 * 3600 * 1000
-"""A year: a longer delay is a mistake in units more often than a wish."""
+"""One year. A longer delay is most likely a unit mistake."""
 CUSTOM_DELAYS_MAX = 100
 
 DelayMs: TypeAlias = Annotated[int, Bounds(0, DELAY_MS_MAX)]
 
 
 class RetryPolicy(NamedTuple):
-    """How long to wait after the n-th failure.
+    """The delay after the n-th failure.
 
-    strategy: EXPONENTIAL base x factor^(n-1), FIXED base, LINEAR base x n, CUSTOM the n-th of delays_ms
-        (the last one again when they run out).
-    factor_permille: 2000 means twice as long each time.
-    cap_ms: no delay is longer, jitter included.
-    jitter_permille: 0-1000; 100 spreads a delay over 90 % to 110 % of itself.
+    strategy: EXPONENTIAL is base * factor^(n-1), FIXED is base, LINEAR is base * n, and CUSTOM is the n-th of
+    `delays_ms`, repeating the last.
+    factor_permille: 2000 doubles the delay each time.
+    cap_ms: maximum delay, including jitter.
+    jitter_permille: 100 spreads a delay over 90 % to 110 %.
     """
 
     strategy: Annotated[int, Bounds(0, len(STRATEGIES) - 1)] = EXPONENTIAL
@@ -40,7 +40,7 @@ DEFAULT_RETRY = RetryPolicy()
 
 
 def delay_ms(policy: RetryPolicy, failures: int, task_id: bytes) -> int:
-    """Milliseconds to wait after the failures-th failure (1 = the first), 0 to policy.cap_ms."""
+    """Return the delay after `failures` failures (1 or more). Jitter is derived from the task id."""
     plain = min(_plain_ms(policy, failures), policy.cap_ms)
     if not policy.jitter_permille or not plain:
         return plain

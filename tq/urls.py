@@ -1,7 +1,7 @@
-"""Addresses of Redis, PostgreSQL and RabbitMQ, looked at before a library reads them.
+"""Validation of Redis, PostgreSQL and RabbitMQ URLs.
 
-What a library says of an address that it cannot read has a part of it, and that is mostly a part of the password. Nothing
-that is said here has.
+Client libraries quote parts of a malformed URL in their errors, often including the password. These checks
+run first and never quote it.
 """
 
 from __future__ import annotations
@@ -14,25 +14,32 @@ from tq.errors import BadRequest
 ESCAPING_HINT = "write / # ? @ : in a user name or password as %2F %23 %3F %40 %3A"
 PORT_MAX = 65_535
 _NAMES = ("user", "username", "password")
-"""Parameters in which an @ may stand as it is."""
+"""Query parameters that may contain an unescaped @."""
 
 _REDIS_NAMES = frozenset({"db", "username", "password", "client_name"})
-_REDIS_TLS_NAMES = frozenset({
-    "ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile", "ssl_password", "ssl_cert_reqs", "ssl_check_hostname",
-})  # fmt: skip
-"""Of the parameters that redis-py has, those that are not ours to choose."""
+_REDIS_TLS_NAMES = frozenset(
+    {
+        "ssl_ca_certs",
+        "ssl_ca_path",
+        "ssl_certfile",
+        "ssl_keyfile",
+        "ssl_password",
+        "ssl_cert_reqs",
+        "ssl_check_hostname",
+    }
+)
+"""The redis-py parameters that a URL may set; tq controls the others."""
 
 
 class RedisUrl(NamedTuple):
-    """url: for redis-py. left_out: names of parameters that are not for it."""
+    """A URL for redis-py, and the names of the parameters removed from it."""
 
     url: str
     ignored_parameters: tuple[str, ...]
 
 
 def parse_redis_url(url: str) -> RedisUrl:
-    """A URL that works for the Redis library of Rust works here: that one passes over what it does not know, while redis-py
-    fails at its first connection."""
+    """Remove unsupported parameters. Rust's Redis client ignores them, but redis-py fails to connect."""
     parts = urlsplit(url)
     known = _REDIS_NAMES | _REDIS_TLS_NAMES if parts.scheme == "rediss" else _REDIS_NAMES
     given = parse_qsl(parts.query)
@@ -42,30 +49,30 @@ def parse_redis_url(url: str) -> RedisUrl:
 
 
 def check_url(address: str, setting: str) -> None:
-    """Raises BadRequest that names the setting."""
-    fault = url_problem(address)
-    if fault:
-        raise BadRequest(f"{setting}: {fault}; {ESCAPING_HINT}")
+    """Raise BadRequest, naming the setting, if the URL is malformed."""
+    problem = url_problem(address)
+    if problem:
+        raise BadRequest(f"{setting}: {problem}; {ESCAPING_HINT}")
 
 
 def url_problem(address: str) -> str:
-    """What is wrong with a URL; empty = nothing. Its scheme is for others to judge."""
+    """Describe why a URL is malformed, or return an empty string. The scheme is not checked."""
     try:
         parts = urlsplit(address)
     except ValueError:
-        return "the address cannot be read"
+        return "the URL cannot be parsed"
     if (
         "#" in address
         or "@" in parts.path
         or not all(map(_is_parameter, parts.query.split("&") if parts.query else ()))
     ):
-        return "the address has a / # ? or @ where none can stand"
+        return "the URL has an unescaped / # ? or @"
     if parts.scheme.startswith("postgres") and parts.netloc.count("@") > 1:
-        return "the address has more than one @"
+        return "the URL has more than one @"
     if not all(map(_has_port, parts.netloc.rpartition("@")[2].split(","))):
-        return f"the address has no number up to {PORT_MAX} for its port"
+        return f"the URL's port must be a number up to {PORT_MAX}"
     if parts.scheme in ("redis", "rediss") and not _names_database(parts):
-        return "the address names a Redis database that is no number, as in redis://host:6379/0"
+        return "the Redis database must be a number, as in redis://host:6379/0"
     return ""
 
 
@@ -75,12 +82,12 @@ def _is_parameter(text: str) -> bool:
 
 
 def _has_port(host: str) -> bool:
-    """Or none, which is the usual one."""
+    """Whether the port is valid or omitted."""
     port = host.rpartition("]")[2].partition(":")[2]
     return not port or (port.isascii() and port.isdigit() and int(port) <= PORT_MAX)
 
 
 def _names_database(parts: SplitResult) -> bool:
-    """Or none, which is 0."""
+    """Whether the database number is valid or omitted."""
     numbers = (parts.path.strip("/"), dict(parse_qsl(parts.query)).get("db", ""))
     return all(not number or (number.isascii() and number.isdigit()) for number in numbers)

@@ -1,4 +1,4 @@
-"""Any bytes in any pieces: the same frames come out, and no more is held than is allowed."""
+"""Fuzz framing: fragmentation must not change the frames, and buffering stays bounded."""
 
 from __future__ import annotations
 

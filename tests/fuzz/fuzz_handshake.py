@@ -1,4 +1,4 @@
-"""Any bytes as the first words of a connection, at either end: an event, never an exception."""
+"""Fuzz the handshake at both ends. It must never raise."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any body of any type sent to a client or worker that waits for one of every reply: an event, never an exception."""
+"""Fuzz a peer that awaits one reply of each type. It must never raise."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any body of any type sent to a broker: an event, never an exception, and what is let through is within bounds."""
+"""Fuzz a broker connection. It must never raise or accept a value that is out of bounds."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What every fuzz target shares: the atheris loop, seeded with the golden frames.
+"""The atheris loop shared by the fuzz targets, seeded with the golden frames.
 
-A target is a script: `python tests/fuzz/fuzz_requests.py -max_total_time=60`. It ends with an error and writes the
-input to a file when something raises that must not; run it again with that file to see it again.
+Run a target as `python tests/fuzz/fuzz_requests.py -max_total_time=60`. On failure it saves the input to a
+file; pass that file to reproduce it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The clocks: the system's, and the one that moves only when told to."""
+"""The system and manual clocks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tree of errors: every one has a code and an outcome, and survives being sent."""
+"""Every error has a code and an outcome, and can be serialized."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def all_kinds(base: type[TqError]) -> list[type[TqError]]:
     return [base, *(kind for child in base.__subclasses__() for kind in all_kinds(child))]
 
 
-def test_every_error_stands_under_a_code_of_its_own() -> None:
+def test_error_codes_are_unique() -> None:
     own = [kind for kind in all_kinds(TqError) if "code" in vars(kind)]
     assert sorted(kind.__name__ for kind in own) == sorted(kind.__name__ for kind in KINDS)
     assert all(code == kind.code for code, kind in BY_CODE.items())
@@ -59,14 +59,14 @@ def test_codes_and_outcomes_that_callers_rely_on_never_change() -> None:
     }
 
 
-def test_error_named_by_a_peer_comes_back_with_all_it_said() -> None:
+def test_from_code_keeps_all_fields() -> None:
     error = from_code("NOT_LEADER", "ask another", retry_after_ms=7, leader="host:1")
 
     assert type(error) is NotLeader
     assert (error.text, error.retry_after_ms, error.leader) == ("ask another", 7, "host:1")
 
 
-def test_unknown_code_of_a_newer_peer_is_read_with_care() -> None:
+def test_unknown_code_becomes_outcome_unknown() -> None:
     assert type(from_code("NEWER_THAN_THIS", "what?")) is OutcomeUnknown
 
 

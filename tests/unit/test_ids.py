@@ -1,4 +1,4 @@
-"""Ids: fresh, roughly in order of time, and readable back from any way of writing them."""
+"""Id generation, formatting and parsing."""
 
 from __future__ import annotations
 

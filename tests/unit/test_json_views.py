@@ -1,4 +1,4 @@
-"""Documents have the contract's names, and hold nothing that JSON cannot say."""
+"""JSON views use the documented field names and only JSON types."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_tasks_values_are_iso_times_base64_and_seconds() -> None:
     assert document["progress"] == {"fraction": 0.5, "text": "half"}
 
 
-def test_what_is_not_there_is_null() -> None:
+def test_missing_values_are_null() -> None:
     document = json_views.of_task(TASK)
     assert [document[name] for name in ("schedule_at", "worker_id", "error", "payload", "unique_key")] == [
         None
@@ -134,25 +134,25 @@ def test_a_page_names_the_next_one_only_when_there_is_one() -> None:
 
 
 @given(st.integers(min_value=0, max_value=2**63))
-def test_any_moment_can_be_said(ms: int) -> None:
+def test_any_timestamp_can_be_formatted(ms: int) -> None:
     text = json_views.iso_timestamp(ms)
     assert text is None or (text.endswith("Z") and len(text) == 24)
 
 
 @given(st.integers(min_value=1, max_value=253_402_300_799_999))
-def test_a_moment_is_that_millisecond(ms: int) -> None:
+def test_a_timestamp_is_that_millisecond(ms: int) -> None:
     text = json_views.iso_timestamp(ms)
     assert text is not None
     since = datetime.fromisoformat(text) - datetime(1970, 1, 1, tzinfo=UTC)
     assert since // timedelta(milliseconds=1) == ms
 
 
-def test_years_that_iso_cannot_say_are_null() -> None:
+def test_years_after_9999_are_null() -> None:
     assert json_views.iso_timestamp(253_402_300_799_999) == "9999-12-31T23:59:59.999Z"
     assert json_views.iso_timestamp(253_402_300_800_000) is None
 
 
-def test_a_policy_is_said_in_seconds() -> None:
+def test_policy_is_shown_in_seconds() -> None:
     policy = RetryPolicy(3, 1_000, 1_500, 60_000, 50, (1_000, 2_500))
     assert json_views.of_retry(policy) == {
         "strategy": "custom",

@@ -1,4 +1,4 @@
-"""Delays between attempts: by the policy, bounded, spread, and the same on every node."""
+"""Retry delays follow the policy and are bounded, jittered and deterministic."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_factor_of_one_or_less_does_not_grow(factor: int) -> None:
     assert delays(RetryPolicy(EXPONENTIAL, 700, factor), 3) == [700, 700, 700]
 
 
-def test_very_late_failure_is_worked_out_at_once() -> None:
+def test_very_late_failure_is_worked_out_immediately() -> None:
     assert delay_ms(DEFAULT_RETRY, 10**9, TASK) <= DEFAULT_RETRY.cap_ms
 
 

@@ -1,4 +1,4 @@
-"""The vocabulary of tasks: tables that must be total, and numbers that must not change."""
+"""Task tables are complete and wire numbers are stable."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ def test_every_state_is_either_live_or_ended() -> None:
     assert max(LIVE_STATES) < min(ENDED_STATES)
 
 
-def test_every_state_has_a_word_of_its_own_and_every_word_a_state() -> None:
+def test_states_and_status_strings_map_both_ways() -> None:
     assert STATUS_OF_STATE.keys() == set(State)
     assert len(set(STATUS_OF_STATE.values())) == len(State)
     assert {STATE_OF_STATUS[word] for word in STATUS_OF_STATE.values()} == set(State)
     assert STATE_OF_STATUS["retrying"] == STATE_OF_STATUS["failed"] == State.RETRYING
 
 
-def test_transitions_are_told_for_every_state_and_lead_back_only_from_dead_letter_and_cancelled() -> None:
+def test_only_dead_letter_and_cancelled_tasks_can_be_revived() -> None:
     assert LEGAL_TRANSITIONS.keys() == set(State)
     assert all(to in set(State) for targets in LEGAL_TRANSITIONS.values() for to in targets)
     assert [state for state in ENDED_STATES if LEGAL_TRANSITIONS[state]] == [
@@ -85,7 +85,7 @@ def test_spec_without_a_policy_retries_by_the_default() -> None:
     assert TaskSpec(bytes(16), "send", retry=RetryPolicy(FIXED)).retry_policy.strategy == FIXED
 
 
-def test_view_knows_its_word_and_whether_it_has_ended() -> None:
+def test_view_reports_status_and_has_ended() -> None:
     view = TaskView(bytes(16), "send", "mail", State.RETRYING, "", 150, 0, 0, 0, 1, 3, 1, "")
 
     assert (view.status, view.has_ended) == ("failed", False)

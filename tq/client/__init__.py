@@ -1,1 +1,1 @@
-"""Talking to brokers, blocking or async."""
+"""Blocking and async clients."""

@@ -1,4 +1,4 @@
-"""The async client: one documented method per verb. `sync.py` is this file made blocking by `scripts/unasync.py`."""
+"""The async client. `scripts/unasync.py` generates `sync.py` from this file."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ from tq.task import (
 from tq.telemetry.tracing import is_tracing, submit_span
 
 CALL_SECONDS = 30.0
-"""How long a call goes on trying by default: longer than an election or a restart."""
+"""Default deadline of a call, including retries. Outlasts an election or a restart."""
 BACKUP_SECONDS = 3600.0
 """A backup copies the whole store."""
 WAIT_SECONDS_MAX = 366 * 24 * 3600.0
-"""What a wait without a timeout means: longer than any delay a task may have."""
+"""Timeout of an unlimited wait. Exceeds the longest task delay."""
 PURGE_ROUNDS_MAX = 1_000_000
-"""Requests one purge may take; each forgets up to a thousand tasks."""
+"""Requests per purge; each deletes up to 1,000 tasks."""
 
 _NO_METADATA: Mapping[str, str] = {}
-_Answer = TypeVar("_Answer", bound=messages.Reply)
+_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 
 class AsyncClient:
-    """Talks to a broker, or to whichever node of a cluster can answer.
+    """Client for a broker or cluster.
 
-    Nothing connects before the first call. Connections come back by themselves; a call goes on trying, where that
-    is safe, until its time is up, and then says honestly what became of it:
+    It connects on the first call, reconnects automatically, and retries where that is safe until the call's
+    deadline. An error's outcome says whether the request took effect:
 
-        rejected     (BadRequest, TaskNotFound, InvalidStatus, ...)   it did not happen and will not
-        unavailable  (BrokerUnavailable, QueueFull, RateLimited)      it did not happen; the same call may succeed later
-        unknown      (OutcomeUnknown)                                 it may have happened
+        rejected     (BadRequest, TaskNotFound, InvalidStatus, ...)   no, and a retry will fail too
+        unavailable  (BrokerUnavailable, QueueFull, RateLimited)      no, but a retry may succeed
+        unknown      (OutcomeUnknown)                                 possibly
 
     May be used from any number of coroutines at once.
     """
@@ -70,15 +70,15 @@ class AsyncClient:
         connect_timeout: Duration = CONNECT_SECONDS,
         keepalive: Duration | None = None,
     ) -> None:
-        """Prepare; connects to nothing.
+        """Configure the client without connecting. Raises BadRequest for an invalid option.
 
-        addresses: `host:port`, several with commas; `tq://` before them is allowed; port 6379 when left out.
-        timeout: the whole time a call may take, all its tries together.
-        pool_size: connections; tasks submitted over more than one are not kept in order among each other.
-        tls: True trusts the system's authorities; a context says more.
-        name: what this client calls itself in the broker's logs. connect_timeout: one attempt: TCP, TLS and hello.
-        keepalive: a broker silent for so long is taken for dead; None = 10 s, with several addresses 3 s.
-        Raises BadRequest naming what is wrong.
+        addresses: comma-separated `host:port`. The port (6379) and a `tq://` prefix are optional.
+        timeout: deadline of one call, including retries.
+        pool_size: number of connections. With more than one, concurrent submits are not ordered.
+        tls: True to trust the system CAs, or an SSLContext.
+        name: client name in the broker's logs.
+        connect_timeout: timeout of one connection attempt: TCP, TLS and handshake.
+        keepalive: reconnect if the broker is silent this long. Default 10 s, or 3 s with several addresses.
         """
         self._timeout_s = duration_s(timeout, "timeout")
         self._options = PoolOptions(
@@ -92,7 +92,7 @@ class AsyncClient:
         )
         self._clock = SystemClock()
         self._rng = random.Random()
-        self._channels: dict[object, ConnectionPool] = {}
+        self._pools: dict[object, ConnectionPool] = {}
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
@@ -104,11 +104,11 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. A change under way ends with OutcomeUnknown. Calling it again does nothing."""
+        """Close all connections. Writes in flight raise OutcomeUnknown. Idempotent."""
         self._is_closed = True
-        channel = self._channels.pop(current_scope(), None)
-        if channel is not None:
-            await channel.close()
+        pool = self._pools.pop(current_scope(), None)
+        if pool is not None:
+            await pool.close()
 
     # ------------------------------------------------------------ submitting
 
@@ -132,17 +132,21 @@ class AsyncClient:
         metadata: Mapping[str, str] = _NO_METADATA,
         call_timeout: Duration | None = None,
     ) -> str:
-        """Put one task on its queue; returns its id once the broker has it on disk (a majority of a cluster).
+        """Submit a task and return its id once it is durable (on a quorum, in a cluster).
 
-        payload: bytes, at most 10 MB. priority: 0-255, higher first, or "high", "normal", "low".
-        task_id: a UUID; made here when absent. An id that exists gives the task that exists.
-        schedule_at, delay: not handed out before; a delay counts from its arrival at the broker.
-        timeout: how long one attempt may run, default 300 s. call_timeout: how long this call may take.
-        max_retries: executions by error or timeout are one more. retry: a policy, or the delays one by one.
-        dependencies: ids of tasks that must complete first. expires_at: not started by then, it ends as expired.
-        unique_key: while a task with this key lives, or for unique_ttl since its submit, this gives that task's id.
-        Raises BadRequest, PayloadTooLarge, PermissionDenied (rejected), QueueFull, RateLimited, BrokerUnavailable
-            (unavailable; tried again for you until the time is up), OutcomeUnknown (names the id: submit it again).
+        payload: at most 10 MiB.
+        priority: 0-255, higher first, or "high", "normal" or "low".
+        task_id: a UUID, generated if omitted. Submitting an existing id is a no-op.
+        schedule_at, delay: earliest start. A delay counts from arrival at the broker.
+        timeout: timeout of one attempt, default 300 s. `call_timeout` limits this call.
+        max_retries: retries after an error or timeout; 3 allows 4 attempts.
+        retry: a backoff policy or a list of delays.
+        dependencies: ids of tasks that must complete first.
+        expires_at: the task expires if it has not started by then.
+        unique_key: return the id of the task with this key if it is unfinished or within its `unique_ttl`.
+
+        Raises BadRequest, PayloadTooLarge or PermissionDenied immediately, and QueueFull, RateLimited or
+        BrokerUnavailable after retrying until the deadline. OutcomeUnknown names the id to resubmit with.
         """
         spec = task_spec(
             task_type,
@@ -171,12 +175,11 @@ class AsyncClient:
     async def submit_tasks(
         self, tasks: Iterable[Task | TaskSpec], *, call_timeout: Duration | None = None
     ) -> list[str]:
-        """Put many tasks on their queues, in order; returns their ids, in order.
+        """Submit tasks in order and return their ids. Raises the same errors as `submit_task`.
 
-        Up to 10,000 tasks or 8 MB travel in one request and are accepted all or none. A longer list goes as
-        several requests, one after the other: the first that fails ends it, and its error says which were accepted,
-        which were not and which were not sent. Give the tasks ids of their own to be able to submit the rest again.
-        call_timeout: for each request. Raises as `submit_task`.
+        Each request of up to 10,000 tasks or 8 MiB is atomic and has its own `call_timeout`. A longer list is
+        sent as consecutive requests. If one fails, the error says which tasks were accepted, rejected and not
+        sent. Set task ids so that you can resubmit safely.
         """
         specs = to_specs(tasks, self._clock.now_ms(), os.urandom)
         task_ids: list[str] = []
@@ -188,43 +191,38 @@ class AsyncClient:
             task_ids += submitted_ids(submit, submitted)
         return task_ids
 
-    # ------------------------------------------------------------ looking and waiting
+    # ------------------------------------------------------------ reading and waiting
 
     async def get_task(
         self, task_id: str, *, with_payload: bool = False, call_timeout: Duration | None = None
     ) -> TaskInfo:
-        """One task as it is now, result and attempts included. Raises TaskNotFound."""
+        """Get a task, including its result and attempts. Raises TaskNotFound."""
         request = messages.GetTask(ids.from_text(task_id), with_payload=with_payload)
         return TaskInfo(await self._call(request, TaskView, call_timeout))
 
     async def wait_for_result(self, task_id: str, timeout: Duration | None = None) -> bytes:
-        """The result as soon as the task has completed; the broker tells, nothing is polled.
+        """Wait for a task and return its result. The broker pushes it, and the wait survives reconnects.
 
-        timeout: None = as long as it takes. Lost connections are made again while waiting.
-        Raises TaskFailed (dead letter, cancelled or expired; the text has cause and error), TimeoutError,
-            TaskNotFound.
+        Raises TaskFailed (dead-lettered, cancelled or expired), TimeoutError or TaskNotFound.
         """
         (task,) = await self.wait_for_tasks([task_id], timeout)
         return task.result_or_raise()
 
     async def wait_for_results(self, task_ids: Sequence[str], timeout: Duration | None = None) -> list[bytes]:
-        """The results, in the order of the ids, as soon as all have ended.
+        """Wait for all tasks and return their results in order.
 
-        Raises TaskFailed for the first in that order that ended otherwise, TimeoutError, TaskNotFound.
+        Raises TaskFailed for the first failed task in the list, TimeoutError or TaskNotFound.
         """
         return [task.result_or_raise() for task in await self.wait_for_tasks(task_ids, timeout)]
 
     async def wait_for_tasks(
         self, task_ids: Sequence[str], timeout: Duration | None = None
     ) -> list[TaskInfo]:
-        """The tasks, in the order of the ids, as soon as all have ended, however they ended.
-
-        Raises TimeoutError, TaskNotFound.
-        """
+        """Wait for all tasks and return them in order, failed or not. Raises TimeoutError, TaskNotFound."""
         wanted = [ids.from_text(task_id) for task_id in task_ids]
-        within_s = WAIT_SECONDS_MAX if timeout is None else duration_s(timeout, "timeout")
+        timeout_s = WAIT_SECONDS_MAX if timeout is None else duration_s(timeout, "timeout")
         found: dict[bytes, TaskView] = {}
-        await self._channel().watch(wanted, found, min(within_s, WAIT_SECONDS_MAX))
+        await self._pool().watch(wanted, found, min(timeout_s, WAIT_SECONDS_MAX))
         return [TaskInfo(found[task_id]) for task_id in wanted]
 
     async def list_tasks(
@@ -238,10 +236,10 @@ class AsyncClient:
         cursor: int = 0,
         call_timeout: Duration | None = None,
     ) -> TaskList:
-        """A page of tasks, newest first, without results.
+        """Get a page of up to `limit` (1-1000) tasks, newest first.
 
-        status: an outside word such as `pending` or `dead_letter`; empty = all. limit: 1-1000.
-        cursor: the previous page's `next_cursor`; stays right while tasks come and go, an offset does not.
+        status: such as `pending` or `dead_letter`; empty matches all.
+        cursor: the previous page's `next_cursor`. Unlike `offset`, it is stable while tasks change.
         """
         state = state_of(status) if status else 0
         page = await self._call(
@@ -251,21 +249,21 @@ class AsyncClient:
         )
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
-    # ------------------------------------------------------------ changing
+    # ------------------------------------------------------------ changing tasks and queues
 
     async def cancel_task(
         self, task_id: str, *, force: bool = False, call_timeout: Duration | None = None
     ) -> str:
-        """End a task that waits, with force one that runs too; returns its status now.
+        """Cancel a waiting task and return its status. With `force`, also abort a running task.
 
-        A running task's worker is told to stop. Raises TaskNotFound, InvalidStatus (it runs, or has ended).
+        Raises TaskNotFound, or InvalidStatus if the task is running or finished.
         """
-        wanted, within_s, now_s = ids.from_text(task_id), self._within_s(call_timeout), clock()
-        deadline = now_s() + within_s
+        wanted, timeout_s, now_s = ids.from_text(task_id), self._timeout_for(call_timeout), clock()
+        deadline = now_s() + timeout_s
         try:
-            ref = await self._call(messages.Cancel(wanted, force), messages.TaskRef, within_s)
+            ref = await self._call(messages.Cancel(wanted, force), messages.TaskRef, timeout_s)
         except OutcomeUnknown:
-            # An earlier try of this call may have done it: then the task is as asked for.
+            # An earlier try of this call may have succeeded.
             if not await self._is_cancelled(wanted, deadline - now_s()):
                 raise
             return STATUS_OF_STATE[CANCELLED]
@@ -274,10 +272,10 @@ class AsyncClient:
     async def retry_task(
         self, task_id: str, *, max_retries: int | None = None, call_timeout: Duration | None = None
     ) -> str:
-        """Put a dead-lettered or cancelled task back to pending, its counters reset; returns its status now.
+        """Requeue a dead-lettered or cancelled task, reset its counters and return its status.
 
-        max_retries: None keeps the task's own. Not sent again when its outcome is unknown: look with `get_task`.
-        Raises TaskNotFound, InvalidStatus, OutcomeUnknown.
+        max_retries: None keeps the current value.
+        Raises TaskNotFound, InvalidStatus or OutcomeUnknown; after the last, check with `get_task`.
         """
         request = messages.Retry(ids.from_text(task_id), -1 if max_retries is None else max_retries)
         return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
@@ -310,10 +308,10 @@ class AsyncClient:
         task_type: str = "",
         call_timeout: Duration | None = None,
     ) -> int:
-        """Forget the tasks of this status (waiting ones are cancelled first); returns how many.
+        """Delete tasks with this status, cancelling waiting ones first, and return the count.
 
-        older_than: only those not updated for so long. Goes in steps of a thousand, call_timeout for each.
-        Raises OutcomeUnknown when a step was not answered; call again for the rest.
+        older_than: minimum time since the task's last update.
+        Runs in steps of 1,000 tasks, each with its own `call_timeout`. After OutcomeUnknown, call it again.
         """
         request = messages.Purge(state_of(status), duration_ms(older_than, "older_than"), queue, task_type)
         purged = 0
@@ -327,37 +325,37 @@ class AsyncClient:
     async def pause_queue(
         self, queue: str, reason: str = "", *, call_timeout: Duration | None = None
     ) -> None:
-        """Hand out nothing from this queue until it is resumed; running tasks go on."""
+        """Stop dispatching from a queue. Running tasks continue."""
         await self._call(messages.PauseQueue(queue, reason), messages.Done, call_timeout)
 
     async def resume_queue(self, queue: str, *, call_timeout: Duration | None = None) -> None:
-        """Hand out from this queue again."""
+        """Resume dispatching from a queue."""
         await self._call(messages.ResumeQueue(queue), messages.Done, call_timeout)
 
-    # ------------------------------------------------------------ the broker itself
+    # ------------------------------------------------------------ administration
 
     async def stats(self, *, call_timeout: Duration | None = None) -> messages.Stats:
-        """Counts and ages, per queue too."""
+        """Get overall and per-queue statistics."""
         return await self._call(messages.GetStats(), messages.Stats, call_timeout)
 
     async def workers(self, *, call_timeout: Duration | None = None) -> tuple[messages.WorkerView, ...]:
-        """The workers the broker knows, those within their grace included."""
+        """List workers, including disconnected ones that are in their grace period."""
         return (await self._call(messages.ListWorkers(), messages.Workers, call_timeout)).workers
 
     async def drain_worker(self, worker: str, *, call_timeout: Duration | None = None) -> tuple[str, ...]:
-        """Hand a worker nothing more; it finishes what it runs and goes. Returns the ids of its sessions.
+        """Make a worker finish its tasks and exit, and return its session ids. Raises WorkerNotFound.
 
-        worker: its id, or one of its sessions'. One that is away is told when it comes back. Raises WorkerNotFound.
+        worker: a worker id or session id. A disconnected worker is notified when it reconnects.
         """
         drained = await self._call(messages.DrainWorker(worker), messages.Drained, call_timeout)
         return tuple(ids.to_text(session_id) for session_id in drained.session_ids)
 
     async def cluster(self, *, call_timeout: Duration | None = None) -> messages.Cluster:
-        """The members and who leads."""
+        """Get the cluster's members and leader."""
         return await self._call(messages.GetCluster(), messages.Cluster, call_timeout)
 
     async def health(self, *, call_timeout: Duration | None = None) -> messages.Health:
-        """Is the broker well; `problems` says in words what is not."""
+        """Get the broker's health and a description of any problems."""
         return await self._call(messages.GetHealth(), messages.Health, call_timeout)
 
     async def ping(self, *, call_timeout: Duration | None = None) -> None:
@@ -367,16 +365,16 @@ class AsyncClient:
     async def backup(
         self, directory: str, *, call_timeout: Duration | None = BACKUP_SECONDS
     ) -> messages.BackedUp:
-        """Write a consistent copy into a new directory on the broker's own disk."""
+        """Write a consistent backup to a new directory on the broker's host."""
         return await self._call(messages.Backup(directory), messages.BackedUp, call_timeout)
 
     async def call(
         self, request: messages.Request, *, call_timeout: Duration | None = None
     ) -> messages.Reply:
-        """Any verb, as it is, with the same retries; for what has no method of its own."""
-        return await self._channel().call(request, self._within_s(call_timeout))
+        """Send any request from `tq.messages`, with the usual retry rules."""
+        return await self._pool().call(request, self._timeout_for(call_timeout))
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _submit(
         self, submit: messages.Submit, call_timeout: Duration | None
@@ -392,36 +390,36 @@ class AsyncClient:
             return await self._call(messages.Submit(traced), messages.Submitted, call_timeout)
 
     def _call(
-        self, request: messages.Request, reply_type: type[_Answer], call_timeout: Duration | None
-    ) -> Awaitable[_Answer]:
-        """reply_type: what this request is answered with; the codec sees to it that nothing else is."""
-        channel = self._channels.get(current_scope()) or self._channel()
-        return cast(Awaitable[_Answer], channel.call(request, self._within_s(call_timeout)))
+        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
+    ) -> Awaitable[_Reply]:
+        """`reply_type` is only for type checking; the decoder guarantees it."""
+        pool = self._pools.get(current_scope()) or self._pool()
+        return cast(Awaitable[_Reply], pool.call(request, self._timeout_for(call_timeout)))
 
-    def _within_s(self, call_timeout: Duration | None) -> float:
+    def _timeout_for(self, call_timeout: Duration | None) -> float:
         return self._timeout_s if call_timeout is None else duration_s(call_timeout, "call_timeout")
 
-    async def _is_cancelled(self, task_id: bytes, within_s: float) -> bool:
-        """False also when nobody tells in time."""
-        if within_s <= 0:
+    async def _is_cancelled(self, task_id: bytes, timeout_s: float) -> bool:
+        """Returns False if the task cannot be read in time."""
+        if timeout_s <= 0:
             return False
         try:
-            return (await self._call(messages.GetTask(task_id), TaskView, within_s)).state == CANCELLED
+            return (await self._call(messages.GetTask(task_id), TaskView, timeout_s)).state == CANCELLED
         except TqError:
             return False
 
-    def _channel(self) -> ConnectionPool:
-        """The connections of where this runs: an event loop, or a process, has its own."""
-        here = current_scope()
-        channel = self._channels.get(here)
-        if channel is not None:
-            return channel
+    def _pool(self) -> ConnectionPool:
+        """Return the connection pool of the current event loop or process."""
+        scope = current_scope()
+        pool = self._pools.get(scope)
+        if pool is not None:
+            return pool
         if self._is_closed:
-            raise BadRequest("this client is closed; make a new one")
-        # setdefault decides, in one step, between threads that come here at once.
-        channel = self._channels.setdefault(here, ConnectionPool(self._options, self._rng))
-        for elsewhere in [each for each in self._channels if is_scope_closed(each)]:  # type: ignore[arg-type]
-            gone = self._channels.pop(elsewhere, None)
-            if gone is not None:
-                gone.abandon()
-        return channel
+            raise BadRequest("this client is closed; create a new one")
+        # setdefault is atomic, so racing threads get the same pool.
+        pool = self._pools.setdefault(scope, ConnectionPool(self._options, self._rng))
+        for closed_scope in [each for each in self._pools if is_scope_closed(each)]:  # type: ignore[arg-type]
+            stale = self._pools.pop(closed_scope, None)
+            if stale is not None:
+                stale.abandon()
+        return pool

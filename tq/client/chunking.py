@@ -1,7 +1,4 @@
-"""Long lists of tasks cut into Submit and Import requests that fit the wire.
-
-Whether a broker would take a task, told before it is sent: one of many must not stand in the way of the others.
-"""
+"""Splitting of task lists into Submit and Import requests that fit the protocol's limits."""
 
 from __future__ import annotations
 
@@ -17,21 +14,19 @@ from tq.protocol.validate import check_request
 from tq.task import EndedTask, TaskSpec
 
 SUBMIT_BYTES_MAX = FRAME_BYTES_MAX // 2
-"""What goes into one Submit unless a single task is larger: a broker with a lower limit than ours is rare, and a
-frame half as long as allowed still carries 8,000 tasks of a kilobyte."""
+"""Target size of a Submit, unless one task is larger. Half a frame leaves a margin for brokers with a lower
+limit and still holds 8,000 tasks of 1 KB.
+"""
 RandomBytes: TypeAlias = Callable[[int], bytes]
-Each = TypeVar("Each")
+_Task = TypeVar("_Task")
 
 _FIELDS_BYTES_MAX = 256
-"""All fields of fixed size of one task, packed at their longest."""
+"""Upper bound on the encoded size of a task's fixed-size fields."""
 _DEPENDENCY_BYTES = 18
 
 
 def to_specs(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: RandomBytes) -> list[TaskSpec]:
-    """The form of the wire of each, with ids. Raises BadRequest naming the position of what is no task.
-
-    now_ms: wall time, for the ids. random_bytes: such as os.urandom; asked once for the whole list.
-    """
+    """Convert tasks to TaskSpecs with ids, calling `random_bytes` once. Raises BadRequest for a non-task."""
     listed = list(tasks)
     fresh = iter(_fresh_ids(len(listed), now_ms, random_bytes))
     specs = []
@@ -41,17 +36,17 @@ def to_specs(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: Random
         elif isinstance(task, TaskSpec) and len(task.task_id) == ids.ID_BYTES:
             specs.append(task)
         else:
-            raise BadRequest(f"tasks[{position}] is a {type(task).__name__}; a list of Task is wanted")
+            raise BadRequest(f"tasks[{position}] is a {type(task).__name__}; expected a Task")
     return specs
 
 
 def _fresh_ids(count: int, now_ms: int, random_bytes: RandomBytes) -> list[bytes]:
-    """UUIDv7s as `tq.ids.new_id` makes, without a system call for each."""
+    """Generate UUIDv7s like `tq.ids.new_id`, with one system call in total."""
     random = bytearray(random_bytes(_RANDOM_BYTES * count))
     random[0::_RANDOM_BYTES] = random[0::_RANDOM_BYTES].translate(_AS_VERSION)
     random[2::_RANDOM_BYTES] = random[2::_RANDOM_BYTES].translate(_AS_VARIANT)
-    rest, moment = bytes(random), now_ms.to_bytes(ids.ID_BYTES - _RANDOM_BYTES, "big")
-    return [moment + rest[at : at + _RANDOM_BYTES] for at in range(0, len(rest), _RANDOM_BYTES)]
+    rest, prefix = bytes(random), now_ms.to_bytes(ids.ID_BYTES - _RANDOM_BYTES, "big")
+    return [prefix + rest[at : at + _RANDOM_BYTES] for at in range(0, len(rest), _RANDOM_BYTES)]
 
 
 _RANDOM_BYTES = 10
@@ -64,13 +59,13 @@ def chunk_submits(specs: list[TaskSpec]) -> Iterator[Submit]:
     """Requests of at most BATCH_ITEMS_MAX tasks and SUBMIT_BYTES_MAX bytes, in the order given."""
     return (
         Submit(part)
-        for some in _with_few_dependencies(specs)
-        for part in _parts(some, packed_bytes_max, BATCH_ITEMS_MAX)
+        for some in _split_by_dependencies(specs)
+        for part in _chunks(some, packed_bytes_max, BATCH_ITEMS_MAX)
     )
 
 
-def _with_few_dependencies(specs: list[TaskSpec]) -> Iterator[list[TaskSpec]]:
-    """The list, cut where there are more than BATCH_DEPENDENCIES_MAX."""
+def _split_by_dependencies(specs: list[TaskSpec]) -> Iterator[list[TaskSpec]]:
+    """Split the list so that no chunk has more than BATCH_DEPENDENCIES_MAX dependencies."""
     start, count = 0, 0
     for at, spec in enumerate(specs):
         if spec.dependencies:
@@ -83,13 +78,13 @@ def _with_few_dependencies(specs: list[TaskSpec]) -> Iterator[list[TaskSpec]]:
 
 def chunk_imports(tasks: Sequence[EndedTask]) -> Iterator[Import]:
     """Requests of at most CHANGE_TASKS_MAX tasks and SUBMIT_BYTES_MAX bytes, in the order given."""
-    return (Import(part) for part in _parts(tasks, _ended_bytes_max, CHANGE_TASKS_MAX))
+    return (Import(part) for part in _chunks(tasks, _ended_bytes_max, CHANGE_TASKS_MAX))
 
 
-def _parts(
-    tasks: Sequence[Each], bytes_max_of: Callable[[Each], int], tasks_max: int
-) -> Iterator[tuple[Each, ...]]:
-    """A task that is larger than a part may be is a part by itself."""
+def _chunks(
+    tasks: Sequence[_Task], bytes_max_of: Callable[[_Task], int], tasks_max: int
+) -> Iterator[tuple[_Task, ...]]:
+    """Split by count and size. An oversized task gets its own chunk."""
     start, size = 0, 0
     for at, task in enumerate(tasks):
         task_bytes = bytes_max_of(task)
@@ -102,7 +97,7 @@ def _parts(
 
 
 def packed_bytes_max(spec: TaskSpec) -> int:
-    """No spec is longer than this on the wire. A character takes up to 4 bytes."""
+    """Return an upper bound on the encoded size, at 4 bytes per character."""
     size = _FIELDS_BYTES_MAX + len(spec.payload) + 4 * (len(spec.task_type) + len(spec.queue))
     if spec.unique_key or spec.dependencies or spec.metadata or spec.retry:
         size += 4 * len(spec.unique_key) + _DEPENDENCY_BYTES * len(spec.dependencies)
@@ -123,7 +118,7 @@ def _extras_bytes_max(task: TaskSpec | EndedTask) -> int:
 
 
 def submitted_ids(submit: Submit, submitted: Submitted) -> list[str]:
-    """The ids the tasks have now, in order: a unique key that was taken gives the id of the task that holds it."""
+    """Return the task ids in order. A deduplicated task gets the id of the existing one."""
     texts = [ids.to_text(spec.task_id) for spec in submit.tasks]
     for existing in submitted.existing:
         texts[existing.position] = ids.to_text(existing.task_id)
@@ -131,25 +126,28 @@ def submitted_ids(submit: Submit, submitted: Submitted) -> list[str]:
 
 
 def submit_error(error: TqError, submit: Submit, accepted_count: int, total: int) -> TqError:
-    """The same error, saying what became of the whole list, or of which id."""
+    """Copy an error, adding which tasks were accepted, rejected and not sent."""
     if total == 1:
         what = f"task {ids.to_text(submit.tasks[0].task_id)}"
-        became = "may have been accepted" if error.outcome is Outcome.UNKNOWN else "was not accepted"
+        outcome_text = "may have been accepted" if error.outcome is Outcome.UNKNOWN else "was not accepted"
     else:
         last = accepted_count + len(submit.tasks) - 1
         what = f"tasks [{accepted_count}] to [{last}]"
         if error.outcome is Outcome.UNKNOWN:
-            became = "may have been accepted, all or none of them"
+            outcome_text = "may have been accepted, all or none of them"
         else:
-            became = "were not accepted"
-        became += f"; the {accepted_count} before them were" if accepted_count else ""
-        became += f"; the {total - last - 1} after them were not sent" if last + 1 < total else ""
-    text = f"{what} {became}: {error.text}"
+            outcome_text = "were not accepted"
+        outcome_text += f"; the {accepted_count} before them were" if accepted_count else ""
+        outcome_text += f"; the {total - last - 1} after them were not sent" if last + 1 < total else ""
+    text = f"{what} {outcome_text}: {error.text}"
     return type(error)(text, retry_after_ms=error.retry_after_ms, leader=error.leader)
 
 
 def validation_problem(task: TaskSpec | EndedTask) -> str:
-    """What is wrong with it, such as `max_retries: 1001 is out of range; 0 to 1000`; empty = nothing."""
+    """Describe why a broker would reject the task, or return an empty string.
+
+    Use it to keep one invalid task from failing an atomic batch.
+    """
     try:
         check_request(Submit((task,)) if isinstance(task, TaskSpec) else Import((task,)))
     except (BadRequest, PayloadTooLarge) as error:

@@ -1,7 +1,7 @@
-"""Durations and moments as people write them, turned into integer milliseconds.
+"""Conversion of durations and timestamps to integer milliseconds.
 
-A duration is a timedelta, a number of seconds, or a text such as "250ms", "5m", "1h30m", "7d".
-A moment is a datetime with a time zone, or its ISO 8601 text. Never bare milliseconds.
+A duration is a timedelta, seconds, or a string such as "250ms", "1h30m" or "7d". A timestamp is a datetime or
+ISO 8601 string with a time zone. Bare numbers are never milliseconds.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ Duration: TypeAlias = timedelta | float | str
 Timestamp: TypeAlias = datetime | str
 
 DURATION_MS_MAX = 100 * 365 * 24 * 3600 * 1000
-"""A century; more is a mistake in units."""
+"""100 years. More is a unit mistake."""
 
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 _PIECE = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)\s*", re.ASCII)
 _TEXT_CHARS_MAX = 64
-_EXAMPLES = 'a timedelta, seconds, or a text like "30s", "5m", "1h30m", "7d"'
+_EXAMPLES = 'a timedelta, seconds, or a string like "30s", "5m", "1h30m", "7d"'
 
 
 def duration_ms(value: Duration, name: str) -> int:
-    """Milliseconds, rounded; what is above nothing is at least 1. Raises BadRequest naming the field."""
+    """Round to milliseconds; a positive duration gives at least 1. Raises BadRequest naming the field."""
     if isinstance(value, timedelta):
         ms = value.total_seconds() * 1000
     elif isinstance(value, str):
@@ -41,12 +41,12 @@ def duration_ms(value: Duration, name: str) -> int:
 
 
 def duration_s(value: Duration, name: str) -> float:
-    """The same in seconds, for waits inside a process."""
+    """Like `duration_ms`, in seconds."""
     return duration_ms(value, name) / 1000
 
 
 def to_epoch_ms(value: Timestamp, name: str) -> int:
-    """Milliseconds since 1970 UTC. Raises BadRequest for a time without a zone: it would mean another hour elsewhere."""
+    """Raises BadRequest for an invalid timestamp, including one without a time zone."""
     moment = value
     if isinstance(moment, str):
         try:
@@ -54,7 +54,7 @@ def to_epoch_ms(value: Timestamp, name: str) -> int:
         except ValueError as error:
             raise BadRequest(f"{name} is {value!r}, which is not an ISO 8601 time") from error
     if not isinstance(moment, datetime):
-        raise BadRequest(f"{name} is {value!r}; a moment is a datetime or its ISO 8601 text")
+        raise BadRequest(f"{name} is {value!r}; expected a datetime or an ISO 8601 string")
     if moment.tzinfo is None:
         raise BadRequest(f"{name} is {value!r}, which has no time zone; use datetime.now(timezone.utc) + ...")
     ms = round((moment - _EPOCH) / _MILLISECOND)
@@ -64,7 +64,7 @@ def to_epoch_ms(value: Timestamp, name: str) -> int:
 
 
 def from_epoch_ms(ms: int) -> datetime | None:
-    """The UTC datetime of milliseconds since 1970; None for 0, which says never."""
+    """Return a UTC datetime, or None for 0."""
     return _EPOCH + ms * _MILLISECOND if ms else None
 
 

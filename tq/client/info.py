@@ -1,4 +1,4 @@
-"""What a caller sees of a task: a TaskView with text ids and datetimes, and the error for one that failed."""
+"""Tasks as returned by the clients, with string ids and datetimes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.task import COMPLETED, STATE_OF_STATUS, Attempt, Cause, Counters, State,
 
 
 class TaskInfo(NamedTuple):
-    """One task as it was when asked. `view` is the wire's form; the properties say the same in friendly types."""
+    """A snapshot of a task. `view` is the raw reply; the properties convert it to Python types."""
 
     view: TaskView
 
@@ -30,7 +30,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def status(self) -> str:
-        """The outside word: pending, in_progress, completed, failed (a retry is due), dead_letter, ..."""
+        """The status string, such as pending, in_progress, completed or failed (waiting for a retry)."""
         return self.view.status
 
     @property
@@ -39,7 +39,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def state_reason(self) -> str:
-        """In words: why it is not running, or why it ended as it did."""
+        """Why the task is waiting, or why it finished."""
         return self.view.state_reason
 
     @property
@@ -61,17 +61,17 @@ class TaskInfo(NamedTuple):
 
     @property
     def payload(self) -> bytes | None:
-        """None unless asked for."""
+        """None unless requested with `with_payload`."""
         return self.view.payload
 
     @property
     def error(self) -> str:
-        """The latest failure, traceback and all; empty = none."""
+        """The latest error, including its traceback, or an empty string."""
         return self.view.error
 
     @property
     def cause(self) -> Cause | None:
-        """Why the latest attempt ended; None = there was none, or it runs."""
+        """The cause of the last finished attempt, if any."""
         ended = [attempt for attempt in self.view.attempts if attempt.ended_ms]
         return Cause(ended[-1].cause) if ended else None
 
@@ -101,9 +101,9 @@ class TaskInfo(NamedTuple):
 
     @property
     def progress(self) -> tuple[float, str] | None:
-        """0.0 to 1.0 and a text, the latest the running handler told."""
-        told = self.view.progress
-        return (told[0] / 1000, told[1]) if told is not None else None
+        """The latest progress report of a running task: a fraction from 0 to 1 and a message."""
+        report = self.view.progress
+        return (report[0] / 1000, report[1]) if report is not None else None
 
     @property
     def dependencies(self) -> tuple[str, ...]:
@@ -138,8 +138,7 @@ class TaskInfo(NamedTuple):
         return from_epoch_ms(self.view.expires_at_ms)
 
     def result_or_raise(self) -> bytes:
-        """The result of a completed task. Raises TaskFailed, saying status, cause and error, for one that
-        ended otherwise or has not ended."""
+        """Return the result. Raises TaskFailed unless the task has completed."""
         if self.succeeded:
             return self.view.result or b""
         raise TaskFailed(
@@ -155,7 +154,7 @@ class TaskInfo(NamedTuple):
 
 
 class TaskList(NamedTuple):
-    """One page of tasks. total: how many match in all. next_cursor: for the next page, 0 = this is the last."""
+    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page."""
 
     tasks: tuple[TaskInfo, ...]
     total: int
@@ -163,7 +162,7 @@ class TaskList(NamedTuple):
 
 
 def failure_text(task: TaskInfo) -> str:
-    """One line: which task, how it ended, why; then the error as the worker told it."""
+    """Format a summary line followed by the worker's error."""
     cause = f" ({task.cause.name.lower()})" if task.cause is not None else ""
     reason = f": {task.state_reason}" if task.state_reason else ""
     error = f"\n{task.error}" if task.error else ""
@@ -171,7 +170,7 @@ def failure_text(task: TaskInfo) -> str:
 
 
 def state_of(status: str) -> int:
-    """The wire's number for an outside word such as `pending`. Raises BadRequest naming the words there are."""
+    """Convert a status string to its state number. Raises BadRequest listing the valid strings."""
     if status not in STATE_OF_STATUS:
-        raise BadRequest(f"status is {status!r}; it is one of {', '.join(sorted(STATE_OF_STATUS))}")
+        raise BadRequest(f"status is {status!r}; it must be one of {', '.join(sorted(STATE_OF_STATUS))}")
     return STATE_OF_STATUS[status]

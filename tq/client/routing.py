@@ -1,7 +1,4 @@
-"""Where a request goes and whether it goes again: addresses, next node, leader hints, back-off, retries.
-
-Pure: no sockets, no clock; randomness is passed in. The shells around it connect, wait and send.
-"""
+"""Address parsing, node selection and retry decisions. No I/O or clock; randomness is injected."""
 
 from __future__ import annotations
 
@@ -14,24 +11,24 @@ from tq.protocol.operations import OPERATIONS, Idempotency
 
 DEFAULT_PORT = 6379
 ADDRESSES_MAX = 64
-"""More than any cluster has nodes; a longer list is a mistake in separators."""
+"""Larger than any cluster."""
 SCHEME = "tq://"
 
 BACK_OFF_FIRST_S = 0.05
-"""An election or a restart takes longer than this, a lost packet does not."""
+"""Initial backoff."""
 BACK_OFF_CAP_S = 3.0
-"""How long a client may sleep through the end of an outage."""
+"""Bounds the extra delay after an outage ends."""
 ELECTION_DOUBLINGS = 2
-"""Of the first back-off while nodes say that they do not lead: an election takes about a second, and a pause that goes
-on doubling sleeps as long again behind its end."""
+"""Backoff doublings on NotLeader. An election takes about a second, and further doubling could add another.
+"""
 ELECTION_TRIES = 20
-"""So many, three seconds of them: a cluster that has no leader for longer is asked less and less."""
+"""After this many NotLeader errors (about three seconds), the backoff grows again."""
 RETRY_AFTER_SPREAD = 0.1
-"""Clients told the same retry-after come back spread over so much more of it."""
+"""Jitter added to a broker's retry-after, as a fraction."""
 
 
 class Rng(Protocol):
-    """The one thing wanted of a random.Random."""
+    """The part of random.Random that is needed here."""
 
     def random(self) -> float:
         """A number from 0 up to but not including 1."""
@@ -53,10 +50,7 @@ class Address(NamedTuple):
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[Address, ...]:
-    """`a:6379,b` or `tq://a,[::1]:6380` or a list of such: each address once, in the order given.
-
-    A port left out is DEFAULT_PORT. Raises BadRequest naming the part that is wrong.
-    """
+    """Parse `a:6379,b`, `tq://a,[::1]:6380` or a list of these, dropping duplicates. Raises BadRequest."""
     texts = [addresses] if isinstance(addresses, str) else list(addresses)
     parts = [part.strip() for text in texts for part in text.split(",")]
     if not any(parts):
@@ -70,9 +64,9 @@ def parse_address(part: str) -> Address:
     """One `host`, `host:port`, `[ipv6]` or `[ipv6]:port`, with or without `tq://` before it."""
     text = part.removeprefix(SCHEME)
     if not text:
-        raise BadRequest("a broker address is empty; is there a comma too many?")
+        raise BadRequest("a broker address is empty; check for an extra comma")
     if "/" in text or "@" in text or any(letter.isspace() for letter in text):
-        raise BadRequest(f"broker address {part!r} is not host:port; only {SCHEME} may stand before it")
+        raise BadRequest(f"broker address {part!r} is not host:port; the only allowed prefix is {SCHEME}")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):
@@ -94,21 +88,18 @@ def _port(text: str, part: str) -> int:
     return int(text)
 
 
-# ---------------------------------------------------------------- which node
+# ---------------------------------------------------------------- node selection
 
 
 class NodeSelector:
-    """Which node to talk to: the list in turn, or where a leader hint points.
-
-    Every node is tried once without a pause; after a whole round has failed the pauses grow.
-    """
+    """Selects nodes round-robin or by leader hint. Backoff starts after every node has failed once."""
 
     def __init__(self, addresses: Sequence[Address]) -> None:
         """addresses: at least one; the first is tried first."""
         self._nodes = tuple(addresses)
         self._at = 0
         self._hint: Address | None = None
-        self._out_of_reach: Address | None = None
+        self._unreachable_hint: Address | None = None
         self._failures = 0
 
     @property
@@ -117,20 +108,20 @@ class NodeSelector:
         return self._hint or self._nodes[self._at]
 
     def connected(self) -> None:
-        """A connection was made: the next failure begins a fresh round."""
+        """Reset the backoff."""
         self._failures = 0
 
     def failed(self, address: Address, rng: Rng) -> float:
-        """A connection to this node could not be made. Returns seconds to wait before the next try."""
+        """Record a failed connection attempt and return the backoff in seconds."""
         if address == self._hint:
-            self._out_of_reach = address
+            self._unreachable_hint = address
         self.leave(address)
         self._failures += 1
         rounds, more = divmod(self._failures, len(self._nodes))
         return 0.0 if more else back_off_s(rounds - 1, rng)
 
     def leave(self, address: Address) -> None:
-        """Look elsewhere; nothing happens when another caller has moved on from this node already."""
+        """Move to the next node, unless another caller already has."""
         if address != self.current:
             return
         if self._hint is None:
@@ -138,18 +129,17 @@ class NodeSelector:
         self._hint = None
 
     def redirect(self, address: Address, leader: str) -> None:
-        """This node named the leader, or an empty text when it knows none: go there, else to the next one.
+        """Follow a leader hint from `address`, or move to the next node if it is empty.
 
-        A leader outside the list is used until it fails: clusters advertise addresses that clients did not list. When
-        it could not be reached, whoever names it again is passed over once: another node may be the same leader, under
-        an address that leads there from here.
+        An unlisted leader is used until it fails. If it was unreachable, the next hint to it is skipped,
+        because a listed address may reach the same node.
         """
         try:
             target = parse_address(leader)
         except BadRequest:
             target = address
-        if target in (address, self._out_of_reach):
-            self._out_of_reach = None
+        if target in (address, self._unreachable_hint):
+            self._unreachable_hint = None
             self.leave(address)
         elif target in self._nodes:
             self._at, self._hint = self._nodes.index(target), None
@@ -158,26 +148,26 @@ class NodeSelector:
 
 
 def back_off_s(attempt: int, rng: Rng) -> float:
-    """Seconds before try attempt+2 (0 = after the first failure): doubling, capped, the upper half random."""
+    """Return a capped exponential backoff, jittered over its upper half. `attempt` starts at 0."""
     full = min(BACK_OFF_CAP_S, BACK_OFF_FIRST_S * (1 << min(attempt, 16)))
     return full * (1.0 + rng.random()) / 2.0
 
 
-# ---------------------------------------------------------------- may it go again
+# ---------------------------------------------------------------- retries
 
 
 class RetryState:
-    """The failed tries of one call: says how long to wait before the next, or which error ends it."""
+    """Tracks the failures of one call and decides whether to retry."""
 
     def __init__(self, kind: type[messages.Request]) -> None:
         self._idempotency = OPERATIONS[kind].idempotency
-        self._verb = kind.__name__
+        self._request_name = kind.__name__
         self._failures = 0
         self._unknown: TqError | None = None
         self._last: TqError | None = None
 
     def pause_s(self, error: TqError, rng: Rng) -> float:
-        """Seconds to wait before trying again. Raises the error that ends the call when it may not be."""
+        """Return the backoff in seconds, or raise if the call must not be retried."""
         if error.outcome is Outcome.REJECTED:
             raise self.rejection_error(error)
         if error.outcome is Outcome.UNKNOWN:
@@ -192,33 +182,36 @@ class RetryState:
         doublings = self._failures - 1
         if isinstance(error, NotLeader):
             if error.leader and self._failures == 1:
-                return 0.0  # a fresh hint is worth following at once, a second may be two nodes pointing at each other
+                return 0.0  # Follow only the first hint immediately: two nodes may be pointing at each other.
             doublings = min(doublings, max(ELECTION_DOUBLINGS, self._failures - ELECTION_TRIES))
         return back_off_s(doublings, rng)
 
     def timeout_error(self, late: TqError | None = None) -> TqError:
-        """The error for a call whose time is up. late: why no node could be reached at last, if that is so."""
+        """Return the error for a call that hit its deadline. `late` is the last connection error, if any."""
         if self._unknown is not None:
-            return OutcomeUnknown(f"{self._verb}: {self._unknown.text}; no later try was answered in time")
+            return OutcomeUnknown(
+                f"{self._request_name}: {self._unknown.text}; no later try was answered in time"
+            )
         last = late or self._last or BrokerUnavailable()
         if last.outcome is Outcome.UNKNOWN:
-            return BrokerUnavailable(f"{self._verb}: {last.text}")  # it only reads: nothing can have happened
+            return BrokerUnavailable(f"{self._request_name}: {last.text}")  # a read has no effect
         return last
 
     def rejection_error(self, error: TqError) -> TqError:
-        """The error for a call of which a try was rejected.
+        """Return the error for a rejected try.
 
-        That says nothing of an earlier try of a change which was not answered: the rejection may be the echo of its
-        success, or come from a client closed or a key taken back since.
+        If an earlier write had an unknown outcome, it stays unknown: the rejection may be caused by its
+        success, or by a client closed or key revoked since.
         """
         if self._unknown is None:
             return error
         return OutcomeUnknown(
-            f"{self._verb}: {self._unknown.text}; a later try was refused: {error.text} ({error.code})"
+            f"{self._request_name}: {self._unknown.text}; "
+            f"a later try was refused: {error.text} ({error.code})"
         )
 
 
 def unreachable(error: TqError) -> BrokerUnavailable:
-    """What is raised when no broker could be reached in time: what the last one said, in its own class."""
+    """Wrap the last connection error, keeping its class if it is a BrokerUnavailable."""
     kind = type(error) if isinstance(error, BrokerUnavailable) else BrokerUnavailable
     return kind(f"no broker could be reached in time: {error.text}")

@@ -1,4 +1,4 @@
-"""What a caller says of a task, in friendly words, checked at once and turned into the TaskSpec of the wire."""
+"""Validation of submit arguments and their conversion to a TaskSpec."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tq.task import (
 
 
 class HasPolicy(Protocol):
-    """Something that can say its retry policy, such as `tq.Retry`."""
+    """An object that provides a retry policy, such as `tq.Retry`."""
 
     def policy(self) -> RetryPolicy: ...
 
@@ -36,17 +36,16 @@ class HasPolicy(Protocol):
 PriorityLike: TypeAlias = int | str
 """0-255 (so a `Priority` too), or "high", "normal", "low"."""
 RetryLike: TypeAlias = RetryPolicy | HasPolicy | Sequence[Duration]
-"""A policy, something that has one, or the delays one by one."""
+"""A policy, an object that provides one, or a list of delays."""
 
 _NO_METADATA: Mapping[str, str] = {}
 _NO_ID = b""
 _NORMAL = Priority.NORMAL
-"""DEFAULT_PRIORITY, as most callers say it: by saying nothing."""
+"""The default argument, compared by identity to skip validation."""
 
 
 class Task:
-    """One task to submit. Immutable, checked when made; the same object may be submitted any number of times,
-    and makes a new task each time unless it carries a task_id."""
+    """An immutable, validated task to submit. Without a `task_id`, each submit creates a new task."""
 
     __slots__ = ("_spec",)
 
@@ -90,7 +89,7 @@ class Task:
 
     @property
     def task_id(self) -> str | None:
-        """The id it was given; None = a new one each time it is submitted."""
+        """The explicit id, or None if each submit generates one."""
         return ids.to_text(self._spec.task_id) if self._spec.task_id else None
 
     @property
@@ -102,7 +101,7 @@ class Task:
         return self._spec.payload
 
     def spec_with(self, fresh_id: bytes) -> TaskSpec:
-        """The form of the wire, with the id the task was given, or else this one."""
+        """Return the TaskSpec, using `fresh_id` unless the task has an explicit id."""
         spec = self._spec
         return spec if spec.task_id else TaskSpec._make((fresh_id, *spec[1:]))
 
@@ -135,7 +134,7 @@ def task_spec(
     unique_ttl: Duration | None,
     metadata: Mapping[str, str],
 ) -> TaskSpec:
-    """Check every field and give the form of the wire. Raises BadRequest naming the field, PayloadTooLarge."""
+    """Validate the arguments and build a TaskSpec. Raises BadRequest or PayloadTooLarge."""
     _check_name(task_type, "task_type")
     if queue is not DEFAULT_QUEUE:
         _check_name(queue, "queue")
@@ -144,12 +143,12 @@ def task_spec(
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge(
             f"the payload has {len(payload)} bytes, at most {PAYLOAD_BYTES_MAX} are allowed; "
-            "keep large data elsewhere and send its address"
+            "keep large data elsewhere and send a reference"
         )
     if type(max_retries) is not int or not 0 <= max_retries <= RETRIES_MAX:
-        raise BadRequest(f"max_retries is {max_retries!r}; it is a number from 0 to {RETRIES_MAX}")
+        raise BadRequest(f"max_retries is {max_retries!r}; it must be a number from 0 to {RETRIES_MAX}")
     if schedule_at is not None and delay is not None:
-        raise BadRequest("schedule_at and delay are both given; one of them says when")
+        raise BadRequest("schedule_at and delay are both given; use only one")
     if unique_ttl is not None and not unique_key:
         raise BadRequest("unique_ttl is given without a unique_key")
     return TaskSpec(
@@ -172,7 +171,7 @@ def task_spec(
 
 
 def priority_number(priority: PriorityLike) -> int:
-    """0-255 from a number or a name in either case. Raises BadRequest."""
+    """Convert a number or case-insensitive name to 0-255. Raises BadRequest."""
     if isinstance(priority, str):
         member = Priority.__members__.get(priority.upper())
         if member is not None:
@@ -180,25 +179,25 @@ def priority_number(priority: PriorityLike) -> int:
     elif isinstance(priority, int) and not isinstance(priority, bool) and 0 <= priority <= PRIORITY_MAX:
         return int(priority)
     raise BadRequest(
-        f'priority is {priority!r}; it is a number from 0 to {PRIORITY_MAX}, "high", "normal" or "low"'
+        f'priority is {priority!r}; it must be a number from 0 to {PRIORITY_MAX}, "high", "normal" or "low"'
     )
 
 
 def _check_name(name: str, field: str) -> None:
     if not isinstance(name, str) or not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise BadRequest(f"{field} is {name!r:.80}; it is a text of 1 to {NAME_CHARS_MAX} characters")
+        raise BadRequest(f"{field} is {name!r:.80}; it must be a string of 1 to {NAME_CHARS_MAX} characters")
 
 
 def _bytes(payload: object) -> bytes:
     if isinstance(payload, (bytes, bytearray, memoryview)):
         return bytes(payload)
-    raise BadRequest(f"payload is a {type(payload).__name__}; it is bytes (encode text first)")
+    raise BadRequest(f"payload is a {type(payload).__name__}; it must be bytes (encode text first)")
 
 
 def _bounded_ms(value: Duration, field: str, low_ms: int, high_ms: int) -> int:
     ms = duration_ms(value, field)
     if not low_ms <= ms <= high_ms:
-        raise BadRequest(f"{field} is {value!r}; it is from {low_ms} ms to {high_ms // 86_400_000} days")
+        raise BadRequest(f"{field} is {value!r}; it must be from {low_ms} ms to {high_ms // 86_400_000} days")
     return ms
 
 
@@ -213,13 +212,13 @@ def _policy(retry: RetryLike) -> RetryPolicy:
     make = getattr(retry, "policy", None)
     policy = make() if callable(make) else None
     if not isinstance(policy, RetryPolicy):
-        raise BadRequest(f"retry is {retry!r}; it is a retry policy or a list of delays")
+        raise BadRequest(f"retry is {retry!r}; it must be a retry policy or a list of delays")
     return policy
 
 
 def _dependencies(task_ids: Sequence[str]) -> tuple[bytes, ...]:
     if isinstance(task_ids, str):
-        raise BadRequest("dependencies is a text; it is a list of task ids")
+        raise BadRequest("dependencies is a string; it must be a list of task ids")
     if len(task_ids) > DEPENDENCIES_MAX:
         raise BadRequest(f"dependencies names {len(task_ids)} tasks, at most {DEPENDENCIES_MAX} are allowed")
     return tuple(ids.from_text(task_id) for task_id in task_ids)
@@ -228,7 +227,7 @@ def _dependencies(task_ids: Sequence[str]) -> tuple[bytes, ...]:
 def _unique_key(key: str) -> str:
     if not isinstance(key, str) or len(key) > UNIQUE_KEY_CHARS_MAX:
         raise BadRequest(
-            f"unique_key is {key!r:.80}; it is a text of at most {UNIQUE_KEY_CHARS_MAX} characters"
+            f"unique_key is {key!r:.80}; it must be a string of at most {UNIQUE_KEY_CHARS_MAX} characters"
         )
     return key
 
@@ -236,7 +235,7 @@ def _unique_key(key: str) -> str:
 def _metadata(metadata: Mapping[str, str]) -> dict[str, str]:
     copy = dict(metadata)
     if not all(isinstance(name, str) and isinstance(value, str) for name, value in copy.items()):
-        raise BadRequest("metadata is a map of texts to texts")
+        raise BadRequest("metadata must map strings to strings")
     size = sum(len(name.encode()) + len(value.encode()) for name, value in copy.items())
     if size > METADATA_BYTES_MAX:
         raise BadRequest(f"metadata has {size} bytes, at most {METADATA_BYTES_MAX} are allowed")

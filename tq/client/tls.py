@@ -1,4 +1,4 @@
-"""How this side does TLS: what it trusts, what it shows, and what to call it when a handshake fails."""
+"""Client TLS contexts, and errors for failed handshakes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _log = get_logger("tls")
 
 _ON, _OFF = frozenset({"1", "true", "yes", "on"}), frozenset({"", "0", "false", "no", "off"})
 _NO_TLS_THERE = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
-"""OpenSSL's words for an answer that is no TLS."""
+"""OpenSSL reasons for a non-TLS response."""
 _CERTIFICATE_REFUSED = (
     "CERTIFICATE_REQUIRED",
     "ALERT_UNKNOWN_CA",
@@ -23,26 +23,27 @@ _CERTIFICATE_REFUSED = (
     "ALERT_CERTIFICATE_UNKNOWN",
     "ALERT_HANDSHAKE_FAILURE",
 )
-"""Ends of OpenSSL's words for a peer that does not like what we showed, or that we showed nothing."""
+"""Suffixes of OpenSSL reasons for a missing or rejected client certificate."""
 
 
 def client_context(
     ca: str | None = None, *, insecure: bool = False, cert: str | None = None, key: str | None = None
 ) -> ssl.SSLContext:
-    """TLS 1.2 or newer that checks who answers: name and authority.
+    """Create a context for TLS 1.2 or newer that verifies the server's certificate and host name.
 
-    ca: PEM file of the authorities to trust instead of the system's. insecure: check nothing; logs a warning.
-    cert, key: PEM files to show a broker that asks for a certificate; key may be in the same file.
-    Raises BadRequest naming the file that cannot be used.
+    ca: PEM file of CAs to trust instead of the system's.
+    insecure: skip verification and log a warning.
+    cert, key: PEM files for mutual TLS. The key may be in the certificate file.
+    Raises BadRequest naming an unusable file.
     """
     if insecure and ca is not None:
-        raise BadRequest("an authority is named and not to be checked; leave out --tls-insecure, or --tls-ca")
+        raise BadRequest("--tls-insecure and --tls-ca cannot be used together")
     if key is not None and cert is None:
-        raise BadRequest("a key without its certificate; give --tls-cert too")
+        raise BadRequest("--tls-key requires --tls-cert")
     try:
         context = ssl.create_default_context(cafile=ca)
     except (OSError, ssl.SSLError) as error:
-        raise BadRequest(f"{ca!r} cannot be used as an authority: {_reason(error)}") from error
+        raise BadRequest(f"{ca!r} cannot be used as a CA file: {_reason(error)}") from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if cert is not None:
         try:
@@ -53,16 +54,16 @@ def client_context(
     if insecure:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-        text = "TLS without checking who answers: anybody on the way can read and change everything"
+        text = "TLS certificate verification is disabled; traffic can be intercepted and modified"
         _log.warning("tls_insecure", text)
     return context
 
 
 def context_of_environment(env: Mapping[str, str]) -> ssl.SSLContext | None:
-    """What TQ_TLS, TQ_TLS_CA, TQ_TLS_INSECURE, TQ_TLS_CERT and TQ_TLS_KEY ask for; None = no TLS.
+    """Build a context from TQ_TLS, TQ_TLS_CA, TQ_TLS_INSECURE, TQ_TLS_CERT and TQ_TLS_KEY; None for no TLS.
 
-    An empty variable counts as not given. A word that is neither on nor off counts as the safer one: TLS, and checked.
-    Raises BadRequest as `client_context`.
+    Empty variables count as unset. An unrecognized boolean selects the safer choice: TLS on, with
+    verification. Raises BadRequest like `client_context`.
     """
     ca, cert, key = (env.get(name) or None for name in ("TQ_TLS_CA", "TQ_TLS_CERT", "TQ_TLS_KEY"))
     insecure = env.get("TQ_TLS_INSECURE", "").lower() in _ON
@@ -73,31 +74,29 @@ def context_of_environment(env: Mapping[str, str]) -> ssl.SSLContext | None:
 
 
 def explained(address: Address, error: OSError) -> TqError:
-    """The error a failed connection, or one that broke before the broker's greeting, stands for."""
+    """Translate an OSError raised before the handshake completed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return AuthenticationFailed(
-            f"{address} shows a certificate that is not trusted: {error.verify_message}"
+            f"{address} presented a certificate that is not trusted: {error.verify_message}"
         )
     reason = (error.reason or "") if isinstance(error, ssl.SSLError) else ""
     if reason in _NO_TLS_THERE:
-        return ProtocolError(f"{address} does not speak TLS; switch TLS on there, or leave it off here")
+        return ProtocolError(f"{address} does not speak TLS; enable TLS on the broker or disable it here")
     if reason.endswith(_CERTIFICATE_REFUSED):
-        text = f"{address} does not take this side's certificate, or asks for one ({_reason(error)})"
+        text = f"{address} rejected or requires a client certificate ({_reason(error)})"
         return AuthenticationFailed(f"{text}; give one that it trusts (--tls-cert, --tls-key)")
     return BrokerUnavailable(f"cannot reach {address}: {error}")
 
 
 def hung_up(address: Address) -> BrokerUnavailable:
-    """The error for a broker that closed the connection before it greeted."""
-    return BrokerUnavailable(
-        f"{address} closed the connection before it answered the hello; is TLS on there?"
-    )
+    """Return the error for a connection closed during the handshake."""
+    return BrokerUnavailable(f"{address} closed the connection during the handshake; does it require TLS?")
 
 
 def unanswered(address: Address) -> BrokerUnavailable:
-    """The error for somebody who took the connection and says nothing. A Redis does so: it waits for the end of the line."""
+    """Return the error for a handshake timeout. Redis causes one, because it waits for a line ending."""
     return BrokerUnavailable(
-        f"{address} did not answer the hello in time; is a tq broker there? Redis has the same port, 6379"
+        f"{address} did not complete the handshake in time; is it a tq broker? Redis also uses port 6379"
     )
 
 

@@ -1,11 +1,8 @@
-"""The vocabulary: one small value class per request, reply and push.
+"""Requests, replies and pushes, shared by the clients, the worker and every broker API.
 
-Every door turns its input into one of these, the service answers with one of these, client and worker speak
-these. A NamedTuple packs as an array in field order, so a class is also its own wire form. Fields are only ever
-added at the end, with a default: an older peer leaves them out, a newer one's extra fields are ignored.
-
-Requests come from clients (role `client`) and workers (role `worker`). Each is answered once, with the reply
-class named beside it or with an error from `tq.errors`. Pushes come from the broker without being asked.
+Each message is a NamedTuple that is encoded as an array in field order, and its annotations define its wire
+schema. New fields go at the end, with a default. `tq.protocol.operations` maps each request to its reply; a
+request may instead fail with an error from `tq.errors`.
 """
 
 from __future__ import annotations

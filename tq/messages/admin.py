@@ -1,7 +1,4 @@
-"""What operators ask for beside single tasks: how the last hour went, what fails, many tasks at once, draining a worker.
-
-Requests first, each with its reply class at the end of its description, then the replies.
-"""
+"""Administrative requests and their replies: history, failures, bulk changes and worker drains."""
 
 from __future__ import annotations
 
@@ -18,44 +15,42 @@ _BulkLimit: TypeAlias = Annotated[int, Bounds(1, limits.CHANGE_TASKS_MAX)]
 
 
 class DrainWorker(NamedTuple):
-    """Hand this worker nothing more; it finishes what it runs and goes, as after a SIGTERM. -> Drained
+    """Stop dispatching to a worker and make it exit gracefully, as on SIGTERM.
 
-    worker: its id, or the id of one of its sessions as UUID text. All its sessions that are open now are drained; one
-    that starts later is not. One whose connection is gone is told when it comes back.
+    worker: a worker id, or a session id as a UUID string. Only sessions that exist now are drained; a
+    disconnected one is notified when it reconnects.
     """
 
     worker: Name
 
 
 class GetSeries(NamedTuple):
-    """The last hour, minute by minute. -> Series"""
+    """Get per-minute statistics for the last hour."""
 
 
 class ListQueues(NamedTuple):
-    """The queues, with their task types and who serves them. -> Queues"""
+    """List queues with their task types and worker counts."""
 
 
 class ListFailures(NamedTuple):
-    """The attempts that failed last. -> Failures
-
-    limit: 1-100.
-    """
+    """List the most recent failed attempts."""
 
     limit: Annotated[int, Bounds(1, limits.FAILURES_MAX)] = 50
 
 
 class GroupDeadLetters(NamedTuple):
-    """Dead letters, grouped by kind and by what went wrong. -> DeadLetters"""
+    """Group dead letters by queue, task type and error."""
 
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
 
 
 class CancelMany(NamedTuple):
-    """Cancel these tasks, or the next `limit` that the filter finds. -> Changed
+    """Cancel the given tasks, or the next `limit` that match the filter.
 
-    task_ids: up to 1,000; empty = by the filter: state (0 = all that live), task_type, queue.
-    cursor: a Changed's next_cursor; 0 = from the newest. force: running ones too.
+    task_ids: if empty, filter by state (0 = any unfinished), task_type and queue.
+    cursor: `next_cursor` of the previous reply; 0 starts at the newest task.
+    force: include running tasks.
     """
 
     task_ids: _BulkIds = ()
@@ -68,10 +63,10 @@ class CancelMany(NamedTuple):
 
 
 class RetryMany(NamedTuple):
-    """Retry these tasks, or the next `limit` that the filter finds. -> Changed
+    """Retry tasks, selected as in CancelMany. State 0 matches dead letters and cancelled tasks.
 
-    As CancelMany; state 0 = dead letters and cancelled tasks. fingerprint: dead letters of this group only.
-    max_retries: -1 keeps each task's own.
+    fingerprint: only dead letters of this group.
+    max_retries: -1 keeps each task's value.
     """
 
     task_ids: _BulkIds = ()
@@ -85,10 +80,7 @@ class RetryMany(NamedTuple):
 
 
 class ForgetMany(NamedTuple):
-    """Forget these ended tasks, or the next `limit` that the filter finds. -> Changed
-
-    As RetryMany; state 0 = all that have ended.
-    """
+    """Delete finished tasks, selected as in RetryMany. State 0 matches any finished task."""
 
     task_ids: _BulkIds = ()
     state: StateFilter = 0
@@ -100,10 +92,9 @@ class ForgetMany(NamedTuple):
 
 
 class Import(NamedTuple):
-    """Keep these tasks, which ended elsewhere, as if they had ended here. -> Changed
+    """Store tasks that finished in another system. Idempotent: existing ids are skipped.
 
-    tasks: up to 1,000. One whose id a task has already is skipped, so that an import may be sent again. Nobody is told of
-    their ends, and they are in no count of what happened; retention and retrying treat them as any other.
+    An import emits no events and affects no rates. Retention and retry treat the tasks like any other.
     """
 
     tasks: Annotated[
@@ -115,15 +106,15 @@ class Import(NamedTuple):
 
 
 class Drained(NamedTuple):
-    """session_ids: those that are drained now."""
+    """The sessions being drained."""
 
     session_ids: tuple[Uuid, ...]
 
 
 class Latency(NamedTuple):
-    """Of what was leased, and what ended, within the window. -1 = nothing was.
+    """Percentiles over the window, as upper bounds of histogram buckets; -1 means no samples.
 
-    wait: ready to lease. run: lease to end. Upper bounds, as exact as the histograms' steps.
+    Wait time runs from ready to leased, and run time from leased to finished.
     """
 
     window_ms: int
@@ -134,10 +125,11 @@ class Latency(NamedTuple):
 
 
 class Series(NamedTuple):
-    """One number a minute, oldest first; the last minute runs now. -1 = not known, as before the broker's start.
+    """One value per minute, from the oldest to the current one; -1 means unknown.
 
-    now_ms, start_ms: by the broker's clock; start_ms: of the first minute. failed: attempts, dead letters included.
-    high, normal, low: pending tasks of the tier at the minute's end.
+    now_ms, start_ms: the broker's current time and the start of the first minute.
+    failed: failed attempts, including dead letters.
+    high, normal, low: pending tasks per priority tier at the end of the minute.
     """
 
     now_ms: int
@@ -152,7 +144,7 @@ class Series(NamedTuple):
 
 
 class TypeStats(NamedTuple):
-    """One task type of a queue. workers: the connected ones that serve it there."""
+    """Pending tasks and connected workers for one task type of a queue."""
 
     task_type: str
     pending: int
@@ -160,7 +152,7 @@ class TypeStats(NamedTuple):
 
 
 class QueueView(NamedTuple):
-    """task_types: those with the most pending tasks, at most 100."""
+    """A queue and the task types, at most 100, that have the most pending tasks."""
 
     stats: QueueStats
     task_types: tuple[TypeStats, ...]
@@ -171,9 +163,11 @@ class Queues(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """An attempt that failed, or a task that failed without one.
+    """A failed attempt, or a task that failed without running.
 
-    state: the task's, right after. cause: a `tq.task.Cause`, -1 = a dependency did not complete. error: one line.
+    state: the task's state after the failure.
+    cause: a `tq.task.Cause`, or -1 if a dependency did not complete.
+    error: a one-line summary.
     """
 
     at_ms: int
@@ -194,9 +188,9 @@ class Failures(NamedTuple):
 
 
 class DeadLetterGroup(NamedTuple):
-    """Dead letters of one type and queue that say the same but for numbers, ids and quoted words.
+    """Dead letters of one type and queue whose errors differ only in numbers, ids and quoted strings.
 
-    tasks: how many. error: what one of them says, in a line; task_id: which.
+    `tasks` is the size of the group. `error` is a one-line sample, taken from `task_id`.
     """
 
     fingerprint: str
@@ -210,7 +204,7 @@ class DeadLetterGroup(NamedTuple):
 
 
 class DeadLetters(NamedTuple):
-    """groups: largest first, at most 200. scanned: how many were looked at so far, the newest; total: how many there are."""
+    """Up to 200 groups, largest first, built from the newest `scanned` of `total` dead letters."""
 
     groups: tuple[DeadLetterGroup, ...]
     total: int
@@ -218,9 +212,10 @@ class DeadLetters(NamedTuple):
 
 
 class Changed(NamedTuple):
-    """skipped: their status did not allow it, or they are not there; of an import, those that are there already.
+    """Result of one step of a bulk operation.
 
-    next_cursor: 0 = that was all.
+    skipped: tasks that are missing or in the wrong state; for an import, tasks that already exist.
+    next_cursor: 0 after the last step.
     """
 
     done: int

@@ -1,4 +1,4 @@
-"""What the broker sends without being asked."""
+"""Messages that the broker sends without a request."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from tq.task import TaskView
 
 
 class Deliver(NamedTuple):
-    """Tasks for this worker, against its capacity."""
+    """Tasks leased to this worker. Each takes one slot."""
 
     tasks: tuple[Delivery, ...]
 
 
 class Abort(NamedTuple):
-    """Stop these attempts: (task_id, token, reason). Settle each with Cause.CANCELLED when its slot is free."""
+    """Stop these attempts. Settle each with Cause.CANCELLED once its slot is free."""
 
     items: tuple[Annotated[tuple[Uuid, int, LongText], Columns("task_id", "token", "reason")], ...]
 
 
 class TaskEnded(NamedTuple):
-    """Watched tasks that ended, with results."""
+    """Watched tasks that have finished, with their results."""
 
     tasks: tuple[TaskView, ...]
 
 
 class Draining(NamedTuple):
-    """This broker is stopping: finish, and look for another node or try again after retry_after_ms."""
+    """The broker is stopping. Switch to another node, or reconnect after `retry_after_ms`."""
 
     retry_after_ms: int
     reason: LongText = ""
 
 
 class Drain(NamedTuple):
-    """Somebody drains this worker: take nothing more, finish what runs, hand back the rest, deregister and go."""
+    """An operator is draining this worker. Finish or release its tasks, deregister and exit."""
 
     reason: LongText = ""

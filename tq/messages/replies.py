@@ -1,4 +1,4 @@
-"""What requests are answered with, and what replies are made of."""
+"""Replies to client and worker requests."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ LeaseRef: TypeAlias = Annotated[tuple[Uuid, int], Columns("task_id", "token")]
 
 
 class Done(NamedTuple):
-    """It is done and there is nothing more to say."""
+    """Success, with no data."""
 
 
 class Existing(NamedTuple):
-    """A task of a Submit that existed already, by id or by unique key."""
+    """A submitted task that was deduplicated by id or unique key."""
 
     position: int
     task_id: Uuid
@@ -24,7 +24,7 @@ class Existing(NamedTuple):
 
 
 class Submitted(NamedTuple):
-    """created_ms: of all the new ones. states: one byte (a State) per task, in order."""
+    """The creation time of the new tasks, and one State byte per submitted task."""
 
     created_ms: int
     states: Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]
@@ -32,21 +32,21 @@ class Submitted(NamedTuple):
 
 
 class TaskRef(NamedTuple):
-    """A task and the state it is in now."""
+    """A task and its current state."""
 
     task_id: Uuid
     state: int
 
 
 class Watching(NamedTuple):
-    """ended: views (with results) of those that had ended already. unknown: ids no task has."""
+    """Watched tasks that had already finished, with results, and the ids that match no task."""
 
     ended: tuple[TaskView, ...] = ()
     unknown: tuple[Uuid, ...] = ()
 
 
 class TaskPage(NamedTuple):
-    """next_cursor: 0 = no more. total: how many match in all."""
+    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page."""
 
     tasks: tuple[TaskView, ...]
     total: int
@@ -56,16 +56,17 @@ class TaskPage(NamedTuple):
 
 
 class Purged(NamedTuple):
-    """more: there may be more, even where none was purged: a call searches only so many tasks."""
+    """`more` can be true even if nothing was purged, because each request scans a bounded number of tasks."""
 
     purged: int
     more: bool
 
 
 class QueueStats(NamedTuple):
-    """One queue. unserved: task types with waiting tasks that no connected worker serves.
+    """Statistics of one queue.
 
-    in_per_minute, out_per_minute: tasks that came, that ended, within the last minute; -1 = not known yet.
+    unserved: task types with waiting tasks and no connected worker.
+    in_per_minute, out_per_minute: tasks submitted and finished in the last minute; -1 if not known yet.
     """
 
     queue: str
@@ -84,7 +85,7 @@ class QueueStats(NamedTuple):
 
 
 class Stats(NamedTuple):
-    """Names are the contract's. processing times and the last hour count whole minutes."""
+    """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes."""
 
     pending_count: int
     in_progress_count: int
@@ -108,7 +109,7 @@ class Stats(NamedTuple):
 
 
 class WorkerView(NamedTuple):
-    """status: `active`, `draining` (capacity 0) or `disconnected` (within its grace)."""
+    """A worker session. `status` is active, draining (capacity 0) or disconnected (in its grace period)."""
 
     worker_id: str
     session_id: Uuid
@@ -131,12 +132,15 @@ class Workers(NamedTuple):
 
 
 class Member(NamedTuple):
-    """role: leader, follower, candidate, observer, standalone; unreachable for one that does not answer.
+    """One cluster node.
 
-    address: where its peers reach it. lag: entries behind the leader. is_self: the one that answers.
-    is_joining: an observer that votes as soon as it has caught up. client_address: where its clients go, empty = not
-    known. first_index, last_index: of the entries it holds. snapshot_age_ms: of the newest snapshot it made or took
-    over since it started, -1 = none.
+    address, client_address: addresses for peers and for clients; the latter is empty if unknown.
+    role: leader, follower, candidate, observer, standalone or unreachable.
+    lag: log entries behind the leader.
+    is_self: this is the node that replied.
+    is_joining: an observer that becomes a voter once it has caught up.
+    first_index, last_index: the range of its log.
+    snapshot_age_ms: age of the newest snapshot created or installed since it started; -1 if none.
     """
 
     node_id: str
@@ -156,14 +160,14 @@ class Member(NamedTuple):
 
 
 class Cluster(NamedTuple):
-    """leader: its node id, empty = none is known."""
+    """Cluster membership. `leader` is a node id, or empty if unknown."""
 
     members: tuple[Member, ...]
     leader: str
 
 
 class Health(NamedTuple):
-    """status: `healthy` or `degraded`; problems say in words what is wrong. takes_tasks: new ones, in spite of that."""
+    """`status` is healthy or degraded, `problems` says why, and `takes_tasks` whether submits work."""
 
     status: str
     is_leader: bool
@@ -176,7 +180,7 @@ class Health(NamedTuple):
 
 
 class BackedUp(NamedTuple):
-    """at_index: the log index the copy stands at."""
+    """A completed backup of the state at log index `at_index`."""
 
     directory: LongText
     at_index: int
@@ -185,8 +189,9 @@ class BackedUp(NamedTuple):
 
 
 class Registered(NamedTuple):
-    """lost: the (task_id, token) of `holds` that this session no longer holds: stop and forget them.
+    """Reply to Register.
 
+    lost: entries of `holds` whose lease was lost; stop those tasks and discard their results.
     grace_ms: how long a disconnected worker keeps its leases.
     """
 
@@ -204,7 +209,7 @@ SETTLED_OK, SETTLED_LEASE_LOST = 0, 1
 
 
 class Delivery(NamedTuple):
-    """One leased task. token: fencing token; grows with every lease of the task. attempt: 1 is the first."""
+    """A leased task. The fencing `token` increases with each lease; `attempt` starts at 1."""
 
     task_id: Uuid
     token: int
@@ -216,7 +221,7 @@ class Delivery(NamedTuple):
     priority: int
     created_ms: int
     max_retries: int
-    metadata: dict[str, str] = {}  # noqa: RUF012  never written to
+    metadata: dict[str, str] = {}  # noqa: RUF012  never mutated
 
 
 class Claimed(NamedTuple):

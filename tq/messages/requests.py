@@ -1,4 +1,4 @@
-"""What clients and workers ask for. The reply class stands at the end of each description."""
+"""Client and worker requests."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from tq.task import (
 )
 
 LOCAL, LEADER, LINEARIZABLE = 0, 1, 2
-"""Whose word a read takes: this node's, which may be late; that of the node that leads, as it believes; that of the
-leader once a majority has confirmed that it still leads."""
+"""Read consistency: this node's possibly stale state, the leader's state, or the leader's state after a
+quorum has confirmed its leadership.
+"""
 
 StateFilter: TypeAlias = Annotated[int, Bounds(0, EXPIRED)]
 RetriesOrKeep: TypeAlias = Annotated[int, Bounds(-1, RETRIES_MAX)]
@@ -38,7 +39,7 @@ _Extension: TypeAlias = Annotated[tuple[Uuid, int, TimeoutMs], Columns("task_id"
 
 
 class Submit(NamedTuple):
-    """Put tasks on their queues, all or none. -> Submitted"""
+    """Enqueue tasks atomically."""
 
     tasks: Annotated[
         tuple[TaskSpec, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True, allow_copies=True)
@@ -46,9 +47,9 @@ class Submit(NamedTuple):
 
 
 class GetTask(NamedTuple):
-    """One task, as it is or, with wait_ms, as soon as it has ended or wait_ms have passed. -> TaskView
+    """Get a task, waiting up to `wait_ms` for it to finish.
 
-    consistency: LOCAL, LEADER or LINEARIZABLE; a broker by itself answers all alike.
+    consistency: LOCAL, LEADER or LINEARIZABLE; all are equivalent on a single node.
     """
 
     task_id: Uuid
@@ -59,23 +60,20 @@ class GetTask(NamedTuple):
 
 
 class Watch(NamedTuple):
-    """Tell when these tasks end. -> Watching, then one TaskEnded push each as long as the connection lives."""
+    """Subscribe this connection to TaskEnded pushes for these tasks."""
 
     task_ids: Annotated[tuple[Uuid, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)]
 
 
 class Cancel(NamedTuple):
-    """End a task that waits; with force, one that runs too. -> TaskRef"""
+    """Cancel a waiting task or, with `force`, a running one."""
 
     task_id: Uuid
     force: bool = False
 
 
 class Retry(NamedTuple):
-    """Put a dead-lettered or cancelled task back to pending with its counters reset. -> TaskRef
-
-    max_retries: -1 keeps the task's own.
-    """
+    """Requeue a dead-lettered or cancelled task and reset its counters. `max_retries` -1 keeps its value."""
 
     task_id: Uuid
     max_retries: RetriesOrKeep = -1
@@ -94,12 +92,12 @@ class UpdateTask(NamedTuple):
 
 
 class ListTasks(NamedTuple):
-    """A page of tasks, newest first. -> TaskPage
+    """Get a page of tasks, newest first. A filter that is 0 or empty matches everything.
 
-    state: 0 = every state. task_type, queue: empty = every one. limit: 1-1000.
-    cursor: a page's next_cursor, 0 = from the newest; stays right while tasks move. offset: skips, 0-100,000.
-    consistency: as for GetTask. worker_id: only what this worker runs. fingerprint: only dead letters of this group; such a
-    page may be short though there are more. oldest_first: the other way round, with cursors of its own.
+    cursor: `next_cursor` of the previous page. Unlike `offset`, it is stable while tasks change.
+    worker_id: only tasks running on this worker.
+    fingerprint: only dead letters of this group; a short page need not be the last.
+    oldest_first: reverse the order. A cursor is valid for one order only.
     """
 
     state: StateFilter = 0
@@ -116,9 +114,9 @@ class ListTasks(NamedTuple):
 
 
 class Purge(NamedTuple):
-    """Forget ended tasks of one state, or cancel-and-forget waiting ones. -> Purged
+    """Delete up to `limit` tasks in one state, cancelling waiting ones first. Repeat while `Purged.more`.
 
-    older_than_ms: only those not updated for so long. At most limit go in one call: call again while `more`.
+    older_than_ms: minimum time since the task's last update.
     """
 
     state: Annotated[int, Bounds(1, EXPIRED)]
@@ -129,46 +127,43 @@ class Purge(NamedTuple):
 
 
 class PauseQueue(NamedTuple):
-    """Hand out nothing from this queue until it is resumed. Running tasks go on. -> Done"""
+    """Stop dispatching from a queue. Running tasks continue."""
 
     queue: Name
     reason: str = ""
 
 
 class ResumeQueue(NamedTuple):
-    """Hand out from this queue again. -> Done"""
+    """Resume dispatching from a queue."""
 
     queue: Name
 
 
 class GetStats(NamedTuple):
-    """Counts and ages. -> Stats
-
-    consistency: as for GetTask; on a follower LOCAL knows no connected workers.
-    """
+    """Get broker statistics. A LOCAL read on a follower reports no workers."""
 
     consistency: _Consistency = 1
 
 
 class ListWorkers(NamedTuple):
-    """The workers this broker knows. -> Workers"""
+    """List worker sessions."""
 
 
 class GetCluster(NamedTuple):
-    """The members. -> Cluster
+    """Get the cluster's members.
 
-    own: what the asked node knows by itself. Otherwise it asks the others too, and shows for each what it says of
-    itself; those that do not answer within a moment are shown as it knows them.
+    own: return only this node's view. Otherwise each member is queried for its own status, and this node's
+    view is used for those that time out.
     """
 
     own: bool = False
 
 
 class AddNode(NamedTuple):
-    """Take a node into the cluster as an observer; it votes as soon as it has caught up. -> Cluster
+    """Add a node as an observer, to be promoted to voter once it has caught up.
 
-    address: where its peers reach it, host:port. votes: False keeps it an observer. A member's address, or whether it
-    is to vote, is changed by adding it again.
+    address: peer address, as host:port.
+    votes: False keeps it an observer. Add a member again to change either field.
     """
 
     node_id: Name
@@ -177,26 +172,23 @@ class AddNode(NamedTuple):
 
 
 class RemoveNode(NamedTuple):
-    """Take a node out of the cluster; a leader hands over first. -> Cluster"""
+    """Remove a member. A leader transfers leadership first."""
 
     node_id: Name
 
 
 class TransferLeadership(NamedTuple):
-    """Let another voting node lead; empty: the one that is furthest on. -> Cluster
-
-    New entries wait meanwhile, for a moment.
-    """
+    """Transfer leadership to a voter, by default the most up-to-date one. Writes pause briefly."""
 
     node_id: NameOrEmpty = ""
 
 
 class GetHealth(NamedTuple):
-    """Is the broker well, in a word. -> Health"""
+    """Get the broker's health."""
 
 
 class Backup(NamedTuple):
-    """Write a consistent copy into a new directory on the broker's own disk. -> BackedUp"""
+    """Write a consistent backup to a new directory on the broker's host."""
 
     directory: Annotated[str, Bounds(1, limits.PATH_CHARS_MAX)]
 
@@ -205,13 +197,12 @@ class Backup(NamedTuple):
 
 
 class Register(NamedTuple):
-    """A worker says who it is, what it serves and what it holds. -> Registered, then Deliver pushes.
+    """Open or resume a worker session. Deliver pushes follow.
 
-    session_id: 16 bytes, new for each start of a worker process; the same after a reconnect.
-    capacity: slots. The broker keeps at most so many tasks leased to this session.
-    holds: (task_id, token) of what is running or waits to be settled. Leases of this session that are not
-        listed are delivered again.
-    heartbeat_ms: how often it will beat; after two missed beats its tasks go back.
+    session_id: new for each worker process, and unchanged across reconnects.
+    capacity: maximum number of tasks leased to the session.
+    holds: running or unsettled leases. The session's other leases are redelivered.
+    heartbeat_ms: heartbeat interval. After two are missed, the session's tasks are requeued.
     """
 
     session_id: Uuid
@@ -227,10 +218,7 @@ class Register(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """The worker lives. -> Done
-
-    progress: (task_id, permille, text) of running tasks that told any since the last beat.
-    """
+    """Keep the session alive and report task progress since the last heartbeat."""
 
     running: _Slots = 0
     cpu_percent: int = 0
@@ -239,15 +227,15 @@ class Heartbeat(NamedTuple):
 
 
 class SetCapacity(NamedTuple):
-    """Change the slots; 0 = no new work (drain). -> Done"""
+    """Change the number of slots; 0 stops new deliveries."""
 
     capacity: _Slots
 
 
 class Claim(NamedTuple):
-    """Ask for up to `limit` tasks beyond the capacity, waiting up to wait_ms (0-30,000) for the first. -> Claimed
+    """Pull up to `limit` tasks beyond the session's capacity, waiting up to `wait_ms` for the first.
 
-    A claim ends the one before it. limit 0, which doors may say and the wire does not carry, does only that.
+    A claim ends the previous one. Inside the broker, limit 0 does only that; it is invalid on the wire.
     """
 
     limit: Annotated[int, Bounds(1, limits.CLAIM_TASKS_MAX)] = 1
@@ -255,11 +243,11 @@ class Claim(NamedTuple):
 
 
 class SettleItem(NamedTuple):
-    """The end of one attempt.
+    """The outcome of one attempt.
 
-    cause: a `tq.task.Cause`. result: for DONE. error: text for people, traceback and all, for the others.
-    delay_ms: for ERROR, RELEASED and SNOOZED: run again after so long; -1 = by the task's retry policy, and for
-        RELEASED at once.
+    cause: a `tq.task.Cause`. DONE carries `result`; the others carry `error`, including any traceback.
+    delay_ms: for ERROR, RELEASED and SNOOZED, the delay before the next attempt. -1 uses the retry policy, or
+    no delay for RELEASED.
     """
 
     task_id: Uuid
@@ -271,28 +259,25 @@ class SettleItem(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """End attempts, any number at once; each stands for itself. -> Settled"""
+    """Report the outcomes of attempts. Each item succeeds or fails independently."""
 
     items: Annotated[tuple[SettleItem, ...], Bounds(0, limits.BATCH_ITEMS_MAX)]
 
     @property
     def is_by_id(self) -> bool:
-        """One item without a token: how StackDuck's clients, which have no session, end a job."""
+        """Whether this is a single item without a token, as sent by sessionless StackDuck clients."""
         return len(self.items) == 1 and not self.items[0].token
 
 
 class Extend(NamedTuple):
-    """Move the deadline of held leases. -> Settled
-
-    items: (task_id, token, ms): the new deadline is ms from now, at most TIMEOUT_MS_MAX.
-    """
+    """Set the deadline of each lease to `ms` from now."""
 
     items: Annotated[tuple[_Extension, ...], Bounds(0, limits.BATCH_ITEMS_MAX)]
 
 
 class Deregister(NamedTuple):
-    """The worker goes and hands back, uncharged, what it still holds. -> Done"""
+    """Close the session and requeue its tasks without using a retry."""
 
 
 class Ping(NamedTuple):
-    """Are you there. -> Done"""
+    """Check that the other side is responsive."""

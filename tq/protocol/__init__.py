@@ -1,1 +1,1 @@
-"""The wire as a function: bytes in, verbs out, and back; no sockets here."""
+"""The TCP wire protocol, implemented without I/O."""

@@ -1,16 +1,15 @@
-"""The state of one connection, without I/O: bytes in, events out; verbs in, bytes out. Both roles.
+"""Sans-I/O state machine for either end of a connection.
 
     connection = Connection(Role.BROKER)
-    for event in connection.receive(data): ...      # never raises for what the other side sends
+    for event in connection.receive(data): ...      # never raises on bad input
     connection.send_reply(request_id, reply)
-    transport.write(connection.data_to_send())      # once per turn of the loop
-    if connection.is_closed: hang up
+    transport.write(connection.data_to_send())      # once per loop iteration
+    if connection.is_closed: transport.close()
 
-The order on the wire: the peer's HELLO, the broker's WELCOME (or CLOSE), then requests, replies and pushes in any
-order, then at most one CLOSE from each side. Until its WELCOME a peer sends nothing else.
+The peer sends HELLO and waits for WELCOME or CLOSE. Requests, replies and pushes follow in any order, then at
+most one CLOSE from each side.
 
-A frame whose body is wrong but whose request id can be read is refused with a NACK, and the connection lives on.
-Anything else that breaks the rules ends it: `Failed`, with a CLOSE that says why. `events.py` has the events.
+An invalid request with a readable id gets a NACK. Any other violation produces a `Failed` event and a CLOSE.
 """
 
 from __future__ import annotations
@@ -55,20 +54,17 @@ class Role(Enum):
     """Which end this is."""
 
     BROKER = "broker"
-    """Took the connection, reads requests, may push."""
+    """Accepts the connection, handles requests and sends pushes."""
     PEER = "peer"
-    """Dialled: a client or a worker."""
+    """A client or worker."""
 
 
-# How far a connection has come. Plain integers: they are compared several times per frame.
-_NEW, _GREETED, _OPEN, _CLOSED = range(4)
+# Connection phases. Plain integers, because they are compared several times per frame.
+_NEW, _HANDSHAKE, _OPEN, _CLOSED = range(4)
 
 
 class Connection:
-    """One connection, either end. Not for use from two threads at once.
-
-    role: which end this is. encoder: shared by connections of one thread to save memory; made when not given.
-    """
+    """One end of a connection. Not thread-safe. Connections on one thread may share an encoder."""
 
     def __init__(
         self, role: Role, encoder: Encoder | None = None, *, version: int = limits.PROTOCOL_VERSION
@@ -79,10 +75,10 @@ class Connection:
         self._reader = FrameReader(limits.HELLO_FRAME_BYTES_MAX)
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self._owed: dict[int, type[Reply]] = {}
-        """request id -> reply class, for requests received and not answered"""
+        self._pending: dict[int, type[Reply]] = {}
+        """Reply class by id, for received requests that have no reply yet."""
         self._awaited: dict[int, type[Reply]] = {}
-        """the same for requests sent"""
+        """Reply class by id, for sent requests."""
         self._last_request_id = 0
         self._version = version
         """The highest version to offer; after the handshake, the negotiated one."""
@@ -92,12 +88,12 @@ class Connection:
 
     @property
     def is_open(self) -> bool:
-        """The hello is through and nothing has ended the connection."""
+        """Whether the handshake is complete and the connection has not closed."""
         return self._phase == _OPEN
 
     @property
     def is_closed(self) -> bool:
-        """Nothing more is received or sent: write what `data_to_send` still holds, then hang up."""
+        """If true, write the remaining `data_to_send` and close the socket."""
         return self._phase == _CLOSED
 
     @property
@@ -108,43 +104,43 @@ class Connection:
     @property
     def pending_replies(self) -> int:
         """Requests received and not answered yet."""
-        return len(self._owed)
+        return len(self._pending)
 
     @property
     def awaited_request_ids(self) -> list[int]:
-        """Requests sent and not answered yet, in order: at the connection's end their outcome is unknown."""
+        """Sent requests with no reply yet, in order. Their outcome is unknown if the connection closes."""
         return list(self._awaited)
 
     # ------------------------------------------------------------ receiving
 
     def receive(self, data: bytes) -> list[Event]:
-        """What these bytes mean, in order. Never raises for what the other side sends; [] once closed."""
+        """Decode received bytes into events. Never raises on bad input; returns [] once closed."""
         events: list[Event] = []
         if self._phase == _CLOSED:
             return events
         for kind, body in self._reader.feed(data):
             try:
                 self._receive_frame(kind, body, events)
-            except FieldError as fault:
-                self._fail(ProtocolError(f"{_name(kind)}: {fault.error().text}"), events)
+            except FieldError as invalid:
+                self._fail(ProtocolError(f"{_name(kind)}: {invalid.error().text}"), events)
             if self.is_closed:
                 return events
         if self._reader.error is not None:
-            self._lose_track(self._reader.error, events)
+            self._on_bad_length(self._reader.error, events)
         return events
 
     def receive_eof(self) -> list[Event]:
-        """The other side will send no more. [] when a CLOSE went before, else one `Failed`."""
+        """Handle end of stream. Returns one `Failed` unless the connection is already closed."""
         if self._phase == _CLOSED:
             return []
         self._phase = _CLOSED
         if self._reader.is_between_frames:
-            return [Failed(BrokerUnavailable("the other side hung up without a CLOSE"))]
-        return [Failed(ProtocolError("the other side hung up in the middle of a frame"))]
+            return [Failed(BrokerUnavailable("the other side disconnected without a CLOSE"))]
+        return [Failed(ProtocolError("the other side disconnected in the middle of a frame"))]
 
     def _receive_frame(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
         if self._phase != _OPEN:
-            self._receive_greeting(kind, body, events)
+            self._receive_handshake(kind, body, events)
         elif kind in REQUEST_OF_TYPE:
             self._receive_request(kind, body, events)
         elif kind == FrameType.ACK or kind == FrameType.NACK:
@@ -155,19 +151,19 @@ class Connection:
         elif kind == FrameType.CLOSE:
             self._receive_close(body, events)
         elif kind in KNOWN_TYPES:
-            raise FieldError("this side does not take this frame, or not now")
+            raise FieldError("unexpected frame for this role or phase")
         else:
             self._receive_unknown(kind, body, events)
 
-    def _receive_greeting(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
+    def _receive_handshake(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
         if kind == FrameType.CLOSE:
             self._receive_close(body, events)
         elif kind == FrameType.HELLO and self._at_broker and self._phase == _NEW:
             hello = decoder.read_hello(self._unpack(body))
             self._version = min(hello.version, self._version)
-            self._phase = _GREETED
+            self._phase = _HANDSHAKE
             events.append(hello)
-        elif kind == FrameType.WELCOME and not self._at_broker and self._phase == _GREETED:
+        elif kind == FrameType.WELCOME and not self._at_broker and self._phase == _HANDSHAKE:
             self._receive_welcome(body, events)
         elif self._at_broker and self._phase == _NEW:
             raise FieldError("the first frame must be a HELLO")
@@ -191,17 +187,17 @@ class Connection:
 
     def _receive_request(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
         if not self._at_broker and kind != FrameType.PING:
-            raise FieldError("a peer takes no requests but PING")
+            raise FieldError("a peer accepts only PING requests")
         try:
             values = self._unpack(body)
-        except FieldError as fault:
-            self._refuse_unreadable(body, fault, events)
+        except FieldError as invalid:
+            self._refuse_unreadable(body, invalid, events)
             return
         request_id = decoder.read_request_id(values)
-        if request_id in self._owed:
-            raise FieldError(f"request id {request_id} is not answered yet; a new request takes a new id")
-        if len(self._owed) >= limits.REQUESTS_MAX:
-            text = f"{limits.REQUESTS_MAX} requests of this connection wait for an answer; wait for one"
+        if request_id in self._pending:
+            raise FieldError(f"request id {request_id} is still in flight; use a new id")
+        if len(self._pending) >= limits.REQUESTS_MAX:
+            text = f"{limits.REQUESTS_MAX} requests are in flight on this connection; wait for a reply"
             self._refuse(request_id, RateLimited(text), events)
             return
         record = REQUEST_OF_TYPE[kind]
@@ -213,7 +209,7 @@ class Connection:
         if not self._at_broker:
             self._queue(self._encoder.reply(request_id, Done()))
             return
-        self._owed[request_id] = REPLY_OF[type(request)]
+        self._pending[request_id] = REPLY_OF[type(request)]
         events.append(RequestReceived(request_id, request))
 
     def _receive_reply(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
@@ -221,7 +217,7 @@ class Connection:
         request_id = decoder.read_request_id(values)
         reply_kind = self._awaited.get(request_id)
         if reply_kind is None:
-            raise FieldError(f"no request {request_id} waits for an answer")
+            raise FieldError(f"no request {request_id} is in flight")
         reply: Reply | TqError | None
         if kind == FrameType.ACK:
             reply = decoder.read_reply(reply_kind, values)
@@ -234,17 +230,17 @@ class Connection:
 
     def _receive_unknown(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
         if not self._at_broker:
-            return  # something a newer broker tells those who know it
+            return  # a push from a newer broker
         request_id = decoder.guess_request_id(body)
-        if not request_id or request_id in self._owed:
+        if not request_id or request_id in self._pending:
             raise FieldError("this type is not known, and no new request id is in the body")
         self._refuse(request_id, Unsupported(f"frame type {kind} is not known to this broker"), events)
 
-    def _refuse_unreadable(self, body: bytes | bytearray, fault: FieldError, events: list[Event]) -> None:
+    def _refuse_unreadable(self, body: bytes | bytearray, invalid: FieldError, events: list[Event]) -> None:
         request_id = decoder.guess_request_id(body)
-        if not request_id or request_id in self._owed:
-            raise fault
-        self._refuse(request_id, fault.error(), events)
+        if not request_id or request_id in self._pending:
+            raise invalid
+        self._refuse(request_id, invalid.error(), events)
 
     def _refuse(self, request_id: int, error: TqError, events: list[Event]) -> None:
         self._queue(self._encoder.error_reply(request_id, error))
@@ -254,14 +250,14 @@ class Connection:
         self.send_close(error)
         events.append(Failed(error))
 
-    def _lose_track(self, error: ProtocolError, events: list[Event]) -> None:
-        """The bytes are no frames. Before the hello that is mostly somebody at the wrong door: tell them."""
+    def _on_bad_length(self, error: ProtocolError, events: list[Event]) -> None:
+        """Handle a bad frame length. During the handshake, it usually means another protocol."""
         first = self._reader.bad_prefix
         if self._at_broker and self._phase == _NEW and (found := sniffing.detect_client(first)):
             self._queue(found.response)
             self._phase = _CLOSED
             events.append(Failed(ProtocolError(found.text)))
-        elif not self._at_broker and self._phase == _GREETED and (text := sniffing.detect_server(first)):
+        elif not self._at_broker and self._phase == _HANDSHAKE and (text := sniffing.detect_server(first)):
             self._phase = _CLOSED
             events.append(Failed(ProtocolError(text)))
         else:
@@ -277,25 +273,25 @@ class Connection:
     # ------------------------------------------------------------ sending: the peer's side
 
     def start_hello(self, role_name: str, token: str = "", name: str = "", software: str = "") -> None:
-        """Introduce this side; `Welcomed`, `CloseReceived` or `Failed` answers. Once, before anything else.
+        """Start the handshake, which ends with `Welcomed`, `CloseReceived` or `Failed`.
 
-        role_name: `client` or `worker`. token: the API key, empty = none. name, software: for people.
+        `role_name` is client or worker, `token` is the API key, and `name` and `software` are informational.
         """
         assert not self._at_broker and self._phase == _NEW, "a peer says hello first, and once"
-        self._phase = _GREETED
+        self._phase = _HANDSHAKE
         self._queue(self._encoder.hello(HelloReceived(self._version, role_name, token, name, software)))
 
     def send_request(self, request: Request) -> int:
-        """Queue a request and return the id its `ReplyReceived` will have. A broker may only send Ping.
+        """Queue a request and return its id. A broker may send only Ping.
 
-        Raises BrokerUnavailable when the connection is not open, RateLimited when `limits.REQUESTS_MAX` wait for
-        their answer, PayloadTooLarge when it does not fit one frame, BadRequest when a field cannot be encoded:
-        nothing was sent then.
+        Nothing is sent if this raises BrokerUnavailable (not open), RateLimited (too many in flight),
+        Unsupported (the broker is too old), PayloadTooLarge (exceeds a frame) or BadRequest (cannot be
+        encoded).
         """
         if self._phase != _OPEN:
             raise BrokerUnavailable("the connection is not open")
         if len(self._awaited) >= limits.REQUESTS_MAX:
-            raise RateLimited(f"{limits.REQUESTS_MAX} requests wait for their answer; wait for one")
+            raise RateLimited(f"{limits.REQUESTS_MAX} requests are in flight; wait for a reply")
         assert not self._at_broker or type(request) is Ping, "a broker sends no requests but Ping"
         if self._version < limits.PROTOCOL_VERSION:
             check_supported(request, self._version)
@@ -314,8 +310,8 @@ class Connection:
     def accept_hello(
         self, node_id: str, cluster_id: str = "", *, heartbeat_ms: int = limits.HEARTBEAT_MS_ADVISED
     ) -> None:
-        """Answer `HelloReceived` with a WELCOME; from here on requests are read."""
-        assert self._at_broker and self._phase == _GREETED, "there is no hello to answer"
+        """Complete the handshake with a WELCOME."""
+        assert self._at_broker and self._phase == _HANDSHAKE, "there is no hello to answer"
         self._open()
         welcome = Welcomed(
             version=self._version,
@@ -330,18 +326,17 @@ class Connection:
         self._queue(self._encoder.welcome(welcome))
 
     def refuse_hello(self, error: TqError) -> None:
-        """Answer `HelloReceived` with a CLOSE that says why."""
+        """Reject the handshake with a CLOSE."""
         self.send_close(error)
 
     def send_reply(self, request_id: int, reply: Reply | TqError) -> None:
-        """Answer a `RequestReceived`, exactly once. Dropped without a word when the connection has ended meanwhile.
+        """Reply to a request, exactly once. Does nothing if the connection has closed.
 
-        A Claimed or Watching too large for one frame is continued by Deliver or TaskEnded pushes; another reply
-        that does not fit becomes an error that says to ask for less.
+        An oversized Claimed or Watching continues in pushes. Any other oversized reply becomes BadRequest.
         """
         if self._phase != _OPEN:
             return
-        expected = self._owed.pop(request_id, None)
+        expected = self._pending.pop(request_id, None)
         assert expected, f"request {request_id} was answered before, or never made"
         if isinstance(reply, TqError):
             self._queue(self._encoder.error_reply(request_id, reply))
@@ -350,10 +345,7 @@ class Connection:
         self._queue_reply(request_id, reply)
 
     def send_push(self, push: Push) -> None:
-        """Tell the peer unasked. Dropped without a word when the connection is not open.
-
-        A Deliver, Abort or TaskEnded too large for one frame goes out as several.
-        """
+        """Queue a push, split over several frames if needed. Does nothing unless the connection is open."""
         if self._phase != _OPEN:
             return
         if not payloads_exceed(push, self._out_frame_bytes_max):
@@ -367,8 +359,8 @@ class Connection:
             self.send_push(half)
 
     def _queue_reply(self, request_id: int, reply: Reply) -> None:
-        data, most = b"", self._out_frame_bytes_max
-        if not payloads_exceed(reply, most):
+        data, bytes_max = b"", self._out_frame_bytes_max
+        if not payloads_exceed(reply, bytes_max):
             data = self._encoder.reply(request_id, reply)
             if self._fits(data):
                 self._queue(data)
@@ -377,20 +369,20 @@ class Connection:
             self._queue_reply(request_id, parts[0])
             self.send_push(parts[1])
         else:
-            text = f"the answer takes {len(data)} bytes; {most} fit one frame: ask for less"
+            text = f"the reply has {len(data)} bytes, over the frame limit of {bytes_max}; ask for less"
             self._queue(self._encoder.error_reply(request_id, BadRequest(text)))
 
     # ------------------------------------------------------------ sending: both sides
 
     def send_close(self, error: TqError | None = None) -> None:
-        """End the connection; None = in order. What is queued before still goes out. Nothing happens if it has ended."""
+        """Queue a CLOSE after any pending output. None means a normal close. Idempotent."""
         if self._phase != _CLOSED:
             self._queue(self._encoder.close(error))
             self._phase = _CLOSED
             self._reader.drop()
 
     def data_to_send(self) -> bytes:
-        """All bytes queued since the last call; empty = none."""
+        """Remove and return the queued bytes."""
         data = b"".join(self._out)
         self._out.clear()
         self._out_bytes = 0

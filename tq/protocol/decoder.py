@@ -1,8 +1,7 @@
-"""Bodies to value classes; `encoder.py` is the other way.
+"""Decoding of frame bodies.
 
-Bodies are msgpack arrays. Requests and replies begin with the request id, pushes and the hello do not. A body is read
-with strict limits (no ext types, no timestamps, valid UTF-8, string keys, bounded lists), so that what is built from
-it stays within a small multiple of its own size.
+A body is a msgpack array; in requests and replies, it starts with the request id. Strict limits (no ext
+types, valid UTF-8, string keys, bounded lists) keep decoded data within a small multiple of the body's size.
 """
 
 from __future__ import annotations
@@ -66,17 +65,18 @@ _WELCOME = Record(
 _REQUEST_ID = Int(1, limits.REQUEST_ID_MAX)
 
 ITEM_PARTS = 200
-"""Values in a body, for each item of the longest list: two million at a broker, a tenth of a second. The largest batch with
-the longest lists of retry delays has 1.2 million."""
+"""Values allowed in a body per item of the list limit. On a broker that is two million, or about 0.1 s. The
+largest batch with the longest lists of retry delays has 1.2 million.
+"""
 MAP_PARTS = 20
-"""A map takes as long as so many values."""
+"""Decoding a map costs about as much as this many values."""
 
 
 def unpack(body: bytes | bytearray, list_items_max: int) -> tuple[object, ...]:
-    """The array a body holds; raises Fault for anything else.
+    """Decode a body into a tuple. Raises FieldError.
 
-    A list is allocated when its length is read, before its items, and lists can be nested a thousand deep. So the
-    longest list is bounded by what the body could hold, too: no row of a long list takes less than 16 bytes.
+    msgpack allocates a list before reading its items, and lists can nest 1,000 deep. List length is therefore
+    also bounded by the body's size: a row of a valid long list takes at least 16 bytes.
     """
     hooks, parts_max = {}, list_items_max * ITEM_PARTS
     if len(body) > parts_max // MAP_PARTS:
@@ -94,9 +94,9 @@ def unpack(body: bytes | bytearray, list_items_max: int) -> tuple[object, ...]:
             **hooks,
         )
     except msgpack.StackError:
-        raise FieldError("the body is not msgpack within its limits: nested too deeply") from None
+        raise FieldError("the body is not msgpack or exceeds its limits: nested too deeply") from None
     except (ValueError, msgpack.UnpackException) as error:
-        raise FieldError(f"the body is not msgpack within its limits: {error}") from None
+        raise FieldError(f"the body is not msgpack or exceeds its limits: {error}") from None
     if type(values) is not tuple:
         raise FieldError(f"the body is {describe_value(values)}; it must be a list of fields")
     return values
@@ -106,12 +106,12 @@ def read_request_id(values: tuple[object, ...]) -> int:
     """The first field of a request or reply; raises Fault."""
     try:
         return _REQUEST_ID.read(values[0] if values else None)
-    except FieldError as fault:
-        raise fault.within("request_id") from None
+    except FieldError as invalid:
+        raise invalid.within("request_id") from None
 
 
 def guess_request_id(body: bytes | bytearray) -> int:
-    """The request id of a body that could not be unpacked, so that its sender can be answered; 0 = not readable."""
+    """Recover the request id from an undecodable body, for the NACK. Returns 0 on failure."""
     unpacker = msgpack.Unpacker(max_buffer_size=32)
     unpacker.feed(bytes(body[:32]))
     try:
@@ -127,9 +127,9 @@ def read_reply(kind: type[Reply], values: tuple[object, ...]) -> Reply:
 
 
 def read_error(values: tuple[object, ...]) -> TqError | None:
-    """The error in a CLOSE, or in a NACK after its request id; None = an empty code. Raises Fault.
+    """Decode the error fields of a CLOSE or NACK; None for an empty code. Raises FieldError.
 
-    A code from a newer peer keeps its outcome, which is what decides whether to try again.
+    An unknown code maps to a class with the same outcome, so that retry decisions stay correct.
     """
     fields = cast(_ErrorFields, _ERROR.read(values))
     if not fields.code:
@@ -156,7 +156,7 @@ def read_welcome(values: tuple[object, ...]) -> Welcomed:
 
 
 class _Parts:
-    """What has been built from a large body. A byte can be a whole map: sixteen million of them take a gigabyte, and seconds."""
+    """Counts decoded values. An empty map is one byte, so 16 MB of them would take a gigabyte and seconds."""
 
     def __init__(self, parts_max: int) -> None:
         self._most = self._left = parts_max

@@ -1,4 +1,4 @@
-"""Value classes to frames."""
+"""Encoding of messages into frames."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _ROWS_OF: dict[type[Any], Record] = {
     messages.TaskPage: _VIEW,
     messages.Watching: _VIEW,
 }
-"""Classes whose first field is a list of rows with many defaults."""
+"""Messages whose first field is a list of rows that are worth trimming."""
 
 
 class Encoder:
-    """Value classes to frames. Not for use from two threads at once; connections of one thread may share one."""
+    """Encodes messages. Not thread-safe, but connections on one thread may share it."""
 
     def __init__(self) -> None:
         self._packer = _new_packer()
@@ -70,7 +70,7 @@ class Encoder:
 
 
 _PACKER_BYTES_KEPT_MAX = 256 * 1024
-"""A packer keeps the room its longest body needed; after one longer than this it is replaced."""
+"""A packer's buffer never shrinks, so the packer is replaced after a body larger than this."""
 
 
 def _new_packer() -> msgpack.Packer:
@@ -82,10 +82,7 @@ def _error_fields(error: TqError) -> tuple[object, ...]:
 
 
 def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The fields to send: trailing defaults that the receiver fills in again are left out of rows.
-
-    All rows of a batch get the same width, which keeps the receiver on its quick path.
-    """
+    """Omit trailing defaults from rows. All rows keep the same width, for the decoder's fast path."""
     if type(value) is TaskView:
         return value[: _width([value], _VIEW)]
     record = _ROWS_OF.get(type(value))
@@ -96,7 +93,7 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 def _width(rows: Sequence[tuple[Any, ...]], record: Record) -> int:
-    """How many fields the row that needs most of them needs."""
+    """Return the smallest width that keeps every non-default field."""
     width, tails = record.width_min, record.tails
     for row in rows:
         while row[width:] != tails[width]:

@@ -1,4 +1,4 @@
-"""What a connection tells its owner: one small class per thing that can happen."""
+"""Events produced by `Connection.receive`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tq.messages import Push, Reply, Request
 
 
 class HelloReceived(NamedTuple):
-    """Broker: a peer introduced itself. Answer with `accept_hello` or `refuse_hello`; nothing else may pass before.
+    """A peer started the handshake. Respond with `accept_hello` or `refuse_hello`.
 
-    version: the highest protocol version the peer speaks. role: one of `limits.HELLO_ROLES`. token: its API key,
-    empty = none. name: what it calls itself, for people. software: its name and version, for people.
+    `version` is the highest that the peer supports, `role` is in `limits.HELLO_ROLES`, and `token` is its API
+    key.
     """
 
     version: int
@@ -22,16 +22,12 @@ class HelloReceived(NamedTuple):
     software: str = ""
 
     def __repr__(self) -> str:
-        # The token is a key: it must not reach a log through somebody's repr().
+        # Keep the API key out of logs.
         return f"HelloReceived(version={self.version}, role={self.role!r}, name={self.name!r})"
 
 
 class Welcomed(NamedTuple):
-    """Peer: the broker accepted the hello; requests may be sent now.
-
-    version: the protocol version both speak from here on. frame_bytes_max, payload_bytes_max, batch_items_max,
-    requests_max: this broker's limits. heartbeat_ms: how often it would like a worker to beat.
-    """
+    """The broker accepted the handshake: the negotiated version, its limits and a suggested heartbeat."""
 
     version: int
     node_id: str
@@ -44,40 +40,40 @@ class Welcomed(NamedTuple):
 
 
 class RequestReceived(NamedTuple):
-    """Broker: a valid request. Owes exactly one `send_reply(request_id, ...)`."""
+    """A valid request. The broker must call `send_reply` exactly once."""
 
     request_id: int
     request: Request
 
 
 class RequestRefused(NamedTuple):
-    """Broker: a request that was understood to be one but is not valid. The NACK is queued already; for the log."""
+    """An invalid request, reported for logging. The NACK is already queued."""
 
     request_id: int
     error: TqError
 
 
 class ReplyReceived(NamedTuple):
-    """The answer to `send_request`: the reply class that belongs to the request, or an error."""
+    """The reply or error for a request sent with `send_request`."""
 
     request_id: int
     reply: Reply | TqError
 
 
 class PushReceived(NamedTuple):
-    """Peer: the broker says something unasked."""
+    """A push from the broker."""
 
     push: Push
 
 
 class CloseReceived(NamedTuple):
-    """The other side ended the connection in order. error: None = it was simply done. Nothing follows."""
+    """The other side sent CLOSE; `error` is None for a normal close. This is the last event."""
 
     error: TqError | None
 
 
 class Failed(NamedTuple):
-    """The connection cannot go on. What explains it to the other side is queued: send it, then hang up. Nothing follows."""
+    """The connection failed. Write any queued output, then close the socket. This is the last event."""
 
     error: TqError
 

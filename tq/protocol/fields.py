@@ -1,13 +1,13 @@
-"""Kinds of field: each reads one value that came from outside, or a whole column of them, or says what is wrong.
+"""Validators for the field types of the wire protocol.
 
-A record (`records.py`) is a row of fields. A batch is checked column by column, because one `set(map(type, column))`
-and one `min` or `max` run in C over a thousand values and cost a quarter of a call per value. So every kind has
+Batches are validated by column, because `set(map(type, column))`, `min` and `max` run in C at a quarter of
+the cost of one call per value. Every validator has two methods:
 
-    read(value)          the value, checked and built; raises Fault
-    read_column(column)  the same for many; gives the column itself back when all of it is right as it stands
+    read(value)          return the validated value, or raise FieldError
+    read_column(column)  the same for many; returns the column itself if nothing needs converting
 
-The quick look at a column may say yes only when `read` would return every value unchanged. When it says no, the
-values are read one by one, which finds the one at fault and its place.
+The fast path may accept a column only if `read` would return every value unchanged. Otherwise values are read
+one by one, which locates the error.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SHOWN_CHARS_MAX = 40
 
 
 class FieldError(Exception):
-    """One value is wrong. path: where it stands, built from the inside out. row: its place in a column."""
+    """An invalid value. `path` is built from the inside out; `row` is the value's index in its column."""
 
     def __init__(self, text: str, kind: type[TqError] = BadRequest) -> None:
         super().__init__(text)
@@ -37,17 +37,17 @@ class FieldError(Exception):
         self.row = 0
 
     def within(self, place: str) -> FieldError:
-        """The same fault seen from one level further out."""
+        """Prepend an enclosing field or index to the path."""
         self.path = place + self.path
         return self
 
     def error(self) -> TqError:
-        """What the sender is told: `tasks[3].priority: 300 is out of range; 0 to 255`."""
+        """Build the error for the sender, such as `tasks[3].priority: 300 is out of range; 0 to 255`."""
         return self.kind(f"{self.path.lstrip('.')}: {self.text}" if self.path else self.text)
 
 
 class Field(Protocol):
-    """What all kinds have in common."""
+    """A validator."""
 
     def read(self, value: object) -> object: ...
 
@@ -56,15 +56,15 @@ class Field(Protocol):
 
 @runtime_checkable
 class Compound(Field, Protocol):
-    """A kind whose values have parts."""
+    """A validator of values that contain other values."""
 
     def parts(self, value: object) -> Iterator[tuple[str, Field, object]]:
-        """(place, kind, value) of each; none when the value is not even of the right shape."""
+        """Yield (path, validator, value) for each element; nothing if the value has the wrong shape."""
         ...
 
 
 class Int:
-    """An integer from low to high. A bool is none, an IntEnum becomes the plain number."""
+    """An integer in an inclusive range. Rejects bool and converts IntEnum to int."""
 
     def __init__(self, low: int = 0, high: int = INT_MAX) -> None:
         self._low, self._high = low, high
@@ -99,17 +99,17 @@ class Flag:
 
 
 class Line:
-    """Text in one line: a name, a reason. No control characters, and always valid in UTF-8."""
+    """A string with no control characters or lone surrogates."""
 
     def __init__(self, chars_max: int, *, chars_min: int = 0) -> None:
         self._chars_min, self._chars_max = chars_min, chars_max
 
     def read(self, value: object) -> str:
         if not isinstance(value, str):
-            raise FieldError(f"{describe_value(value)} is not text; {self._range()}")
+            raise FieldError(f"{describe_value(value)} is not a string; {self._range()}")
         if not self._chars_min <= len(value) <= self._chars_max:
             raise FieldError(f"{describe_value(value)} has {len(value)} characters; {self._range()}")
-        # isprintable() is ten times faster than the pattern, and too strict: it refuses other spaces than ' '.
+        # isprintable() is ten times faster than the regex, but also rejects spaces other than ' '.
         if not value.isprintable() and (found := _NOT_IN_LINES.search(value)):
             raise FieldError(f"{describe_value(value)} has the character {found[0]!r}; no control characters")
         return value
@@ -129,23 +129,23 @@ class Line:
 
 
 class Text:
-    """Text in any number of lines. cut: longer text loses its middle and says so, instead of being refused."""
+    """A multiline string. With `truncate`, an overlong one has its middle replaced by a marker."""
 
-    def __init__(self, chars_max: int, *, cut: bool = False) -> None:
-        self._chars_max, self._cut = chars_max, cut
+    def __init__(self, chars_max: int, *, truncate: bool = False) -> None:
+        self._chars_max, self._truncate = chars_max, truncate
 
     def read(self, value: object) -> str:
         if not isinstance(value, str):
-            raise FieldError(f"{describe_value(value)} is not text; 0 to {self._chars_max} characters")
+            raise FieldError(f"{describe_value(value)} is not a string; 0 to {self._chars_max} characters")
         if found := _NOT_IN_TEXTS.search(value):
             raise FieldError(
-                f"{describe_value(value)} has the character {found[0]!r}, which UTF-8 does not have"
+                f"{describe_value(value)} has the character {found[0]!r}, which is not valid in UTF-8"
             )
         if len(value) <= self._chars_max:
             return value
-        if not self._cut:
+        if not self._truncate:
             raise FieldError(f"{len(value)} characters; 0 to {self._chars_max}")
-        # The last line of a traceback names the error, the first ones the place: keep both ends.
+        # Keep both ends: a traceback starts with the call site and ends with the error.
         note = f"\n[the middle of {len(value)} characters was cut]\n"
         head = (self._chars_max - len(note)) // 2
         tail = self._chars_max - len(note) - head
@@ -160,7 +160,7 @@ class Text:
 
 
 class Blob:
-    """Bytes, any. The one thing whose excess is PayloadTooLarge."""
+    """Arbitrary bytes. The only field that gives PayloadTooLarge."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -199,11 +199,11 @@ class Id:
 
 
 class Metadata:
-    """A map of names to texts, bounded in entries and in bytes all told."""
+    """A map of strings to strings, bounded in entries and total bytes."""
 
     def read(self, value: object) -> dict[str, str]:
         if not isinstance(value, dict):
-            raise FieldError(f"{describe_value(value)} is not a map of text to text")
+            raise FieldError(f"{describe_value(value)} is not a map of strings to strings")
         if len(value) > METADATA_ITEMS_MAX:
             raise FieldError(f"{len(value)} entries; 0 to {METADATA_ITEMS_MAX}")
         try:
@@ -211,7 +211,7 @@ class Metadata:
         except (TypeError, UnicodeEncodeError):
             raise _wrong_entry(value) from None
         if size > METADATA_BYTES_MAX:
-            raise FieldError(f"{size} bytes; keys and texts together 0 to {METADATA_BYTES_MAX}")
+            raise FieldError(f"{size} bytes; keys and values together 0 to {METADATA_BYTES_MAX}")
         return value
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
@@ -219,7 +219,7 @@ class Metadata:
 
 
 def _wrong_entry(entries: dict[object, object]) -> FieldError:
-    """What is wrong with a map that does hold something wrong."""
+    """Find the first invalid entry of a map that is known to have one."""
     key, half = next(
         (key, half)
         for entry in entries.items()
@@ -228,49 +228,49 @@ def _wrong_entry(entries: dict[object, object]) -> FieldError:
     )
     if isinstance(half, str):
         return FieldError(f"{describe_value(half)} is not valid in UTF-8").within(f"[{describe_value(key)}]")
-    return FieldError(f"{describe_value(half)} is not text; a map of text to text").within(
+    return FieldError(f"{describe_value(half)} is not a string; a map of strings to strings").within(
         f"[{describe_value(key)}]"
     )
 
 
 class Nullable:
-    """Nothing, or what the field inside reads."""
+    """None, or a value of the inner type."""
 
-    def __init__(self, inside: Field) -> None:
-        self._inside = inside
+    def __init__(self, inner: Field) -> None:
+        self._inner = inner
 
     def read(self, value: object) -> object:
-        return None if value is None else self._inside.read(value)
+        return None if value is None else self._inner.read(value)
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
         if None not in column:
-            return self._inside.read_column(column)
+            return self._inner.read_column(column)
         return column if column.count(None) == len(column) else read_each(self, column)
 
     def parts(self, value: object) -> Iterator[tuple[str, Field, object]]:
-        # Asked only of what `read` refuses, and nothing is never refused.
-        yield "", self._inside, value
+        # Called only for invalid values, so the value is never None.
+        yield "", self._inner, value
 
 
 class ListOf:
-    """A list of values of one kind.
+    """A list of values of one type.
 
-    distinct: none may stand twice, or, for rows, no first field. alike: rows may, when they are the same in all fields.
-    rule: raises Fault when several do not fit together.
+    distinct, allow_copies: see `tq.bounds.Bounds`.
+    rule: a check across two or more items; raises FieldError.
     """
 
     def __init__(
         self,
-        inside: Field,
+        inner: Field,
         items_max: int,
         *,
         items_min: int = 0,
         distinct: bool = False,
-        alike: bool = False,
+        allow_copies: bool = False,
         rule: Callable[[tuple[Any, ...]], None] | None = None,
     ) -> None:
-        self._inside, self._items_min, self._items_max = inside, items_min, items_max
-        self._distinct, self._alike = distinct, alike
+        self._inner, self._items_min, self._items_max = inner, items_min, items_max
+        self._distinct, self._allow_copies = distinct, allow_copies
         self._rule = rule
 
     def read(self, value: object) -> tuple[object, ...]:
@@ -281,12 +281,12 @@ class ListOf:
         if not value:
             return ()
         try:
-            items = tuple(self._inside.read_column(value))
-        except FieldError as fault:
-            raise fault.within(f"[{fault.row}]") from None
+            items = tuple(self._inner.read_column(value))
+        except FieldError as invalid:
+            raise invalid.within(f"[{invalid.row}]") from None
         if len(items) > 1:
             if self._distinct:
-                _check_distinct(items, alike=self._alike)
+                _check_distinct(items, allow_copies=self._allow_copies)
             if self._rule is not None:
                 self._rule(items)
         return items
@@ -299,23 +299,23 @@ class ListOf:
     def parts(self, value: object) -> Iterator[tuple[str, Field, object]]:
         if isinstance(value, (tuple, list)) and len(value) <= self._items_max:
             for place, item in enumerate(value):
-                yield f"[{place}]", self._inside, item
+                yield f"[{place}]", self._inner, item
 
 
-def _check_distinct(items: tuple[object, ...], *, alike: bool) -> None:
+def _check_distinct(items: tuple[object, ...], *, allow_copies: bool) -> None:
     keys = [item[0] if isinstance(item, tuple) else item for item in items]
     if len(set(keys)) == len(keys):
         return
     first: dict[object, int] = {}
     for place, key in enumerate(keys):
         before = first.setdefault(key, place)
-        if before != place and not (alike and items[before] == items[place]):
-            other = ", with other fields" if alike else ""
-            raise FieldError(f"the same id stands at [{before}]{other}").within(f"[{place}]")
+        if before != place and not (allow_copies and items[before] == items[place]):
+            other = ", with different fields" if allow_copies else ""
+            raise FieldError(f"duplicate of the id at [{before}]{other}").within(f"[{place}]")
 
 
 def describe_value(value: object) -> str:
-    """A value in a few characters, however large it is."""
+    """Describe a value briefly, whatever its size."""
     if isinstance(value, str):
         return repr(value) if len(value) <= _SHOWN_CHARS_MAX else repr(value[:_SHOWN_CHARS_MAX]) + "..."
     if isinstance(value, bytes):
@@ -330,12 +330,12 @@ def describe_value(value: object) -> str:
 
 
 def read_each(field: Field, column: Sequence[object]) -> list[object]:
-    """The slow way through a column; a fault knows its row."""
+    """Validate a column value by value, recording the row of any error."""
     done: list[object] = []
     try:
         for value in column:
             done.append(field.read(value))
-    except FieldError as fault:
-        fault.row = len(done)
+    except FieldError as invalid:
+        invalid.row = len(done)
         raise
     return done

@@ -1,6 +1,6 @@
-"""Bytes to frames and back: 4-byte big-endian length of what follows | 1-byte type | body.
+"""Framing: 4-byte big-endian length of the rest | 1-byte type | body.
 
-A declared length over the limit is refused as soon as its four bytes are there, before anything is kept for it.
+An excessive length is rejected as soon as it is read, before the body is buffered.
 """
 
 from __future__ import annotations
@@ -19,19 +19,16 @@ Frame: TypeAlias = tuple[int, bytes | bytearray]
 
 
 def frame(kind: int, body: bytes) -> bytes:
-    """One frame. kind: 0-255. body: the caller keeps it within the receiver's limit."""
+    """Build a frame. The caller checks it against the receiver's size limit."""
     return _HEADER.pack(len(body) + 1, kind) + body
 
 
 class FrameReader:
-    """Cuts a stream into frames, however it arrives.
+    """Splits a byte stream into frames in linear time, buffering at most one frame plus one read.
 
-    Every byte is copied a fixed number of times: an incomplete frame is appended to until it is complete, never
-    joined before. At most one incomplete frame is held, so at most `frame_bytes_max` plus one read.
-
-    frame_bytes_max: longest type and body; may be changed between feeds.
-    error: set once the stream cannot be followed any more; nothing is read after that.
-    stranger: the four bytes that were no acceptable length, to tell who speaks there.
+    frame_bytes_max: limit on type plus body; may change between feeds.
+    error: set after a bad length; later input is ignored.
+    bad_prefix: the four bytes of that length, for protocol sniffing.
     """
 
     def __init__(self, frame_bytes_max: int) -> None:
@@ -43,11 +40,11 @@ class FrameReader:
 
     @property
     def is_between_frames(self) -> bool:
-        """Nothing of an unfinished frame is held."""
+        """Whether no partial frame is buffered."""
         return not self._held
 
     def feed(self, data: bytes) -> list[Frame]:
-        """The frames that are complete now, in order. After a bad length: those before it, and `error` is set."""
+        """Return the completed frames. On a bad length, set `error` and return the frames before it."""
         if self.error is not None:
             return []
         if not self._held:
@@ -63,11 +60,11 @@ class FrameReader:
         return frames
 
     def drop(self) -> None:
-        """Let go of an unfinished frame: the connection ends, but its socket may stay for a moment."""
+        """Free the partial frame. A closing socket may linger for a while."""
         self._held = bytearray()
 
     def _cut(self, data: bytes | bytearray) -> tuple[list[Frame], int]:
-        """(frames, how many bytes they took); notes how many bytes the next step wants."""
+        """Return the complete frames and the bytes consumed, and record how many bytes the next one needs."""
         frames: list[Frame] = []
         start, end = 0, len(data)
         while end - start >= LENGTH_BYTES:
@@ -90,5 +87,5 @@ class FrameReader:
             self.error = ProtocolError("a frame of length 0; the shortest has 1 byte, its type")
         else:
             self.error = ProtocolError(
-                f"a frame of {length} bytes; at most {self.frame_bytes_max} are allowed here, nothing of it was read"
+                f"a frame of {length} bytes; at most {self.frame_bytes_max} are allowed"
             )

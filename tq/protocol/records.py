@@ -1,4 +1,4 @@
-"""Records: rows of named fields that become a value class, one at a time or a batch at once."""
+"""Validators for rows of named fields."""
 
 from __future__ import annotations
 
@@ -8,14 +8,13 @@ from typing import Any
 from tq.protocol.fields import Field, FieldError, describe_value, read_each
 
 _BATCH_ROWS_MIN = 8
-"""From about so many rows on, columns are faster than rows."""
+"""Approximate batch size from which validating by column is faster."""
 
 
 class Record:
-    """A row that becomes one `kind`, a NamedTuple (or plain tuple) of exactly these fields, in this order.
+    """Validates a row and converts it to `kind`, a NamedTuple or plain tuple.
 
-    Fields at the end that have a default may be missing; fields beyond the known ones are ignored. Together they
-    let either side be older than the other.
+    Missing trailing fields take their defaults and extra ones are ignored, so either side may be newer.
     """
 
     def __init__(self, kind: type[tuple[Any, ...]], **fields: Field) -> None:
@@ -28,23 +27,21 @@ class Record:
         self.width_min = self.width - len(defaults)
         self.defaults = tuple(defaults.values())
         self.tails = tuple(self.defaults[max(0, n - self.width_min) :] for n in range(self.width + 1))
-        """tails[n]: what completes a row of n fields."""
+        """tails[n] holds the defaults that complete a row of n fields."""
 
     def read(self, row: object) -> tuple[Any, ...]:
-        """One value of `kind`; raises Fault."""
         if not isinstance(row, (tuple, list)) or len(row) < self.width_min:
             raise self._no_row(row)
         done: list[object] = []
         try:
-            for read, value in zip(self._reads, row):  # noqa: B905  either may be longer; the keyword costs 5 %
+            for read, value in zip(self._reads, row):  # noqa: B905  lengths differ; strict= costs 5 %
                 done.append(read(value))
-        except FieldError as fault:
-            raise fault.within(f".{self.names[len(done)]}") from None
+        except FieldError as invalid:
+            raise invalid.within(f".{self.names[len(done)]}") from None
         done += self.tails[len(done)]
         return tuple.__new__(self.kind, done)
 
     def read_column(self, column: Sequence[object]) -> Sequence[tuple[Any, ...]]:
-        """Many values of `kind`, in order; raises Fault with the row's place."""
         if len(column) < _BATCH_ROWS_MIN or not set(map(type, column)) <= {tuple, self.kind}:
             return read_each(self, column)  # type: ignore[return-value]  # what read() gives
         rows: Sequence[tuple[object, ...]] = column  # type: ignore[assignment]  # just checked
@@ -71,8 +68,8 @@ class Record:
         try:
             for field, column in zip(self.fields, columns, strict=False):
                 done.append(field.read_column(column))
-        except FieldError as fault:
-            raise fault.within(f".{self.names[len(done)]}") from None
+        except FieldError as invalid:
+            raise invalid.within(f".{self.names[len(done)]}") from None
         return done
 
     def _no_row(self, row: object) -> FieldError:
@@ -83,10 +80,7 @@ class Record:
 
 
 class Constrained:
-    """A record whose fields must also fit together. rule: raises Fault when they do not.
-
-    given: the rule is about values that have this field, and the others do not pay for it.
-    """
+    """A record with a cross-field `rule`, which runs only for rows whose `given` field is non-zero."""
 
     def __init__(self, record: Record | Constrained, rule: Callable[[Any], None], *, given: str) -> None:
         self._record, self._rule = record, rule
@@ -103,11 +97,11 @@ class Constrained:
         values = self._record.read_column(column)
         row = 0
         try:
-            for row, value in enumerate(values):  # noqa: B007  the fault below wants it
+            for row, value in enumerate(values):  # noqa: B007  used in the except clause
                 if value[self._place]:
                     self._rule(value)
-        except FieldError as fault:
-            fault.row = row
+        except FieldError as invalid:
+            invalid.row = row
             raise
         return values
 

@@ -35,13 +35,13 @@ def _check_unique_key(task: TaskSpec) -> None:
 
 def _check_no_delay(task: TaskSpec) -> None:
     if task.delay_ms:
-        raise FieldError("and delay_ms are both given; one of them says when").within(".schedule_at_ms")
+        raise FieldError("and delay_ms are both given; use only one").within(".schedule_at_ms")
 
 
 def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
     count = sum([len(task.dependencies) for task in tasks])
     if count > limits.BATCH_DEPENDENCIES_MAX:
-        raise FieldError(f"{count} dependencies in all; 0 to {limits.BATCH_DEPENDENCIES_MAX}")
+        raise FieldError(f"{count} dependencies in total; 0 to {limits.BATCH_DEPENDENCIES_MAX}")
 
 
 _ROW_RULES: dict[type, dict[str, Callable[[Any], None]]] = {
@@ -83,7 +83,7 @@ def _field(hint: Any, is_request: bool) -> Field:
             _high(bounds, limits.PEER_LIST_ITEMS_MAX),
             items_min=bounds.low,
             distinct=bounds.distinct,
-            alike=bounds.allow_copies,
+            allow_copies=bounds.allow_copies,
             rule=_LIST_RULES.get(args[0]),
         )
     if hasattr(hint, "_fields"):
@@ -104,7 +104,7 @@ def _scalar(hint: Any, bounds: Bounds) -> Field:
         return Id() if bounds == UUID_BOUNDS else Blob(_high(bounds, limits.PAYLOAD_BYTES_MAX))
     if hint is str:
         high = _high(bounds, limits.TEXT_CHARS_MAX)
-        return Text(high, cut=bounds.truncate) if bounds.multiline else Line(high, chars_min=bounds.low)
+        return Text(high, truncate=bounds.truncate) if bounds.multiline else Line(high, chars_min=bounds.low)
     if hint == dict[str, str]:
         return Metadata()
     raise TypeError(f"{hint} has no wire form")

@@ -1,4 +1,4 @@
-"""Who dialled the wrong port, told from the first four bytes, and one readable line for them."""
+"""Detection of HTTP, Redis and TLS from the first four bytes, to explain a connection to the wrong port."""
 
 from __future__ import annotations
 
@@ -22,35 +22,33 @@ _RESP_STARTS = (
 
 
 class ForeignClient(NamedTuple):
-    """text: for the log. answer: bytes the stranger can read, empty when there is nothing it would understand."""
+    """A log message, and an error response in the client's own protocol."""
 
     text: str
     response: bytes
 
 
 def detect_client(first: bytes) -> ForeignClient | None:
-    """The speaker of a foreign protocol, by its first four bytes; None = nobody known.
-
-    None of them can be the length of a frame: as a number each is far above every limit.
-    """
+    """Identify a client of another protocol. As lengths, these prefixes exceed every frame limit."""
     if first in _HTTP_STARTS:
         return ForeignClient(
-            f"an HTTP client dialled this port; {_THIS_PORT}; HTTP has its own port", _http_answer()
+            f"an HTTP client connected to this port; {_THIS_PORT}; HTTP has its own port", _http_answer()
         )
     if first in _RESP_STARTS or (first[:1] == b"*" and first[1:2].isdigit()):
         return ForeignClient(
-            f"a Redis client dialled this port; {_THIS_PORT}", f"-ERR {_THIS_PORT}, not Redis\r\n".encode()
+            f"a Redis client connected to this port; {_THIS_PORT}",
+            f"-ERR {_THIS_PORT}, not Redis\r\n".encode(),
         )
     if first[:2] == b"\x16\x03":
-        # Any bytes that are no TLS make the client say so; these can be read in a packet dump, too.
+        # Any non-TLS bytes make the client fail; these also help someone reading a packet capture.
         return ForeignClient(
-            "a TLS client dialled this port, where TLS is off", b"tq: TLS is off at this port\n"
+            "a TLS client connected to this port, where TLS is off", b"tq: TLS is off at this port\n"
         )
     return None
 
 
 def detect_server(first: bytes) -> str:
-    """What a client reached instead of a broker, in words; empty = nobody known."""
+    """Describe the server that replied instead of a broker, or return an empty string."""
     if first == b"HTTP":
         return "an HTTP server answers at this address; is it the broker's REST port?"
     if first in (b"-ERR", b"-NOA", b"+PON"):
@@ -62,5 +60,8 @@ def detect_server(first: bytes) -> str:
 
 def _http_answer() -> bytes:
     body = f"{_THIS_PORT}; HTTP has its own port\n".encode()
-    head = f"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    head = (
+        "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n"
+        f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    )
     return head.encode() + body

@@ -1,4 +1,4 @@
-"""What to do with an answer that is too large for one frame: say it in two."""
+"""Splitting of replies and pushes that exceed one frame."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _LONG_FIELD = {
     TaskEnded: attrgetter("result"),
     Watching: attrgetter("result"),
 }
-"""What makes the rows of these long; the rows are their first field."""
+"""The large field in the rows of each message. The rows are the message's first field."""
 
 
 def payloads_exceed(message: tuple[Any, ...], bytes_max: int) -> bool:
-    """Whether the payloads or results in this push or reply alone take more than so many bytes.
+    """Whether the payloads or results of a multi-row message alone exceed `bytes_max`.
 
-    Asked before it is encoded: that takes 10 ms for 10 MB, on the loop, and again for each half.
+    This avoids encoding a message only to split it, which blocks the loop for 10 ms per 10 MB.
     """
     long_field = _LONG_FIELD.get(type(message))
     if long_field is None:
@@ -29,7 +29,7 @@ def payloads_exceed(message: tuple[Any, ...], bytes_max: int) -> bool:
 
 
 def split_push(push: Push) -> tuple[Push, Push] | None:
-    """Two pushes that say the same; None when there is nothing left to divide."""
+    """Split a push in half, or return None if it cannot be split."""
     if isinstance(push, Deliver) and len(push.tasks) > 1:
         middle = len(push.tasks) // 2
         return Deliver(push.tasks[:middle]), Deliver(push.tasks[middle:])
@@ -43,7 +43,7 @@ def split_push(push: Push) -> tuple[Push, Push] | None:
 
 
 def split_reply(reply: Reply) -> tuple[Reply, Push] | None:
-    """A shorter reply and a push with the rest, where the one who asked takes both alike; None otherwise."""
+    """Split a reply into a shorter reply and a push, or return None if it has no equivalent push."""
     if isinstance(reply, Claimed) and reply.tasks:
         middle = len(reply.tasks) // 2
         return Claimed(reply.tasks[:middle]), Deliver(reply.tasks[middle:])

@@ -1,7 +1,7 @@
-"""What is wrong with a request, all of it; and the wire's checks for requests that did not come over the wire.
+"""Validation of requests from any API, with errors that list every invalid field.
 
-Reading stops at the first fault, because most requests have none. Only when there is one is the request gone through
-again, part by part, so that its sender learns of every wrong field at once.
+The first pass stops at the first error, since most requests have none. Only an invalid request is walked
+again to collect the rest.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tq.protocol.operations import REQUESTS
 from tq.task import TaskSpec
 
 ERRORS_SHOWN_MAX = 50
-"""A request with more wrong fields than this is told the first ones."""
+"""Invalid fields listed in one error."""
 
 (_TASKS,) = REQUESTS[Submit].fields
 
@@ -25,11 +25,10 @@ R = TypeVar("R", bound=Request)
 
 
 def check_request(request: R) -> R:
-    """The request with every field checked: exactly what the wire would have let through.
+    """Validate a request as the TCP decoder would, and return it normalized.
 
-    Subclasses of int become plain integers, lists become tuples, too long error texts are cut.
-    Raises BadRequest that names each wrong field, what it holds and what would be right, as in
-    `limit: 2000 is out of range; 1 to 1000`; PayloadTooLarge when that is all that is wrong.
+    Int subclasses become ints, lists become tuples and long error texts are truncated. Raises BadRequest,
+    such as `limit: 2000 is out of range; 1 to 1000`, or PayloadTooLarge if size is the only problem.
     """
     record = REQUESTS[type(request)]
     try:
@@ -39,10 +38,7 @@ def check_request(request: R) -> R:
 
 
 def check_tasks(tasks: Sequence[TaskSpec]) -> tuple[TaskSpec, ...]:
-    """The same for the tasks of one submit, at most `limits.BATCH_ITEMS_MAX`; faults as in `tasks[3].priority: ...`.
-
-    An id may stand twice only if the whole task does.
-    """
+    """Validate the tasks of one submit. An id may repeat only if the whole task does."""
     try:
         return cast("tuple[TaskSpec, ...]", _TASKS.read(tasks))
     except FieldError:
@@ -50,25 +46,27 @@ def check_tasks(tasks: Sequence[TaskSpec]) -> tuple[TaskSpec, ...]:
 
 
 def validation_error(field: Field, value: object, *, inside: str = "") -> TqError:
-    """The error for a value that the field does not read; it names every part that is wrong, FAULTS_SHOWN_MAX at most."""
-    errors = [fault.within(inside).error() for fault in islice(_faults(field, value), ERRORS_SHOWN_MAX)]
+    """Build the error for an invalid value, listing up to ERRORS_SHOWN_MAX fields."""
+    errors = [
+        invalid.within(inside).error() for invalid in islice(_field_errors(field, value), ERRORS_SHOWN_MAX)
+    ]
     kinds = {type(error) for error in errors}
     kind = kinds.pop() if len(kinds) == 1 else BadRequest
     return kind("; ".join(error.text for error in errors))
 
 
-def _faults(field: Field, value: object) -> Iterator[FieldError]:
-    """Of its parts; when those are sound each for itself, of the whole."""
+def _field_errors(field: Field, value: object) -> Iterator[FieldError]:
+    """Yield the errors of the value's elements or, if they are all valid, of the value itself."""
     try:
         field.read(value)
-    except FieldError as fault:
-        whole = fault
+    except FieldError as invalid:
+        whole = invalid
     else:
         return
     is_whole = True
     if isinstance(field, Compound):
         for place, part, held in field.parts(value):
-            for inner in _faults(part, held):
+            for inner in _field_errors(part, held):
                 is_whole = False
                 yield inner.within(place)
     if is_whole:

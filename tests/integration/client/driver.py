@@ -1,4 +1,4 @@
-"""The three ways to use the client, behind one blocking surface, so that one test says the same of all of them."""
+"""One blocking interface to the threaded, asyncio and uvloop clients, so that tests cover all three."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FLAVOURS = ("threads", "asyncio", "uvloop")
 
 
 class ClientDriver:
-    """`Driven("uvloop", address).submit_task(...)`: an async client's methods run on a loop of this object's own."""
+    """Proxies a client's methods, running async ones on a private event loop."""
 
     def __init__(self, flavour: str, *args: Any, **options: Any) -> None:
         self._runner: asyncio.Runner | None = None

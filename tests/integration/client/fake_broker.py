@@ -1,7 +1,7 @@
-"""A small real broker for the clients' tests: the real protocol core on a real socket, tasks in a dict.
+"""A scripted broker for client tests: the real protocol on a real socket, with tasks in a dict.
 
-It runs on a loop of its own in a thread, so that blocking and async clients meet the same thing. What it does with
-the next request of a kind can be planned: answer an error, do it and hang up, hang up without doing it, or hold it.
+It runs in its own thread. A test can make the next request of a type fail, hang, or lose its connection
+before or after it takes effect.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestRece
 from tq.task import CANCELLED, COMPLETED, PENDING, TaskSpec, TaskView
 
 WAIT_SECONDS = 60.0
-"""Far longer than anything here takes, on any machine; a test that reaches it has failed."""
+"""Timeout that only a failing test reaches."""
 
 
 class Fault(Enum):
-    """What may happen to a request instead of an answer."""
+    """A fault to inject instead of replying."""
 
     CUT_BEFORE = "the connection goes, nothing was done"
     CUT_AFTER = "it was done, the connection goes"
@@ -46,11 +46,11 @@ class FakeBroker:
         self.order: list[bytes] = []
         self.requests: list[messages.Request] = []
         self.chunks: list[int] = []
-        """How many requests each read brought: what the client wrote at once."""
+        """Number of requests in each socket read."""
         self.hellos: list[HelloReceived] = []
         self.refuse_hello: TqError | None = None
         self.silent_after: int | None = None
-        """After so many hellos none is answered."""
+        """Stop replying to HELLO after this many."""
         self.peers: set[_Peer] = set()
         self.held: list[tuple[_Peer, int, messages.Request]] = []
         self.paused: dict[str, str] = {}
@@ -81,7 +81,7 @@ class FakeBroker:
         self._port.close()
 
     async def _finish_accepting(self) -> None:
-        """Connections that were being accepted when the server closed have their sockets still."""
+        """Close the sockets that were still being accepted when the server closed."""
         accepting = asyncio.all_tasks() - {asyncio.current_task()}
         if accepting:
             await asyncio.wait(accepting)
@@ -91,7 +91,7 @@ class FakeBroker:
             await asyncio.sleep(0)  # noqa: ASYNC110  the loop runs for nothing but this
 
     def listen(self) -> None:
-        """Take connections, on the same port as before."""
+        """Listen, reusing the previous port."""
 
         async def start() -> None:
             self._server = await self._loop.create_server(
@@ -101,7 +101,7 @@ class FakeBroker:
         asyncio.run_coroutine_threadsafe(start(), self._loop).result(WAIT_SECONDS)
 
     def stop(self) -> None:
-        """Take no more connections and cut those there are."""
+        """Stop listening and drop all connections."""
 
         def end() -> None:
             if self._server is not None:
@@ -113,7 +113,7 @@ class FakeBroker:
         self.wait_until(lambda: not self.peers)
 
     def plan(self, kind: type[messages.Request], *faults: Plan | None) -> None:
-        """What happens to the next requests of this kind, one each; None = it is done and answered."""
+        """Script the next requests of this type, in order. None handles one normally."""
         self._plans[kind].extend(faults)
 
     def cut(self) -> None:
@@ -126,7 +126,7 @@ class FakeBroker:
         self._do(act)
 
     def answer_held(self) -> None:
-        """Answer what was held, now."""
+        """Reply to the held requests."""
 
         def act() -> None:
             for peer, request_id, request in self.held:
@@ -135,7 +135,7 @@ class FakeBroker:
         self._do(act)
 
     def push(self, push: messages.Push) -> None:
-        """Push to everybody connected."""
+        """Push to every connection."""
 
         def act() -> None:
             for peer in tuple(self.peers):
@@ -146,7 +146,7 @@ class FakeBroker:
     def finish(
         self, task_id: bytes, state: int = COMPLETED, result: bytes | None = b"", error: str = ""
     ) -> None:
-        """End a task and tell those who watch it."""
+        """Finish a task and notify its watchers."""
 
         def end() -> None:
             view = self.tasks[task_id]._replace(state=state, result=result, error=error, state_reason="test")
@@ -158,7 +158,7 @@ class FakeBroker:
         self._do(end)
 
     def wait_until(self, condition: Callable[[], object]) -> None:
-        """Until the condition holds; looked at after every request and connection. Fails after WAIT_SECONDS."""
+        """Wait up to WAIT_SECONDS for a condition, rechecked after every request and connection."""
         with self._changed:
             assert self._changed.wait_for(condition, WAIT_SECONDS), "the condition did not come about in time"
 
@@ -179,7 +179,7 @@ class FakeBroker:
 
         asyncio.run_coroutine_threadsafe(run(), self._loop).result(WAIT_SECONDS)
 
-    # ------------------------------------------------------------ the verbs
+    # ------------------------------------------------------------ requests
 
     def answer(self, request: messages.Request, watched: set[bytes]) -> messages.Reply | TqError:
         match request:
@@ -238,9 +238,21 @@ class FakeBroker:
                 continue
             self.order.append(spec.task_id)
             self.tasks[spec.task_id] = TaskView(
-                spec.task_id, spec.task_type, spec.queue, PENDING, "", spec.priority, 1, 1, spec.schedule_at_ms,
-                spec.timeout_ms, spec.max_retries, 0, "", unique_key=spec.unique_key,
-            )  # fmt: skip
+                spec.task_id,
+                spec.task_type,
+                spec.queue,
+                PENDING,
+                "",
+                spec.priority,
+                1,
+                1,
+                spec.schedule_at_ms,
+                spec.timeout_ms,
+                spec.max_retries,
+                0,
+                "",
+                unique_key=spec.unique_key,
+            )
         return messages.Submitted(1, bytes([PENDING]) * len(tasks), tuple(existing))
 
     def _move(self, task_id: bytes, before: int, after: int) -> messages.TaskRef | TqError:

@@ -1,4 +1,4 @@
-"""The asyncio link and client alone: what goes out in one write, back-pressure, cancelling, many at once."""
+"""The asyncio connection and client: batching, backpressure, cancellation and concurrency."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def outcome_of(future: asyncio.Future[Reply]) -> Reply | BaseException:
     return future.exception() or future.result()
 
 
-def test_requests_of_one_turn_leave_in_one_write_and_are_answered_each_its_own(run: Run) -> None:
+def test_requests_of_one_iteration_share_a_write(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         link = await ClientConnection.open(broker.address)
         broker.plan(messages.GetStats, QueueFull("not now", retry_after_ms=5))
@@ -72,7 +72,7 @@ def test_requests_of_one_turn_leave_in_one_write_and_are_answered_each_its_own(r
     run(scenario)
 
 
-def test_concurrent_submits_of_one_turn_travel_in_one_request(run: Run) -> None:
+def test_concurrent_submits_are_batched(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address) as client:
             await client.ping()
@@ -96,7 +96,7 @@ def test_request_after_submits_of_the_same_turn_arrives_after_them(run: Run) -> 
     run(scenario)
 
 
-def test_submit_with_another_time_limit_does_not_travel_with_the_others(run: Run) -> None:
+def test_submit_with_a_different_deadline_is_not_batched(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address) as client:
             await client.ping()
@@ -111,11 +111,11 @@ def test_submit_with_another_time_limit_does_not_travel_with_the_others(run: Run
 
 
 @pytest.mark.parametrize("refusal", [BadRequest, QueueFull], ids=lambda kind: kind.__name__)
-def test_submits_refused_together_are_asked_again_each_alone(run: Run, refusal: type[TqError]) -> None:
+def test_rejected_batch_is_resent_task_by_task(run: Run, refusal: type[TqError]) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address) as client:
             await client.ping()
-            # The three together, and then the second of them: only that one hears of it.
+            # Reject the batch, then only the second resend.
             broker.plan(messages.Submit, refusal("no"), None, BadRequest("not this one"))
             done = await asyncio.gather(
                 *[client.submit_task("mail") for _ in range(3)], return_exceptions=True
@@ -128,7 +128,7 @@ def test_submits_refused_together_are_asked_again_each_alone(run: Run, refusal: 
     run(scenario)
 
 
-def test_submits_that_left_together_each_learn_that_their_outcome_is_unknown(run: Run) -> None:
+def test_every_submit_of_a_lost_batch_is_unknown(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address) as client:
             await client.ping()
@@ -207,10 +207,9 @@ def test_refused_hello_raises_and_tells_no_owner(run: Run) -> None:
     run(scenario)
 
 
-def test_connection_whose_owner_gave_up_in_the_turn_of_the_welcome_is_closed(
+def test_connection_is_closed_if_open_is_cancelled_as_welcome_arrives(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A deadline that fell into that turn left a connection open that nobody had."""
 
     async def scenario(broker: FakeBroker) -> None:
         received = ClientConnection.data_received
@@ -272,7 +271,7 @@ def test_request_too_large_for_a_frame_is_refused_and_nothing_else_suffers(run: 
     run(scenario)
 
 
-def test_callers_beyond_what_may_be_in_flight_are_held_back_and_all_are_answered(run: Run) -> None:
+def test_backpressure_delays_callers_until_all_are_served(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address) as client:
             count = limits.REQUESTS_MAX + 500
@@ -283,7 +282,7 @@ def test_callers_beyond_what_may_be_in_flight_are_held_back_and_all_are_answered
     run(scenario)
 
 
-def test_full_link_refuses_after_the_callers_deadline_and_sends_nothing(run: Run) -> None:
+def test_full_connection_refuses_after_the_callers_deadline_and_sends_nothing(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         link = await ClientConnection.open(broker.address)
         link.pause_writing()
@@ -299,7 +298,7 @@ def test_full_link_refuses_after_the_callers_deadline_and_sends_nothing(run: Run
     run(scenario)
 
 
-def test_retired_link_answers_what_is_in_flight_and_then_closes(run: Run) -> None:
+def test_retired_connection_answers_what_is_in_flight_and_then_closes(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         link = await ClientConnection.open(broker.address)
         broker.plan(messages.GetStats, Fault.HOLD)
@@ -347,7 +346,7 @@ def test_cancelled_caller_that_was_connecting_does_not_take_the_others_down(run:
     run(scenario)
 
 
-def test_many_callers_lose_no_answer_while_connections_are_cut(run: Run) -> None:
+def test_many_callers_lose_no_reply_while_connections_are_cut(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address, pool_size=3) as client:
             broker.plan(
@@ -369,7 +368,7 @@ def test_pool_opens_as_many_connections_as_it_was_told(run: Run) -> None:
     run(scenario)
 
 
-def test_calls_under_way_when_the_client_closes_have_an_unknown_outcome(run: Run) -> None:
+def test_calls_in_flight_when_the_client_closes_have_an_unknown_outcome(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         client = AsyncClient(broker.address)
         broker.plan(messages.Submit, Fault.HOLD)
@@ -381,7 +380,7 @@ def test_calls_under_way_when_the_client_closes_have_an_unknown_outcome(run: Run
         await asyncio.to_thread(broker.wait_until, lambda: len(broker.held) == 3)
         await client.close()
         for call in calls:
-            with pytest.raises(OutcomeUnknown, match="this side closed"):
+            with pytest.raises(OutcomeUnknown, match="the client closed"):
                 await call
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""What becomes of calls when connections, brokers and answers get lost, in every flavour of the client."""
+"""Client behaviour when connections, brokers or replies are lost."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.parametrize("flavour", FLAVOURS)
 
 @contextmanager
 def nobody() -> Iterator[str]:
-    """An address where nobody listens."""
+    """Return an address with no listener."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{held.getsockname()[1]}"
@@ -40,7 +40,7 @@ def nobody() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
-def test_submit_whose_answer_is_lost_is_sent_again_and_makes_one_task(flavour: str, fault: Fault) -> None:
+def test_submit_whose_reply_is_lost_is_resent_and_makes_one_task(flavour: str, fault: Fault) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(messages.Submit, fault, fault)
         task_id = client.submit_task("mail")
@@ -49,14 +49,14 @@ def test_submit_whose_answer_is_lost_is_sent_again_and_makes_one_task(flavour: s
 
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
-def test_batch_whose_answer_is_lost_is_sent_again_with_the_same_ids(flavour: str, fault: Fault) -> None:
+def test_batch_whose_reply_is_lost_is_resent_with_the_same_ids(flavour: str, fault: Fault) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(messages.Submit, fault)
         task_ids = client.submit_tasks([Task("mail")] * 50)
         assert [ids.to_text(each) for each in broker.order] == task_ids
 
 
-def test_retry_whose_answer_is_lost_is_unknown_and_not_sent_again(flavour: str) -> None:
+def test_retry_whose_reply_is_lost_is_unknown_and_not_resent(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         client.cancel_task(task_id)
@@ -67,7 +67,7 @@ def test_retry_whose_answer_is_lost_is_unknown_and_not_sent_again(flavour: str) 
     assert broker.count(messages.Retry) == 1
 
 
-def test_cancel_that_worked_though_its_answer_was_lost_is_reported_as_done(flavour: str) -> None:
+def test_cancel_that_worked_though_its_reply_was_lost_is_reported_as_done(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.plan(messages.Cancel, Fault.CUT_AFTER)
@@ -84,7 +84,7 @@ def test_cancel_that_may_have_come_too_late_stays_unknown(flavour: str) -> None:
             client.cancel_task(task_id)
 
 
-def test_unanswered_cancel_is_unknown_when_its_time_is_up_and_nothing_more_is_asked(flavour: str) -> None:
+def test_timed_out_cancel_is_unknown_and_sends_nothing_more(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.plan(messages.Cancel, Fault.HOLD)
@@ -93,7 +93,7 @@ def test_unanswered_cancel_is_unknown_when_its_time_is_up_and_nothing_more_is_as
         assert not broker.count(messages.GetTask)
 
 
-def test_cancel_whose_task_cannot_be_looked_at_stays_unknown(flavour: str) -> None:
+def test_cancel_whose_task_cannot_be_read_stays_unknown(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         task_id = client.submit_task("mail")
         broker.plan(messages.Cancel, Fault.CUT_AFTER)
@@ -106,7 +106,7 @@ def test_unanswered_submit_is_unknown_naming_its_id_and_an_unanswered_read_is_un
     flavour: str,
 ) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, timeout=0.5) as client:
-        client.health(call_timeout=20)  # connected: what is short is the wait for the answer
+        client.health(call_timeout=20)  # connect first, so that the short timeout covers only the reply
         broker.plan(messages.Submit, Fault.HOLD)
         broker.plan(messages.GetStats, Fault.HOLD)
         task_id = ids.to_text(ids.new_id())
@@ -117,7 +117,7 @@ def test_unanswered_submit_is_unknown_naming_its_id_and_an_unanswered_read_is_un
         assert client.submit_task("mail", task_id=task_id, call_timeout="10s") == task_id
 
 
-def test_answer_that_comes_after_its_call_gave_up_disturbs_nobody(flavour: str) -> None:
+def test_late_reply_is_ignored(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.health()
         broker.plan(messages.GetHealth, Fault.HOLD)
@@ -142,7 +142,7 @@ def test_submit_whose_key_is_refused_after_a_lost_answer_may_have_been_accepted(
 # ---------------------------------------------------------------- refusals
 
 
-def test_full_queue_is_tried_again_after_the_time_the_broker_said(flavour: str) -> None:
+def test_full_queue_is_retried_after_the_time_the_broker_said(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(
             messages.Submit, QueueFull("full", retry_after_ms=20), QueueFull("full", retry_after_ms=20)
@@ -151,7 +151,7 @@ def test_full_queue_is_tried_again_after_the_time_the_broker_said(flavour: str) 
     assert broker.count(messages.Submit) == 3 and len(broker.hellos) == 1
 
 
-def test_full_queue_is_reported_at_once_when_its_retry_after_is_past_the_deadline(flavour: str) -> None:
+def test_full_queue_is_reported_immediately_when_its_retry_after_is_past_the_deadline(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, timeout=5) as client:
         broker.plan(messages.Submit, QueueFull("full", retry_after_ms=60_000))
         with pytest.raises(QueueFull, match="was not accepted: full") as caught:
@@ -159,7 +159,7 @@ def test_full_queue_is_reported_at_once_when_its_retry_after_is_past_the_deadlin
     assert caught.value.retry_after_ms == 60_000 and broker.count(messages.Submit) == 1
 
 
-def test_rejected_request_is_not_sent_again(flavour: str) -> None:
+def test_rejected_request_is_not_resent(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         broker.plan(messages.Submit, BadRequest("no such thing"))
         with pytest.raises(BadRequest, match="no such thing"):
@@ -178,7 +178,7 @@ def test_first_part_of_a_long_list_that_fails_ends_it_and_says_where(flavour: st
         assert not broker.order
 
 
-def test_wrong_key_is_reported_at_once(flavour: str) -> None:
+def test_wrong_key_is_reported_immediately(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, api_key="wrong") as client:
         broker.refuse_hello = AuthenticationFailed("the key is not known")
         with pytest.raises(AuthenticationFailed, match="not known"):
@@ -186,7 +186,7 @@ def test_wrong_key_is_reported_at_once(flavour: str) -> None:
     assert len(broker.hellos) == 1
 
 
-def test_server_that_is_no_broker_is_reported_at_once(flavour: str) -> None:
+def test_server_that_is_no_broker_is_reported_immediately(flavour: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def speak_http() -> None:
@@ -205,7 +205,7 @@ def test_server_that_is_no_broker_is_reported_at_once(flavour: str) -> None:
         thread.join(10)
 
 
-def test_nobody_listening_is_unavailable_when_the_time_is_up(flavour: str) -> None:
+def test_no_listener_is_unavailable_at_the_deadline(flavour: str) -> None:
     with (
         nobody() as address,
         ClientDriver(flavour, address, timeout=0.5) as client,
@@ -227,7 +227,7 @@ def test_peer_that_never_answers_the_hello_is_unavailable(flavour: str) -> None:
 # ---------------------------------------------------------------- other nodes
 
 
-def test_dead_first_address_is_passed_over(flavour: str) -> None:
+def test_dead_first_address_is_skipped(flavour: str) -> None:
     with (
         nobody() as dead,
         FakeBroker() as broker,
@@ -261,7 +261,7 @@ def test_nodes_that_point_at_each_other_do_not_make_the_client_spin(flavour: str
         for here, there in ((one, two), (two, one)):
             here.plan(messages.GetStats, *[NotLeader(leader=there.address)] * 100)
         with pytest.raises(BrokerUnavailable):
-            client.stats()  # a submit that the deadline finds under way would be unknown
+            client.stats()  # a read: a submit in flight at the deadline would be unknown
         assert one.count(messages.GetStats) + two.count(messages.GetStats) < 10
 
 
@@ -276,7 +276,7 @@ def test_node_that_cannot_serve_is_left_for_the_next(flavour: str) -> None:
         assert len(two.order) == 1
 
 
-def test_node_without_room_for_connections_is_left_for_the_next(flavour: str) -> None:
+def test_client_fails_over_from_a_node_at_its_connection_limit(flavour: str) -> None:
     with (
         FakeBroker() as one,
         FakeBroker() as two,
@@ -287,14 +287,14 @@ def test_node_without_room_for_connections_is_left_for_the_next(flavour: str) ->
         assert two.count(messages.Ping) == 1
 
 
-def test_brokers_without_room_are_named_so_when_the_time_is_up(flavour: str) -> None:
+def test_connection_limit_is_reported_at_the_deadline(flavour: str) -> None:
     with FakeBroker() as one, ClientDriver(flavour, one.address, timeout=1.0) as client:
         one.refuse_hello = TooManyConnections("full house")
         with pytest.raises(TooManyConnections, match="full house"):
             client.ping()
 
 
-def test_attempt_that_the_deadline_cuts_short_does_not_hide_what_the_broker_said(flavour: str) -> None:
+def test_timed_out_attempt_does_not_hide_the_brokers_error(flavour: str) -> None:
     with FakeBroker() as one, ClientDriver(flavour, one.address, timeout=1.0) as client:
         one.refuse_hello = TooManyConnections("full house")
         one.silent_after = 1
@@ -330,7 +330,7 @@ def test_client_comes_back_when_the_broker_does(flavour: str) -> None:
 # ---------------------------------------------------------------- waits
 
 
-def test_wait_goes_on_after_the_connection_was_lost(flavour: str) -> None:
+def test_wait_continues_after_the_connection_was_lost(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         first, second = client.submit_tasks([Task("mail")] * 2)
 

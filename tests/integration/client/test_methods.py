@@ -1,4 +1,4 @@
-"""Every method of the client, in every flavour, against a broker that does as told."""
+"""Every client method, against a scripted broker."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_wait_past_its_timeout_raises_timeout_error_and_may_be_repeated(flavour:
         assert client.wait_for_result(task_id, timeout=10) == b"late"
 
 
-def test_wait_for_an_id_no_task_has_raises_at_once(flavour: str) -> None:
+def test_wait_for_an_id_no_task_has_raises_immediately(flavour: str) -> None:
     missing = ids.to_text(ids.new_id())
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         with pytest.raises(TaskNotFound, match=missing):
@@ -114,7 +114,7 @@ def test_cancel_and_retry_say_the_status_and_refuse_what_the_state_forbids(flavo
         assert messages.Retry(ids.from_text(task_id), 9) in broker.requests
 
 
-def test_purge_goes_on_until_nothing_is_left(flavour: str) -> None:
+def test_purge_continues_until_nothing_is_left(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.submit_tasks([Task("mail")] * 2500)
         assert client.purge("pending", older_than="7d") == 2500
@@ -147,7 +147,7 @@ def test_worker_is_drained_by_its_id(flavour: str) -> None:
             client.drain_worker("w2")
 
 
-def test_questions_about_the_broker_are_answered(flavour: str) -> None:
+def test_status_methods_return_replies(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
         client.submit_task("mail")
         assert client.stats().pending_count == 1

@@ -1,4 +1,4 @@
-"""Exceptions from outside, as Ctrl-C raises them, at each place in a call where Python lets one in."""
+"""Injects an asynchronous exception, like Ctrl-C, at each point where CPython can deliver one."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ PACKAGE = sync.__file__.removesuffix("client/sync.py")
 
 
 class Interrupted(BaseException):
-    """Nobody's error: comes from outside of the call."""
+    """The injected exception."""
 
 
 def is_interrupted(call: Callable[[], object], place: int, times: int = 1) -> bool:
-    """Run the call and interrupt it at this place, counted from 0. False: it ended before, it has fewer places.
+    """Interrupt the call at the given point, counted from 0. Returns False if it has fewer points.
 
-    times: so often in a row, at this place and where the next functions begin.
+    times: number of interrupts, the later ones at the following function entries.
     """
     strike = _Strike(place, times)
     before = sys.gettrace()
@@ -35,12 +35,12 @@ def is_interrupted(call: Callable[[], object], place: int, times: int = 1) -> bo
     finally:
         sys.settrace(before)
         sys.setprofile(None)
-    # A finaliser or callback that was struck has its exception reported and not raised.
+    # An exception in a finalizer or callback is reported, not raised.
     return strike.places_left < 0
 
 
 def ends_in_time(call: Callable[[], object]) -> bool:
-    """Whether it returns, in a thread of its own. One that hangs is left behind."""
+    """Run the call in a thread and return whether it finished in time."""
     done = threading.Event()
 
     def run() -> None:
@@ -52,8 +52,9 @@ def ends_in_time(call: Callable[[], object]) -> bool:
 
 
 class _Strike:
-    """Raises Interrupted. CPython looks for signals when a function begins, after a call and when a loop goes back:
-    so a `with` on a lock made in C cannot be struck between its taking and the block."""
+    """Raises Interrupted where CPython checks for signals: on function entry, after a call and on a backward
+    jump. There is no check between acquiring a C lock in `with` and entering the block.
+    """
 
     def __init__(self, place: int, times: int) -> None:
         self.places_left = place
@@ -84,7 +85,7 @@ class _Strike:
     def _strike(self) -> None:
         self._times -= 1
         if self._times:
-            # Python takes away the hook that raises, so there are two: one is left for the next time.
+            # Python removes a hook that raises, so install two to keep one for the next interrupt.
             sys.settrace(self._again)
             sys.setprofile(self._again)
         raise Interrupted
@@ -95,7 +96,7 @@ def _is_struck(frame: FrameType) -> bool:
 
 
 def _lets_in(code: CodeType, before: int, at: int) -> bool:
-    """Whether signals are looked for between these two instructions, given by their offsets."""
+    """Whether CPython checks for signals between these two bytecode offsets."""
     name = _names(code)[before]
     return name.startswith("CALL") or ("JUMP_BACKWARD" in name and at < before)
 

@@ -1,4 +1,4 @@
-"""The blocking client is the async one made blocking, and the package gives its names without loading them."""
+"""The generated blocking client is current, and the package's exports are lazy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_blocking_files_are_what_the_script_makes() -> None:
     assert run.returncode == 0, run.stdout + run.stderr
 
 
-def test_both_clients_have_the_same_methods_with_the_same_arguments_and_words() -> None:
+def test_both_clients_have_the_same_signatures_and_docstrings() -> None:
     blocking = {name: method for name, method in vars(Client).items() if not name.startswith("_")}
     of_async = {name: method for name, method in vars(AsyncClient).items() if not name.startswith("_")}
 
@@ -37,8 +37,8 @@ def test_every_exported_name_can_be_had_and_is_listed(name: str) -> None:
     assert name in dir(tq)
 
 
-def test_exported_names_and_where_they_live_are_the_same_list() -> None:
-    assert sorted(tq._HOME) == sorted(tq.__all__)
+def test_export_table_matches_all() -> None:
+    assert sorted(tq._EXPORTS) == sorted(tq.__all__)
     assert tq.TaskQueueClient is Client and tq.TaskQueueAsyncClient is AsyncClient
 
 

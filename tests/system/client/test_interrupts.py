@@ -14,7 +14,7 @@ from tests.system.client.interrupts import ends_in_time, is_interrupted
 from tq import ids, messages
 from tq.client.sync import Client
 
-# A socket that nobody has yet, or that somebody seems to be at still, is closed by the collector, which says so.
+# An interrupt can leave a socket to the garbage collector, which warns about it.
 pytestmark = pytest.mark.filterwarnings(
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )

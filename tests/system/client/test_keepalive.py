@@ -1,4 +1,4 @@
-"""Brokers that say nothing: which of them are given up, and which are only busy or far away."""
+"""Keepalive tells dead brokers from busy or distant ones."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEEPALIVE_SECONDS = 1.0
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_silent_broker_is_taken_for_dead_and_the_call_goes_to_another(flavour: str) -> None:
+def test_client_fails_over_from_a_silent_broker(flavour: str) -> None:
     with (
         FakeBroker() as mute,
         FakeBroker() as other,
@@ -57,7 +57,7 @@ def test_leader_that_freezes_is_left_about_as_soon_as_there_is_another(flavour: 
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_wait_at_a_broker_that_freezes_goes_on_at_another(flavour: str) -> None:
+def test_wait_at_a_broker_that_freezes_continues_at_another(flavour: str) -> None:
     with (
         FakeBroker() as frozen,
         FakeBroker() as other,
@@ -71,7 +71,7 @@ def test_wait_at_a_broker_that_freezes_goes_on_at_another(flavour: str) -> None:
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_slow_answer_of_a_broker_that_lives_is_waited_for(flavour: str) -> None:
+def test_slow_reply_from_a_live_broker_is_awaited(flavour: str) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, keepalive=0.1) as client:
         broker.plan(messages.Backup, Fault.HOLD)
 
@@ -87,16 +87,16 @@ def test_slow_answer_of_a_broker_that_lives_is_waited_for(flavour: str) -> None:
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_somebody_who_takes_the_connection_and_says_nothing_may_be_no_broker(flavour: str) -> None:
+def test_handshake_timeout_suggests_a_wrong_server(flavour: str) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         ClientDriver(flavour, f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
-        pytest.raises(BrokerUnavailable, match="is a tq broker there"),
+        pytest.raises(BrokerUnavailable, match="is it a tq broker"),
     ):
         client.stats()
 
 
-def test_broker_of_whom_nobody_wants_anything_is_asked_whether_it_lives(
+def test_idle_connection_sends_pings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(broker: FakeBroker) -> None:
@@ -142,12 +142,12 @@ def _serve(listener: socket.socket) -> None:
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_broker_that_is_still_being_sent_a_large_payload_is_not_given_up(flavour: str) -> None:
+def test_broker_that_is_still_being_sent_a_large_payload_is_not_dropped(flavour: str) -> None:
     with far_broker() as address, ClientDriver(flavour, address, keepalive=KEEPALIVE_SECONDS) as client:
         client.submit_task("mail", PAYLOAD)
 
 
-def test_what_waits_moves_while_the_peer_takes_it_and_not_when_it_stopped() -> None:
+def test_probe_reports_progress_only_while_the_peer_reads() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         sender = socket.create_connection(listener.getsockname())
         peer, _ = listener.accept()

@@ -1,4 +1,4 @@
-"""The blocking client alone: many threads, forks, and writes larger than the socket takes."""
+"""The blocking client with threads, forks and writes larger than the socket buffer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tq.errors import BrokerUnavailable, OutcomeUnknown
 THREADS = 16
 
 
-def test_threads_share_one_connection_and_each_gets_its_own_answer() -> None:
+def test_threads_share_one_connection_and_each_gets_its_own_reply() -> None:
     with FakeBroker() as broker, Client(broker.address) as client, ThreadPoolExecutor(THREADS) as pool:
 
         def submit_and_look(number: int) -> bool:
@@ -83,7 +83,7 @@ def test_client_closed_by_one_thread_ends_the_changes_of_others_with_an_unknown_
         assert [type(call.exception(20)) for call in calls] == [OutcomeUnknown] * 3
 
 
-def test_threads_lose_no_answer_while_connections_are_cut() -> None:
+def test_threads_lose_no_reply_while_connections_are_cut() -> None:
     with (
         FakeBroker() as broker,
         Client(broker.address, pool_size=2) as client,
@@ -96,23 +96,23 @@ def test_threads_lose_no_answer_while_connections_are_cut() -> None:
         assert sorted(ids.from_text(each) for each in task_ids) == sorted(broker.order)
 
 
-def test_batches_larger_than_the_sockets_buffers_go_out_from_many_threads_at_once() -> None:
+def test_batches_larger_than_the_sockets_buffers_go_out_from_many_threads_immediately() -> None:
     with FakeBroker() as broker, Client(broker.address) as client, ThreadPoolExecutor(4) as pool:
         payload = bytes(2 * 1024 * 1024)
         batches = pool.map(lambda _: client.submit_tasks([Task("mail", payload)] * 6), range(4))
         assert sum(len(task_ids) for task_ids in batches) == 24 == len(broker.order)
 
 
-def test_broker_that_hung_up_while_nobody_looked_is_noticed_before_the_next_request() -> None:
+def test_disconnect_while_idle_is_detected_before_the_next_request() -> None:
     with FakeBroker() as broker, Client(broker.address) as client:
         task_id = client.submit_task("mail")
         client.cancel_task(task_id)
         broker.cut()
         broker.wait_until(lambda: not broker.peers)
-        assert client.retry_task(task_id) == "pending"  # a verb that is never sent twice
+        assert client.retry_task(task_id) == "pending"  # a request that is never resent
 
 
-def test_retired_link_with_nothing_in_flight_closes_at_once() -> None:
+def test_retired_connection_with_nothing_in_flight_closes_immediately() -> None:
     with FakeBroker() as broker:
         link = ClientConnection.open(broker.address)
         link.retire()
@@ -130,7 +130,7 @@ def _in_child(client: Client, parent_task: str, answers: Answers) -> None:
     client.close()
 
 
-def test_client_goes_on_in_parent_and_child_after_a_fork() -> None:
+def test_client_continues_in_parent_and_child_after_a_fork() -> None:
     context = multiprocessing.get_context("fork")
     with FakeBroker() as broker, Client(broker.address) as client:
         task_id = client.submit_task("parent")

@@ -19,10 +19,26 @@ pytestmark = pytest.mark.parametrize("flavour", FLAVOURS)
 
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A key and a certificate for 127.0.0.1, signed by itself, in one file."""
+    """A key and self-signed certificate for 127.0.0.1, in one file."""
     path = tmp_path_factory.mktemp("tls") / "both.pem"
-    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=test",
-               "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(path), "-out", f"{path}.crt"]  # fmt: skip
+    command = [
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "rsa:2048",
+        "-nodes",
+        "-days",
+        "2",
+        "-subj",
+        "/CN=test",
+        "-addext",
+        "subjectAltName=IP:127.0.0.1",
+        "-keyout",
+        str(path),
+        "-out",
+        f"{path}.crt",
+    ]
     subprocess.run(command, check=True, capture_output=True)
     path.write_text(path.read_text() + Path(f"{path}.crt").read_text())
     return path
@@ -53,14 +69,14 @@ def test_large_batches_and_results_pass_and_a_lost_connection_is_made_again(
         assert len(broker.order) == 4
 
 
-def test_certificate_nobody_vouches_for_is_refused_at_once(flavour: str, at_broker: ssl.SSLContext) -> None:
+def test_untrusted_certificate_is_rejected_immediately(flavour: str, at_broker: ssl.SSLContext) -> None:
     with FakeBroker(tls=at_broker) as broker, ClientDriver(flavour, broker.address, tls=True) as client:
         with pytest.raises(AuthenticationFailed, match="certificate"):
             client.ping()
         assert not broker.hellos
 
 
-def test_broker_without_tls_is_not_spoken_to_in_the_clear(flavour: str, trusting: ssl.SSLContext) -> None:
+def test_client_never_falls_back_to_plaintext(flavour: str, trusting: ssl.SSLContext) -> None:
     with FakeBroker() as broker, ClientDriver(flavour, broker.address, tls=trusting, timeout=0.5) as client:
         with pytest.raises(TqError):
             client.ping()

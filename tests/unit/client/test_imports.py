@@ -1,4 +1,4 @@
-"""Ended tasks cut into Import requests that fit the wire."""
+"""Chunking of Import requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Addresses, rotation, back-off, and what may be sent again."""
+"""Address parsing, node selection, backoff and retry rules."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_address_written_out_reads_as_itself(pairs: list[tuple[str, int]]) -> No
     assert parse_addresses([str(address) for address in addresses]) == tuple(dict.fromkeys(addresses))
 
 
-# ---------------------------------------------------------------- which node
+# ---------------------------------------------------------------- node selection
 
 
 def test_every_node_is_tried_without_a_pause_before_the_first_pause() -> None:
@@ -122,7 +122,7 @@ def test_connection_that_worked_resets_the_pauses() -> None:
     assert rotation.failed(A, Half()) == first
 
 
-def test_leader_hint_is_followed_also_outside_the_list_and_given_up_when_it_fails() -> None:
+def test_leader_hint_is_followed_also_outside_the_list_and_dropped_when_it_fails() -> None:
     rotation = NodeSelector([A, B])
     rotation.redirect(A, "elsewhere:9")
     assert rotation.current == Address("elsewhere", 9)
@@ -166,14 +166,14 @@ def test_back_off_is_between_half_and_whole_of_a_capped_doubling(attempt: int, s
     assert pause >= min(BACK_OFF_CAP_S, 0.05 * 2 ** min(attempt, 16)) / 2
 
 
-# ---------------------------------------------------------------- may it go again
+# ---------------------------------------------------------------- retries
 
 
 def test_every_request_declares_its_idempotency() -> None:
     assert set(OPERATIONS) == set(get_args(messages.Request))
 
 
-def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() -> None:
+def test_only_these_requests_are_not_resent_when_the_outcome_is_unknown() -> None:
     assert requests_where(lambda op: op.idempotency is Idempotency.UNSAFE_WRITE) == {
         messages.Retry,
         messages.UpdateTask,
@@ -189,7 +189,7 @@ def test_only_these_requests_are_not_sent_again_when_the_outcome_is_unknown() ->
 
 
 @pytest.mark.parametrize("kind", OPERATIONS)
-def test_rejected_request_is_never_sent_again(kind: type[messages.Request]) -> None:
+def test_rejected_request_is_never_resent(kind: type[messages.Request]) -> None:
     error = InvalidStatus("no")
     with pytest.raises(InvalidStatus) as caught:
         RetryState(kind).pause_s(error, Half())
@@ -197,7 +197,7 @@ def test_rejected_request_is_never_sent_again(kind: type[messages.Request]) -> N
 
 
 @pytest.mark.parametrize("kind", OPERATIONS)
-def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(
+def test_unavailable_request_is_resent_after_the_time_the_broker_said(
     kind: type[messages.Request],
 ) -> None:
     tries = RetryState(kind)
@@ -206,7 +206,7 @@ def test_unavailable_request_is_sent_again_after_the_time_the_broker_said(
 
 
 @pytest.mark.parametrize("kind", OPERATIONS)
-def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[messages.Request]) -> None:
+def test_unknown_outcome_is_resent_only_where_that_is_safe(kind: type[messages.Request]) -> None:
     tries, error = RetryState(kind), OutcomeUnknown("lost")
     if OPERATIONS[kind].idempotency is not Idempotency.UNSAFE_WRITE:
         assert tries.pause_s(error, Half()) > 0
@@ -216,7 +216,7 @@ def test_unknown_outcome_is_sent_again_only_where_that_is_safe(kind: type[messag
         assert caught.value is error
 
 
-def test_fresh_leader_hint_is_followed_at_once_and_a_second_one_after_a_pause() -> None:
+def test_fresh_leader_hint_is_followed_immediately_and_a_second_one_after_a_pause() -> None:
     tries = RetryState(messages.Submit)
     assert tries.pause_s(NotLeader(leader="b:2"), Half()) == 0
     assert tries.pause_s(NotLeader(leader="a:1"), Half()) > 0
@@ -226,7 +226,7 @@ def test_not_leader_without_a_hint_waits() -> None:
     assert RetryState(messages.Submit).pause_s(NotLeader(), Half()) > 0
 
 
-def test_leader_is_looked_for_several_times_a_second_while_one_is_elected_and_less_often_later() -> None:
+def test_backoff_stays_short_during_an_election_and_then_grows() -> None:
     tries = RetryState(messages.Submit)
     pauses = [tries.pause_s(NotLeader(), Half()) for _ in range(40)]
     soon = [pause for place, pause in enumerate(pauses) if sum(pauses[:place]) < 2.4]
@@ -239,7 +239,7 @@ def test_leader_is_looked_for_several_times_a_second_while_one_is_elected_and_le
         st.sampled_from([BrokerUnavailable, QueueFull, OutcomeUnknown, NotLeader]), min_size=1, max_size=6
     )
 )
-def test_change_that_may_have_happened_once_is_never_called_undone(kinds: list[type[TqError]]) -> None:
+def test_unknown_write_is_never_reported_as_unavailable(kinds: list[type[TqError]]) -> None:
     tries = RetryState(messages.Submit)
     for kind in kinds:
         tries.pause_s(kind("x"), Half())

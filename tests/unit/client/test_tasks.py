@@ -1,4 +1,4 @@
-"""Tasks in friendly words, batches of them, and what is seen of one."""
+"""Task arguments, batch chunking and TaskInfo."""
 
 from __future__ import annotations
 
@@ -59,18 +59,41 @@ def spec_of(task: Task) -> TaskSpec:
 
 def test_task_with_every_option_becomes_the_spec_of_the_wire() -> None:
     task = Task(
-        "mail", bytearray(b"x"), "high", task_id=ID.upper(), queue="q", delay="5m", timeout=timedelta(seconds=9),
-        max_retries=7, retry=[1, "1m"], dependencies=[ID], expires_at="2030-01-01T12:00:00Z", unique_key="k",
-        unique_ttl=60, metadata={"a": "b"},
-    )  # fmt: skip
+        "mail",
+        bytearray(b"x"),
+        "high",
+        task_id=ID.upper(),
+        queue="q",
+        delay="5m",
+        timeout=timedelta(seconds=9),
+        max_retries=7,
+        retry=[1, "1m"],
+        dependencies=[ID],
+        expires_at="2030-01-01T12:00:00Z",
+        unique_key="k",
+        unique_ttl=60,
+        metadata={"a": "b"},
+    )
 
     spec = spec_of(task)
 
     assert spec == TaskSpec(
-        ids.from_text(ID), "mail", b"x", "q", 200, 0, 300_000, 9000, 7,
+        ids.from_text(ID),
+        "mail",
+        b"x",
+        "q",
+        200,
+        0,
+        300_000,
+        9000,
+        7,
         RetryPolicy(CUSTOM, 1000, cap_ms=60_000, jitter_permille=0, delays_ms=(1000, 60_000)),
-        (ids.from_text(ID),), 1_893_499_200_000, "k", 60_000, {"a": "b"},
-    )  # fmt: skip
+        (ids.from_text(ID),),
+        1_893_499_200_000,
+        "k",
+        60_000,
+        {"a": "b"},
+    )
     assert task.task_id == ID and task.task_type == "mail" and task.payload == b"x"
 
 
@@ -78,7 +101,7 @@ def test_plain_task_has_the_defaults_of_a_spec() -> None:
     assert spec_of(Task("mail", b"x")) == TaskSpec(spec_of(Task("mail", b"x")).task_id, "mail", b"x")
 
 
-def test_moment_and_policy_objects_are_taken() -> None:
+def test_timestamp_and_policy_objects_are_taken() -> None:
     class Twice:
         def policy(self) -> RetryPolicy:
             return RetryPolicy(base_ms=1)
@@ -122,7 +145,7 @@ def test_moment_and_policy_objects_are_taken() -> None:
         ({"metadata": {"a": "x" * 65_536}}, "metadata"),
     ],
 )
-def test_wrong_field_is_refused_when_the_task_is_made_naming_it(
+def test_invalid_field_is_refused_when_the_task_is_made_naming_it(
     changes: dict[str, object], word: str
 ) -> None:
     with pytest.raises(BadRequest, match=word):
@@ -135,7 +158,7 @@ def test_payload_above_ten_megabytes_is_too_large() -> None:
         Task("t", bytes(PAYLOAD_BYTES_MAX + 1))
 
 
-def test_tasks_that_say_the_same_are_equal_and_show_no_payload() -> None:
+def test_tasks_compare_by_value_and_hide_their_payload() -> None:
     assert Task("t", b"secret") == Task("t", b"secret") != Task("t", b"other")
     assert hash(Task("t", b"x", task_id=ID)) == hash(Task("t", b"x", Priority.NORMAL, task_id=ID))
     assert Task("t") != "t"
@@ -164,7 +187,7 @@ def test_fresh_ids_are_uuids_of_version_seven_with_the_time_in_front() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["mail", None, TaskSpec(b"short", "t")])
-def test_what_is_no_task_is_refused_naming_its_position(wrong: object) -> None:
+def test_non_task_is_rejected_with_its_index(wrong: object) -> None:
     with pytest.raises(BadRequest, match=r"tasks\[1\]"):
         to_specs([Task("t"), wrong], 1, zeros)  # type: ignore[list-item]
 
@@ -190,7 +213,7 @@ def test_list_is_cut_where_there_are_too_many_dependencies() -> None:
     assert [len(submit.tasks) for submit in chunk_submits(specs)] == [in_one, 6]
 
 
-def test_submits_that_leave_together_have_no_more_dependencies_than_a_broker_takes() -> None:
+def test_batched_submits_respect_the_dependency_limit() -> None:
     depends = Submit((TaskSpec(b"1" * 16, "t", dependencies=(b"0" * 16,) * DEPENDENCIES_MAX),))
     gathering = SubmitBatcher()
     while gathering.try_add(depends, Patient()):
@@ -200,7 +223,7 @@ def test_submits_that_leave_together_have_no_more_dependencies_than_a_broker_tak
 
 
 class Patient:
-    """Waits for ever."""
+    """A waiter without a deadline."""
 
     deadline = inf
 
@@ -290,13 +313,16 @@ def view(state: int, **changes: object) -> TaskView:
     return base._replace(**changes)
 
 
-def test_info_shows_text_ids_and_moments() -> None:
+def test_info_shows_text_ids_and_timestamps() -> None:
     info = TaskInfo(
         view(
-            COMPLETED, result=b"r", progress=(250, "quarter"), dependencies=(ids.from_text(ID),),
+            COMPLETED,
+            result=b"r",
+            progress=(250, "quarter"),
+            dependencies=(ids.from_text(ID),),
             attempts=(Attempt(1, "w1", 7, 1000, 1500, Cause.ERROR, "boom"), Attempt(2, "w1", 8, 1600)),
         )
-    )  # fmt: skip
+    )
     assert (info.task_id, info.status, info.succeeded, info.has_ended) == (ID, "completed", True, True)
     assert info.created_at == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
     assert (

@@ -1,7 +1,4 @@
-"""One of everything that travels, as a value and as bytes. Both directions are tested against it.
-
-The bytes are golden: a change of them is a change of the protocol, which released peers would feel.
-"""
+"""Golden encodings of every message. Changing existing bytes would break released peers."""
 
 from __future__ import annotations
 
@@ -156,7 +153,9 @@ Value: TypeAlias = Request | Reply | TqError | Push | HelloReceived | Welcomed |
 
 
 class Case(NamedTuple):
-    """value: what one side says; hex: how. asked: the request a reply or error answers. None = CLOSE in order."""
+    """A message and its encoding. `asked` is the request that a reply belongs to; None as value is a normal
+    CLOSE.
+    """
 
     value: Value
     hex: str

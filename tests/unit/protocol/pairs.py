@@ -1,4 +1,4 @@
-"""Two ends of one connection, joined by hand."""
+"""Two ends of a connection, joined in memory."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ class Pair(NamedTuple):
     peer: Connection
 
     def to_broker(self) -> list[Event]:
-        """Carry what the peer has to send."""
+        """Deliver the peer's output."""
         return self.broker.receive(self.peer.data_to_send())
 
     def to_peer(self) -> list[Event]:
-        """Carry what the broker has to send."""
+        """Deliver the broker's output."""
         return self.peer.receive(self.broker.data_to_send())
 
 
 def new_pair(encoder: Encoder | None = None, *, version: int = PROTOCOL_VERSION) -> Pair:
-    """Neither has said anything. encoder: the broker's."""
+    """Return a pair before the handshake. `encoder` is the broker's."""
     return Pair(Connection(Role.BROKER, encoder), Connection(Role.PEER, version=version))
 
 
 def open_pair(encoder: Encoder | None = None, *, version: int = PROTOCOL_VERSION) -> Pair:
-    """The hello is through."""
+    """Return a pair after the handshake."""
     pair = new_pair(encoder, version=version)
     pair.peer.start_hello("worker", "key", "w1")
     pair.to_broker()

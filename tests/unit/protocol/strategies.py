@@ -1,4 +1,4 @@
-"""What hypothesis sends over the wire: every request, reply and push, and values that are none."""
+"""Hypothesis strategies for valid messages and arbitrary values."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def listed(values: st.SearchStrategy[Any], size: int = 3, *, distinct: Any = Non
 
 
 def batch_of(some: list[Any], size: int) -> tuple[Any, ...]:
-    """size rows that differ in their ids, made of a few: drawing long batches field by field would take minutes."""
+    """Repeat a few rows with distinct ids; generating every row would take minutes."""
     return tuple(some[n % len(some)]._replace(task_id=n.to_bytes(16, "big")) for n in range(size))
 
 
@@ -181,9 +181,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         st.builds(QueueView, queue_stats, listed(st.builds(TypeStats, lines, numbers, numbers)))
     ),
     "tuple[Failure, ...]": listed(
-        st.builds(
-            Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts
-        )
+        st.builds(Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts)
     ),
     "tuple[DeadLetterGroup, ...]": listed(
         st.builds(DeadLetterGroup, lines, lines, lines, texts, numbers, numbers, numbers, ids)
@@ -197,7 +195,17 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[QueueStats, ...]": listed(queue_stats),
     "tuple[WorkerView, ...]": listed(
         st.builds(
-            WorkerView, lines, ids, lines, numbers, lines, lines, numbers, listed(lines), listed(lines), listed(ids),
+            WorkerView,
+            lines,
+            ids,
+            lines,
+            numbers,
+            lines,
+            lines,
+            numbers,
+            listed(lines),
+            listed(lines),
+            listed(ids),
             *[numbers] * 4,
         )
     ),
@@ -212,7 +220,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[Uuid, ...]": listed(ids),
     "tuple[LongText, ...]": listed(texts),
     "tuple[LeaseRef, ...]": listed(st.tuples(ids, tokens)),
-}  # fmt: skip
+}
 """annotation in `tq.messages` -> what to put there, for replies"""
 
 

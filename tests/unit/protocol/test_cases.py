@@ -1,4 +1,4 @@
-"""Every case both ways: the bytes give the value, the value gives the bytes, however the bytes are cut."""
+"""Encode and decode every golden case, with every fragmentation."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tq.protocol.events import (
 from tq.protocol.operations import FrameType
 
 SHORTENED = ("NoneType", "TaskView-to-GetTask")
-"""Cases whose body leaves fields out at the end, so that one more there would be one of those."""
+"""Cases that omit trailing fields, so an appended value would be read as a known field."""
 EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 
 
 def ready_for(case: Case) -> Pair:
-    """Two ends of which one is about to say the case, and the other to hear it."""
+    """Return a pair in the right state to exchange the case."""
     if isinstance(case.value, HelloReceived):
         return new_pair(version=case.value.version)
     if isinstance(case.value, Welcomed):
@@ -43,7 +43,7 @@ def ready_for(case: Case) -> Pair:
     return pair
 
 
-def hearer_of(case: Case) -> Connection:
+def receiver_of(case: Case) -> Connection:
     pair = ready_for(case)
     return pair.broker if case.is_request or isinstance(case.value, HelloReceived) else pair.peer
 
@@ -61,7 +61,7 @@ def expected_event(case: Case) -> Event:
     return PushReceived(cast(Push, value))
 
 
-def say(case: Case) -> bytes:
+def encode(case: Case) -> bytes:
     pair, value = ready_for(case), case.value
     if isinstance(value, HelloReceived):
         pair.peer.start_hello(value.role, value.token, value.name, value.software)
@@ -81,7 +81,7 @@ def say(case: Case) -> bytes:
 
 
 def form(value: object) -> object:
-    """A value with the classes of everything inside it; errors by what they say."""
+    """Return a comparable form that includes nested types and error fields."""
     if isinstance(value, tuple):
         return (type(value), *map(form, value))
     if isinstance(value, TqError):
@@ -95,32 +95,32 @@ def same(event: Event, expected: Event) -> bool:
 
 @EACH_CASE
 def test_bytes_give_the_value(case: Case) -> None:
-    (event,) = hearer_of(case).receive(case.data)
+    (event,) = receiver_of(case).receive(case.data)
 
     assert same(event, expected_event(case))
 
 
 @EACH_CASE
 def test_value_gives_the_bytes(case: Case) -> None:
-    assert say(case).hex() == case.data.hex()
+    assert encode(case).hex() == case.data.hex()
 
 
 @EACH_CASE
 def test_every_split_in_two_gives_the_value(case: Case) -> None:
     expected = expected_event(case)
     for at in range(1, len(case.data)):
-        hearer = hearer_of(case)
+        receiver = receiver_of(case)
 
-        events = hearer.receive(case.data[:at]) + hearer.receive(case.data[at:])
+        events = receiver.receive(case.data[:at]) + receiver.receive(case.data[at:])
 
         assert len(events) == 1 and same(events[0], expected), at
 
 
 @EACH_CASE
 def test_bytes_one_by_one_give_the_value(case: Case) -> None:
-    hearer = hearer_of(case)
+    receiver = receiver_of(case)
 
-    events = [event for byte in case.data for event in hearer.receive(bytes([byte]))]
+    events = [event for byte in case.data for event in receiver.receive(bytes([byte]))]
 
     assert len(events) == 1 and same(events[0], expected_event(case))
 
@@ -134,7 +134,7 @@ def test_fields_from_the_future_are_ignored(case: Case) -> None:
     data = case.data
     longer = (len(data) - 3).to_bytes(4, "big") + data[4:5] + bytes([data[5] + 1]) + data[6:] + b"\x01"
 
-    (event,) = hearer_of(case).receive(longer)
+    (event,) = receiver_of(case).receive(longer)
 
     assert same(event, expected_event(case))
 

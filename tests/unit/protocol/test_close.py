@@ -1,4 +1,4 @@
-"""How a connection ends, and that nothing comes after."""
+"""Closing a connection."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def error_of(event: Event) -> TqError:
     return event.error
 
 
-def test_close_in_order_is_heard_without_an_error() -> None:
+def test_normal_close_has_no_error() -> None:
     pair = open_pair()
 
     pair.peer.send_close()
@@ -40,7 +40,7 @@ def test_close_in_order_is_heard_without_an_error() -> None:
     assert pair.broker.receive_eof() == [] and pair.peer.receive_eof() == []
 
 
-def test_what_was_said_before_the_close_still_goes_out() -> None:
+def test_output_queued_before_close_is_sent() -> None:
     pair = open_pair()
     pair.broker.send_push(Draining(1_000))
     pair.broker.send_close(BrokerUnavailable("stopping"))
@@ -51,7 +51,7 @@ def test_what_was_said_before_the_close_still_goes_out() -> None:
     assert error_of(close).text == "stopping"
 
 
-def test_nothing_is_sent_or_heard_after_the_close() -> None:
+def test_nothing_is_sent_or_received_after_the_close() -> None:
     pair = open_pair()
     pair.peer.send_request(GetStats())
     pair.to_broker()
@@ -76,7 +76,7 @@ def test_frames_behind_a_close_are_not_read() -> None:
     assert events == [CloseReceived(None)]
 
 
-def test_broker_may_close_before_it_hears_a_hello() -> None:
+def test_broker_may_close_before_it_receives_a_hello() -> None:
     pair = new_pair()
     pair.peer.start_hello("client")
 
@@ -85,13 +85,13 @@ def test_broker_may_close_before_it_hears_a_hello() -> None:
     assert error_of(pair.to_peer()[0]).text == "too many"
 
 
-def test_hanging_up_without_a_close_is_a_failure() -> None:
+def test_disconnecting_without_a_close_is_a_failure() -> None:
     (event,) = open_pair().peer.receive_eof()
 
     assert isinstance(event, Failed) and isinstance(event.error, BrokerUnavailable)
 
 
-def test_hanging_up_in_the_middle_of_a_frame_is_a_failure_that_says_so() -> None:
+def test_disconnecting_in_the_middle_of_a_frame_is_a_failure_that_says_so() -> None:
     broker = open_pair().broker
     broker.receive(bytes(3))
 

@@ -1,4 +1,4 @@
-"""One connection from the hello to its end."""
+"""Handshake, requests and replies on one connection."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_first_frame_must_be_a_hello() -> None:
     assert error_of(event).text == "STATS: the first frame must be a HELLO"
 
 
-def test_nothing_is_heard_between_hello_and_welcome() -> None:
+def test_frame_between_hello_and_welcome_is_rejected() -> None:
     broker = Connection(Role.BROKER)
 
     events = broker.receive(hello() + Encoder().request(1, GetStats()))
@@ -136,7 +136,7 @@ def test_welcome_with_a_version_that_was_not_offered_ends_the_connection() -> No
     assert error_of(event).text == "WELCOME: version 2 was not offered"
 
 
-def test_welcome_nobody_asked_for_ends_the_connection() -> None:
+def test_unsolicited_welcome_closes_the_connection() -> None:
     assert isinstance(Connection(Role.PEER).receive(Encoder().welcome(Welcomed(1, "n")))[0], Failed)
 
 
@@ -156,7 +156,7 @@ def test_broker_with_a_lower_frame_limit_is_not_sent_more() -> None:
         peer.send_request(Submit((TaskSpec(b"i" * 16, "echo", bytes(1_000)),)))
 
 
-def test_broker_that_names_no_frame_limit_has_ours() -> None:
+def test_missing_frame_limit_uses_the_default() -> None:
     peer = Connection(Role.PEER)
     peer.start_hello("client")
     peer.receive(Encoder().welcome(Welcomed(1, "n")))
@@ -218,7 +218,7 @@ def test_request_id_in_flight_may_not_be_used_again() -> None:
     events = pair.broker.receive(data + data)
 
     assert events[0] == RequestReceived(5, GetStats())
-    assert "request id 5 is not answered yet" in error_of(events[1]).text
+    assert "request id 5 is still in flight" in error_of(events[1]).text
 
 
 def test_answered_request_id_may_be_used_again() -> None:
@@ -265,7 +265,7 @@ def test_request_too_large_for_a_frame_is_refused_before_it_is_sent() -> None:
     assert pair.peer.pending_out_bytes == 0
 
 
-def test_broker_is_told_whether_the_peer_lives() -> None:
+def test_peer_replies_to_a_ping() -> None:
     pair = open_pair()
 
     request_id = pair.broker.send_request(Ping())
@@ -274,7 +274,7 @@ def test_broker_is_told_whether_the_peer_lives() -> None:
     assert pair.to_broker() == [ReplyReceived(request_id, Done())]
 
 
-def test_wrong_answers_of_our_own_side_are_found_at_once() -> None:
+def test_invalid_local_reply_fails_an_assertion() -> None:
     pair = open_pair()
     pair.peer.send_request(Ping())
     pair.to_broker()
@@ -288,7 +288,7 @@ def test_wrong_answers_of_our_own_side_are_found_at_once() -> None:
 # ---------------------------------------------------------------- bytes
 
 
-def test_pending_bytes_are_what_is_handed_out() -> None:
+def test_pending_bytes_match_the_output() -> None:
     pair = open_pair()
     pair.peer.send_request(GetStats())
     pair.peer.send_request(GetStats())

@@ -1,4 +1,4 @@
-"""Frames are cut out of a stream whole, in time that grows with its length and no faster."""
+"""Frames are reassembled in linear time."""
 
 from __future__ import annotations
 

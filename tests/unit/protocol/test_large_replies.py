@@ -1,4 +1,4 @@
-"""An answer too large for one frame is said in several, or refused with advice; nothing of it is lost."""
+"""Oversized replies are split or rejected, never truncated."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_watching_too_large_for_a_frame_is_continued_by_task_ended() -> None:
 
 
 class CountingEncoder(Encoder):
-    """It knows how much it was given to encode."""
+    """Records how much it encodes."""
 
     encoded_bytes = 0
 
@@ -106,7 +106,7 @@ class CountingEncoder(Encoder):
         return data
 
 
-def test_what_cannot_fit_one_frame_is_divided_before_it_is_encoded() -> None:
+def test_oversized_message_is_split_before_encoding() -> None:
     encoder = CountingEncoder()
     pair = open_pair(encoder)
     pair.peer.send_request(Watch((b"i" * 16,)))
@@ -146,6 +146,6 @@ def test_view_with_the_largest_of_everything_fits_one_frame() -> None:
     assert len(event.reply.attempts) == 100
 
 
-def test_push_that_cannot_be_halved_is_our_own_mistake() -> None:
+def test_unsplittable_push_fails_an_assertion() -> None:
     with pytest.raises(AssertionError, match="always fits one frame"):
         open_pair().broker.send_push(Draining(1, "r" * 40_000_000))

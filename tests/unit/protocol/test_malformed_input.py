@@ -1,4 +1,4 @@
-"""Whatever arrives: an answer that can be read, a closed connection, and never more memory than the frame is worth."""
+"""Malformed input gives an error or closes the connection, and uses bounded memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LATIN1_TASK = b"\x92\x01\x91\x93\xc4\x10" + b"i" * 16 + b"\xa4gr\xf6n\xc4\x00"
 
 
 def failure_of(connection: Connection, data: bytes) -> str:
-    """The text of the one event these bytes give, which must end the connection."""
+    """Assert that the bytes close the connection, and return the error text."""
     (event,) = connection.receive(data)
     assert isinstance(event, Failed) and isinstance(event.error, ProtocolError)
     assert connection.is_closed
@@ -30,7 +30,7 @@ def failure_of(connection: Connection, data: bytes) -> str:
 
 
 def refusal_of(pair: Pair, kind: int, content: bytes) -> str:
-    """The text of the NACK these bytes give; the connection must live on."""
+    """Assert that the bytes get a NACK and the connection stays open, and return the error text."""
     (event,) = pair.broker.receive(frame(kind, content))
     assert isinstance(event, RequestRefused) and event.request_id == 1
     nack = pair.broker.data_to_send()
@@ -75,14 +75,14 @@ def test_redis_client_reads_an_error_that_says_what_this_port_is(greeting: bytes
     assert answer.startswith(b"-ERR ") and answer.endswith(b"\r\n") and answer.count(b"\r\n") == 1
 
 
-def test_tls_client_gets_an_answer_that_is_no_tls_and_a_reason_is_in_the_log() -> None:
+def test_tls_client_gets_a_plaintext_error() -> None:
     broker = Connection(Role.BROKER)
 
     assert "TLS" in failure_of(broker, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
     assert broker.data_to_send() == b"tq: TLS is off at this port\n"
 
 
-def test_stranger_is_recognised_however_the_greeting_is_cut() -> None:
+def test_foreign_protocol_is_detected_when_fragmented() -> None:
     greeting = b"GET / HTTP/1.1\r\n"
     for at in range(1, len(greeting)):
         broker = Connection(Role.BROKER)
@@ -93,21 +93,21 @@ def test_stranger_is_recognised_however_the_greeting_is_cut() -> None:
         assert broker.data_to_send().startswith(b"HTTP/1.1 400")
 
 
-def test_greeting_of_a_stranger_is_no_length_of_a_frame() -> None:
-    """Or else they would be waited for instead of answered."""
+def test_foreign_prefix_is_never_a_valid_length() -> None:
+    """Otherwise the reader would wait for the rest of the frame."""
     for first in (b"GET ", b"*1\r\n", b"PING", b"\x16\x03\x01\x00", b"HTTP", b"-ERR", b"\x15\x03\x01\x00"):
         assert detect_client(first) or detect_server(first)
         assert int.from_bytes(first, "big") > limits.PEER_FRAME_BYTES_MAX
 
 
-def test_unknown_stranger_gets_a_close() -> None:
+def test_unknown_protocol_gets_a_close() -> None:
     broker = Connection(Role.BROKER)
 
     assert "1397966893 bytes" in failure_of(broker, b"SSH-2.0-x\r\n")
     assert broker.data_to_send()[4] == FrameType.CLOSE
 
 
-def test_words_of_a_stranger_are_only_a_bad_length_once_the_hello_is_through() -> None:
+def test_sniffing_stops_after_the_handshake() -> None:
     broker = open_pair().broker
 
     assert "1195725856 bytes" in failure_of(broker, b"GET /")
@@ -118,14 +118,14 @@ def test_words_of_a_stranger_are_only_a_bad_length_once_the_hello_is_through() -
     ("answer", "word"),
     [(b"HTTP/1.1 400 Bad Request", "HTTP"), (b"-ERR unknown", "Redis"), (b"\x15\x03\x01\x00\x02", "TLS")],
 )
-def test_peer_is_told_what_it_dialled_instead_of_a_broker(answer: bytes, word: str) -> None:
+def test_peer_identifies_a_foreign_server(answer: bytes, word: str) -> None:
     peer = Connection(Role.PEER)
     peer.start_hello("client")
 
     assert word in failure_of(peer, answer)
 
 
-def test_peer_that_hears_noise_says_so() -> None:
+def test_peer_reports_garbage() -> None:
     peer = Connection(Role.PEER)
     peer.start_hello("client")
 
@@ -160,7 +160,7 @@ def test_frames_before_a_bad_length_count() -> None:
     assert [type(event) for event in events] == [RequestReceived, Failed]
 
 
-def test_nothing_is_heard_after_a_failure() -> None:
+def test_nothing_is_received_after_a_failure() -> None:
     broker = Connection(Role.BROKER)
     failure_of(broker, bytes(4))
 
@@ -229,7 +229,7 @@ def test_body_that_is_broken_behind_its_request_id_is_refused(content: bytes, wo
     assert word in refusal_of(open_pair(), FrameType.SUBMIT_TASK, content)
 
 
-def test_a_frame_is_told_every_field_that_is_wrong_in_it() -> None:
+def test_nack_lists_every_invalid_field() -> None:
     wrong = [b"short", "", b"", "default", 300]
     batch = msgpack.packb([1, [wrong, [b"i" * 16, "t"], 7]])
     settle = msgpack.packb([1, [[b"i" * 16, -1, 99]]])
@@ -245,7 +245,7 @@ def test_a_frame_is_told_every_field_that_is_wrong_in_it() -> None:
     )
 
 
-def test_a_frame_with_thousands_of_wrong_fields_is_told_the_first_ones() -> None:
+def test_nack_lists_a_bounded_number_of_fields() -> None:
     rows = [[b"no id of anything", "", b""]] * 1_000
 
     text = refusal_of(open_pair(), FrameType.SUBMIT_TASK, msgpack.packb([1, rows]))
@@ -253,7 +253,7 @@ def test_a_frame_with_thousands_of_wrong_fields_is_told_the_first_ones() -> None
     assert text.count("tasks[") == ERRORS_SHOWN_MAX and "tasks[24].task_type" in text
 
 
-def test_what_may_be_nothing_is_no_fault_among_faults() -> None:
+def test_null_in_a_nullable_field_is_not_listed_as_invalid() -> None:
     row = [b"no id of anything", "", b"", "default", 0, 0, 0, 1_000, 3, None]
 
     text = refusal_of(open_pair(), FrameType.SUBMIT_TASK, msgpack.packb([1, [row]]))
@@ -263,7 +263,7 @@ def test_what_may_be_nothing_is_no_fault_among_faults() -> None:
 
 @pytest.mark.parametrize("depth", [1_000, 100_000])
 def test_nested_lists_that_claim_to_be_long_take_bounded_memory(depth: int) -> None:
-    """Lists are allocated when their length is read, so a thousand of them in each other are the worst there is."""
+    """Worst case: msgpack allocates each nested list as soon as it reads the length."""
     broker = open_pair().broker
     content = b"\x92\x01" + b"\xdc\x03\xe8" * depth
     tracemalloc.start()
@@ -298,7 +298,7 @@ def test_unknown_type_with_a_request_id_is_unsupported_and_the_connection_lives(
     assert pair.broker.is_open
 
 
-def test_unknown_type_from_a_newer_broker_is_passed_over() -> None:
+def test_unknown_type_from_a_newer_broker_is_skipped() -> None:
     pair = open_pair()
 
     assert pair.peer.receive(frame(200, b"\x91\x01")) == []
@@ -330,7 +330,7 @@ def test_endless_text_from_a_broker_ends_the_connection() -> None:
 
 @pytest.mark.parametrize("content", [b"\x91\x02", b"\x92\x01\x05", b"\x91\x01"])
 def test_bad_reply_ends_the_connection(content: bytes) -> None:
-    """One that nobody waits for, one with the wrong field, one without any."""
+    """An unknown request id, an invalid field, and no fields."""
     pair = open_pair()
     pair.peer.send_request(GetStats())
 
@@ -379,7 +379,7 @@ def test_refused_request_leaves_the_ones_before_and_after_alone() -> None:
 
 
 def test_unreadable_body_with_an_id_in_use_ends_the_connection() -> None:
-    """A NACK would answer the request that is under way."""
+    """A NACK would be taken as the reply to the request in flight."""
     pair = open_pair()
     pair.peer.send_request(GetStats())
     pair.to_broker()

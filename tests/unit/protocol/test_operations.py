@@ -1,4 +1,4 @@
-"""The numbers are complete, and none ever means something else."""
+"""The operation table is complete and its frame numbers are stable."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ GOLDEN = {
     49: "IMPORT_TASKS",
     50: "UPDATE_TASK",
 }
-"""Only ever added to: a number that was released keeps its meaning, also after its frame is gone."""
+"""Append only: a released number is never reused."""
 
 
 def fields_of(kind: Any) -> tuple[str, ...]:
@@ -67,7 +67,7 @@ def test_no_number_changes_its_meaning() -> None:
     assert {int(kind): kind.name for kind in FrameType} == GOLDEN
 
 
-def test_every_request_has_a_number_and_a_shape() -> None:
+def test_every_request_has_a_number_and_a_schema() -> None:
     requests = set(get_args(messages.Request))
 
     assert set(REQUESTS) == requests
@@ -75,11 +75,11 @@ def test_every_request_has_a_number_and_a_shape() -> None:
     assert set(REPLY_OF) == requests
 
 
-def test_every_reply_has_a_shape() -> None:
+def test_every_reply_has_a_schema() -> None:
     assert set(REPLIES) == set(get_args(messages.Reply))
 
 
-def test_every_push_has_a_number_and_a_shape() -> None:
+def test_every_push_has_a_number_and_a_schema() -> None:
     pushes = set(get_args(messages.Push))
 
     assert set(PUSHES) == pushes
@@ -90,13 +90,13 @@ def test_no_two_classes_share_a_number() -> None:
     assert len(set(TYPE_OF.values())) == len(TYPE_OF)
 
 
-def test_shapes_name_the_fields_of_their_classes_in_order() -> None:
+def test_schemas_name_the_fields_of_their_classes_in_order() -> None:
     records = [*REQUESTS.values(), *REPLIES.values(), *PUSHES.values()]
 
     assert [record.names for record in records] == [fields_of(record.kind) for record in records]
 
 
-def test_submit_carries_tasks_as_they_stand_in_the_vocabulary() -> None:
+def test_submit_decodes_to_task_specs() -> None:
     submit = REQUESTS[messages.Submit].read((((b"i" * 16, "echo"),),))
 
     assert submit == messages.Submit((TaskSpec(b"i" * 16, "echo"),))

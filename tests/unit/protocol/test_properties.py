@@ -1,4 +1,4 @@
-"""What holds for everything that can be said: it comes back the same, and nothing that arrives raises."""
+"""Property tests: valid messages round-trip, and no input raises."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tq.protocol.validate import check_request
 from tq.task import TaskSpec
 
 thorough = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-"""Enough to meet each kind of request twice; `tests/fuzz` looks for longer."""
+"""Enough to generate each request type about twice; `tests/fuzz` runs longer."""
 
 TASK = schema_of(TaskSpec, is_request=True)
 asks = {type(case.value): case.value for case in CASES if case.is_request}
@@ -33,7 +33,7 @@ asks = {type(case.value): case.value for case in CASES if case.is_request}
 
 @thorough
 @given(requests)
-def test_every_request_comes_back_the_same(request: Any) -> None:
+def test_every_request_round_trips(request: Any) -> None:
     pair = open_pair()
     pair.peer.send_request(request)
 
@@ -45,13 +45,13 @@ def test_every_request_comes_back_the_same(request: Any) -> None:
 
 @thorough
 @given(requests)
-def test_every_request_of_another_door_passes_the_same_checks(request: Any) -> None:
+def test_check_request_accepts_every_valid_request(request: Any) -> None:
     assert check_request(request) == request
 
 
 @thorough
 @given(st.data())
-def test_every_reply_comes_back_the_same(data: st.DataObject) -> None:
+def test_every_reply_round_trips(data: st.DataObject) -> None:
     ask: Any = data.draw(st.sampled_from(list(asks.values())))
     reply = data.draw(replies(REPLY_OF[type(ask)]))
     pair = open_pair()
@@ -65,7 +65,7 @@ def test_every_reply_comes_back_the_same(data: st.DataObject) -> None:
 
 @thorough
 @given(pushes)
-def test_every_push_comes_back_the_same(push: Any) -> None:
+def test_every_push_round_trips(push: Any) -> None:
     pair = open_pair()
     pair.broker.send_push(push)
 
@@ -94,7 +94,7 @@ def test_requests_come_out_in_order_however_the_bytes_are_cut(
 
 
 def connections() -> list[Connection]:
-    """Either end at every stage it can hear something in."""
+    """Both ends in every phase that accepts input."""
     greeted = new_pair()
     greeted.peer.start_hello("client")
     greeted.to_broker()
@@ -135,7 +135,7 @@ def test_no_value_raises(kind: int, values: list[Any]) -> None:
 
 @thorough
 @given(st.sampled_from(CASES), st.integers(0, 400), blobs)
-def test_no_damage_to_what_is_right_raises(case: Case, at: int, noise: bytes) -> None:
+def test_corrupted_frames_never_raise(case: Case, at: int, noise: bytes) -> None:
     body = case.data[5:]
     at %= len(body)
     check_total(frame(case.data[4], body[:at] + noise + body[at + len(noise) :]))
@@ -143,8 +143,7 @@ def test_no_damage_to_what_is_right_raises(case: Case, at: int, noise: bytes) ->
 
 @thorough
 @given(st.lists(rows | tasks, min_size=1, max_size=4), st.integers(8, 20))
-def test_long_batch_is_judged_as_its_rows_are(some: list[Any], size: int) -> None:
-    """Long batches are read by columns, short ones by rows: both must say the same."""
+def test_column_and_row_validation_agree(some: list[Any], size: int) -> None:
     batch = tuple(tuple(some[n % len(some)]) for n in range(size))
     singly = [task_or_fault([row]) for row in batch]
 

@@ -1,4 +1,4 @@
-"""docs/protocol.md says what the code does: its examples are replayed, its tables compared."""
+"""Check the examples and tables of docs/protocol.md against the code."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ CLASSES: list[Any] = [HelloReceived, Welcomed, *REQUESTS, *REPLIES, *PUSHES, *NE
 class Step(NamedTuple):
     """One frame of an example. body: its fields, as the page writes them."""
 
-    speaker: str
+    sender: str
     kind: str
     body: list[Any]
     data: bytes
@@ -86,8 +86,8 @@ def steps_of(block: str) -> list[Step]:
         lines = entry.splitlines()
         code = [line for line in lines if re.fullmatch(r"    [0-9a-f ]+", line)]
         said = " ".join(line.strip() for line in lines if line not in code)
-        speaker, kind, literal = said.split(" ", 2)
-        steps.append(Step(speaker, kind, value_of(literal), bytes.fromhex("".join(code))))
+        sender, kind, literal = said.split(" ", 2)
+        steps.append(Step(sender, kind, value_of(literal), bytes.fromhex("".join(code))))
     return steps
 
 
@@ -98,25 +98,25 @@ def value_of(literal: str) -> Any:
     return ast.literal_eval(literal)
 
 
-def say_again(speaker: Connection, event: Event, step: Step) -> None:
-    """Make the speaker say what was heard, from the values alone."""
-    if speaker.pending_out_bytes:
-        return  # it has answered by itself: a refusal, or the answer to a ping
+def reencode(sender: Connection, event: Event, step: Step) -> None:
+    """Re-encode a decoded event."""
+    if sender.pending_out_bytes:
+        return  # it replied automatically, with a NACK or to a ping
     if isinstance(event, HelloReceived):
-        speaker.start_hello(event.role, event.token, event.name, event.software)
+        sender.start_hello(event.role, event.token, event.name, event.software)
     elif isinstance(event, Welcomed):
-        speaker.accept_hello(event.node_id, event.cluster_id, heartbeat_ms=event.heartbeat_ms)
+        sender.accept_hello(event.node_id, event.cluster_id, heartbeat_ms=event.heartbeat_ms)
     elif isinstance(event, RequestReceived):
-        assert speaker.send_request(event.request) == event.request_id
+        assert sender.send_request(event.request) == event.request_id
     elif isinstance(event, RequestRefused):
-        speaker.send_request(Submit(tuple(TaskSpec(*row) for row in step.body[1])))
+        sender.send_request(Submit(tuple(TaskSpec(*row) for row in step.body[1])))
     elif isinstance(event, ReplyReceived):
-        speaker.send_reply(event.request_id, event.reply)
+        sender.send_reply(event.request_id, event.reply)
     elif isinstance(event, PushReceived):
-        speaker.send_push(event.push)
+        sender.send_push(event.push)
     else:
         assert isinstance(event, CloseReceived)
-        speaker.send_close(event.error)
+        sender.send_close(event.error)
 
 
 def fields_of(name: str) -> list[str]:
@@ -132,7 +132,7 @@ def fields_of(name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("steps", conversations(), ids=lambda steps: steps[0].body[1])
-def test_every_example_says_in_bytes_what_it_says_in_words(steps: list[Step]) -> None:
+def test_example_bytes_match_their_literals(steps: list[Step]) -> None:
     for step in steps:
         assert int.from_bytes(step.data[:4], "big") == len(step.data) - 4
         assert step.data[4] == FrameType[step.kind]
@@ -140,19 +140,19 @@ def test_every_example_says_in_bytes_what_it_says_in_words(steps: list[Step]) ->
 
 
 @pytest.mark.parametrize("steps", conversations(), ids=lambda steps: steps[0].body[1])
-def test_every_example_is_heard_and_said_again_the_same(steps: list[Step]) -> None:
+def test_examples_round_trip(steps: list[Step]) -> None:
     pair: Pair = new_pair(version=steps[0].body[0])
     for step in steps:
-        by_peer = step.speaker == "peer"
-        speaker, hearer = (pair.peer, pair.broker) if by_peer else (pair.broker, pair.peer)
+        by_peer = step.sender == "peer"
+        sender, receiver = (pair.peer, pair.broker) if by_peer else (pair.broker, pair.peer)
 
-        heard = hearer.receive(step.data)
-        if heard:
-            say_again(speaker, heard[0], step)
+        received = receiver.receive(step.data)
+        if received:
+            reencode(sender, received[0], step)
         elif step.kind == "PING":
-            speaker.send_request(Ping())
+            sender.send_request(Ping())
 
-        assert speaker.data_to_send().hex(" ") == step.data.hex(" "), step
+        assert sender.data_to_send().hex(" ") == step.data.hex(" "), step
 
 
 def test_there_is_a_conversation_of_each_role() -> None:
@@ -167,7 +167,7 @@ def test_table_of_a_class_has_its_fields_in_order(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", [*REQUESTS, *PUSHES], ids=lambda kind: kind.__name__)
-def test_heading_of_a_frame_has_its_number_and_its_answer(kind: Any) -> None:
+def test_heading_of_a_frame_has_its_number_and_its_reply(kind: Any) -> None:
     frame_type = TYPE_OF[kind]
     answer = f", answered by `{REPLY_OF[kind].__name__}`" if kind in REPLY_OF else ""
 

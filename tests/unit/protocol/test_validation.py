@@ -1,4 +1,4 @@
-"""What a broker refuses, and what it says of it: the field, what it held, what would be right."""
+"""Validation errors name the field, its value and the valid range."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TASK_FAULTS: list[tuple[dict[str, object], str]] = [
     ({"task_id": b"short"}, "tasks[0].task_id: 5 bytes; an id is 16 bytes"),
     ({"task_id": "a" * 16}, "tasks[0].task_id: 'aaaaaaaaaaaaaaaa' is not bytes; an id is 16 bytes"),
     ({"task_type": ""}, "tasks[0].task_type: '' has 0 characters; 1 to 255 characters"),
-    ({"task_type": 7}, "tasks[0].task_type: 7 is not text; 1 to 255 characters"),
+    ({"task_type": 7}, "tasks[0].task_type: 7 is not a string; 1 to 255 characters"),
     (
         {"task_type": "n" * 256},
         f"tasks[0].task_type: '{'n' * 40}'... has 256 characters; 1 to 255 characters",
@@ -64,7 +64,7 @@ TASK_FAULTS: list[tuple[dict[str, object], str]] = [
     ),
     (
         {"schedule_at_ms": 1, "delay_ms": 1},
-        "tasks[0].schedule_at_ms: and delay_ms are both given; one of them says when",
+        "tasks[0].schedule_at_ms: and delay_ms are both given; use only one",
     ),
     ({"delay_ms": -1}, "tasks[0].delay_ms: -1 is out of range; 0 to 31536000000"),
     ({"timeout_ms": 0}, "tasks[0].timeout_ms: 0 is out of range; 1 to 2592000000"),
@@ -91,7 +91,7 @@ TASK_FAULTS: list[tuple[dict[str, object], str]] = [
     ({"retry": RetryPolicy(3, delays_ms=(1,) * 101)}, "tasks[0].retry.delays_ms: 101 items; 0 to 100"),
     ({"dependencies": A}, "tasks[0].dependencies: 16 bytes is not a list"),
     ({"dependencies": (A, b"")}, "tasks[0].dependencies[1]: 0 bytes; an id is 16 bytes"),
-    ({"dependencies": (A, b"b" * 16, A)}, "tasks[0].dependencies[2]: the same id stands at [0]"),
+    ({"dependencies": (A, b"b" * 16, A)}, "tasks[0].dependencies[2]: duplicate of the id at [0]"),
     ({"dependencies": (A,) * 1001}, "tasks[0].dependencies: 1001 items; 0 to 1000"),
     (
         {"unique_key": "k" * 256},
@@ -101,16 +101,19 @@ TASK_FAULTS: list[tuple[dict[str, object], str]] = [
         {"unique_ttl_ms": 2**63},
         "tasks[0].unique_ttl_ms: 9223372036854775808 is out of range; 0 to 31536000000",
     ),
-    ({"metadata": []}, "tasks[0].metadata: a list of 0 is not a map of text to text"),
-    ({"metadata": {"a": 1}}, "tasks[0].metadata['a']: 1 is not text; a map of text to text"),
-    ({"metadata": {b"a": "1"}}, "tasks[0].metadata[1 bytes]: 1 bytes is not text; a map of text to text"),
+    ({"metadata": []}, "tasks[0].metadata: a list of 0 is not a map of strings to strings"),
+    ({"metadata": {"a": 1}}, "tasks[0].metadata['a']: 1 is not a string; a map of strings to strings"),
+    (
+        {"metadata": {b"a": "1"}},
+        "tasks[0].metadata[1 bytes]: 1 bytes is not a string; a map of strings to strings",
+    ),
     (
         {"metadata": {"a": "\udfff"}},
         r"tasks[0].metadata['a']: '\udfff' is not valid in UTF-8",
     ),
     (
         {"metadata": {"a": "ß" * 32768}},
-        "tasks[0].metadata: 65537 bytes; keys and texts together 0 to 65536",
+        "tasks[0].metadata: 65537 bytes; keys and values together 0 to 65536",
     ),
     ({"metadata": {str(n): "" for n in range(1001)}}, "tasks[0].metadata: 1001 entries; 0 to 1000"),
 ]
@@ -119,7 +122,7 @@ REQUEST_FAULTS: list[tuple[Request, str]] = [
     (GetTask(A, 300_001), "wait_ms: 300001 is out of range; 0 to 300000"),
     (GetTask(A, with_payload=1), "with_payload: 1 is not true or false"),  # type: ignore[arg-type]
     (GetTask(A, consistency=3), "consistency: 3 is out of range; 0 to 2"),
-    (Watch((A, A)), "task_ids[1]: the same id stands at [0]"),
+    (Watch((A, A)), "task_ids[1]: duplicate of the id at [0]"),
     (Cancel({}), "task_id: a map of 0 is not bytes; an id is 16 bytes"),  # type: ignore[arg-type]
     (Retry(A, -2), "max_retries: -2 is out of range; -1 to 1000"),
     (ListTasks(limit=0), "limit: 0 is out of range; 1 to 1000"),
@@ -131,7 +134,7 @@ REQUEST_FAULTS: list[tuple[Request, str]] = [
     (REGISTER._replace(queues=()), "queues: 0 items; 1 to 1000"),
     (REGISTER._replace(task_types=("a", "")), "task_types[1]: '' has 0 characters; 1 to 255 characters"),
     (REGISTER._replace(capacity=10_001), "capacity: 10001 is out of range; 0 to 10000"),
-    (REGISTER._replace(holds=((A, 1), (A, 2))), "holds[1]: the same id stands at [0]"),
+    (REGISTER._replace(holds=((A, 1), (A, 2))), "holds[1]: duplicate of the id at [0]"),
     (REGISTER._replace(holds=((A,),)), "holds[0]: 1 fields; at least 2 (task_id, token)"),  # type: ignore[arg-type]
     (REGISTER._replace(heartbeat_ms=99), "heartbeat_ms: 99 is out of range; 100 to 3600000"),
     (Heartbeat(progress=((A, 1001, ""),)), "progress[0].permille: 1001 is out of range; 0 to 1000"),
@@ -142,10 +145,10 @@ REQUEST_FAULTS: list[tuple[Request, str]] = [
         "items[1].token: -1 is out of range; 0 to 9223372036854775807",
     ),
     (Settle((SettleItem(A, 1, 9),)), "items[0].cause: 9 is out of range; 0 to 8"),
-    (Settle((SettleItem(A, 1, 1, b"", 5),)), "items[0].error: 5 is not text; 0 to 16384 characters"),  # type: ignore[arg-type]
+    (Settle((SettleItem(A, 1, 1, b"", 5),)), "items[0].error: 5 is not a string; 0 to 16384 characters"),  # type: ignore[arg-type]
     (
         Settle((SettleItem(A, 1, 1, b"", "\ud800"),)),
-        r"items[0].error: '\ud800' has the character '\ud800', which UTF-8 does not have",
+        r"items[0].error: '\ud800' has the character '\ud800', which is not valid in UTF-8",
     ),
     (Settle((SettleItem(A, 1, delay_ms=-2),)), "items[0].delay_ms: -2 is out of range; -1 to 31536000000"),
     (Extend(((A, 1, 0),)), "items[0].ms: 0 is out of range; 1 to 2592000000"),
@@ -163,31 +166,31 @@ def fault_of(request: Request) -> str:
 
 
 def batch(size: int, at: int, task: Any) -> tuple[TaskSpec, ...]:
-    """size right tasks, with another one in one place."""
+    """Return `size` valid tasks with one replaced."""
     tasks: list[Any] = [tuple(TaskSpec(n.to_bytes(16, "big"), "echo")) for n in range(size)]
     tasks[at] = task
     return tuple(tasks)
 
 
 @pytest.mark.parametrize(("changes", "text"), TASK_FAULTS, ids=lambda value: str(value)[:40])
-def test_wrong_field_of_a_task_is_named(changes: dict[str, Any], text: str) -> None:
+def test_invalid_field_of_a_task_is_named(changes: dict[str, Any], text: str) -> None:
     assert fault_of(Submit((TASK._replace(**changes),))) == text
 
 
 @pytest.mark.parametrize(("changes", "text"), TASK_FAULTS, ids=lambda value: str(value)[:40])
-def test_wrong_field_in_a_long_batch_is_named_with_its_place(changes: dict[str, Any], text: str) -> None:
-    """Long batches are checked by columns; what they say must be the same."""
+def test_invalid_field_in_a_long_batch_is_named_with_its_place(changes: dict[str, Any], text: str) -> None:
+    """Column validation must give the same error as row validation."""
     tasks = batch(20, 13, tuple(TASK._replace(**changes)))
 
     assert fault_of(Submit(tasks)) == text.replace("tasks[0]", "tasks[13]", 1)
 
 
 @pytest.mark.parametrize(("request_", "text"), REQUEST_FAULTS, ids=lambda value: str(value)[:40])
-def test_wrong_field_of_a_request_is_named(request_: Request, text: str) -> None:
+def test_invalid_field_of_a_request_is_named(request_: Request, text: str) -> None:
     assert fault_of(request_) == text
 
 
-def test_fields_that_do_not_go_together_are_named_like_wrong_ones() -> None:
+def test_conflicting_fields_are_named() -> None:
     lonely = TASK._replace(unique_key="", unique_ttl_ms=5)
 
     with pytest.raises(BadRequest, match=r"tasks\[1\].*unique_ttl"):
@@ -227,7 +230,7 @@ def test_largest_values_of_every_field_pass() -> None:
         assert check_request(Submit((each,))) == Submit((each,))
 
 
-def test_long_batch_of_another_door_is_read_like_one_of_the_wire() -> None:
+def test_check_tasks_matches_the_decoder_on_long_batches() -> None:
     tasks = [TaskSpec(n.to_bytes(16, "big"), "echo", retry=RetryPolicy(base_ms=n)) for n in range(20)]
 
     assert check_tasks(tasks) == tuple(tasks)
@@ -243,7 +246,7 @@ def test_long_batch_of_another_door_is_read_like_one_of_the_wire() -> None:
 def test_same_id_twice_in_a_batch_is_refused(size: int) -> None:
     tasks = batch(size, size - 1, TaskSpec((0).to_bytes(16, "big"), "other"))
 
-    assert fault_of(Submit(tasks)) == f"tasks[{size - 1}]: the same id stands at [0], with other fields"
+    assert fault_of(Submit(tasks)) == f"tasks[{size - 1}]: duplicate of the id at [0], with different fields"
 
 
 @pytest.mark.parametrize("size", [2, 50])
@@ -267,7 +270,7 @@ def test_task_without_enough_fields_in_a_long_batch_is_named(short: object) -> N
 
 
 def test_rows_of_different_lengths_become_the_same_tasks() -> None:
-    """Fields left out, fields nobody knows, and all of them in one batch."""
+    """One batch mixes short, complete and extended rows."""
     full = [TaskSpec(n.to_bytes(16, "big"), "echo", priority=n, metadata={"n": str(n)}) for n in range(20)]
     plain = [TaskSpec(n.to_bytes(16, "big"), "echo") for n in range(20)]
     rows: list[Any] = [tuple(full[n]) if n % 3 else tuple(plain[n])[:2] for n in range(20)]
@@ -285,7 +288,7 @@ def test_rows_longer_than_known_are_cut_in_a_long_batch() -> None:
     assert check_tasks(rows) == tuple(TaskSpec(n.to_bytes(16, "big"), "echo") for n in range(20))
 
 
-def test_fault_in_tasks_of_another_door_has_the_same_text() -> None:
+def test_check_tasks_gives_the_same_error_text() -> None:
     with pytest.raises(BadRequest, match=r"^tasks\[0\]\.priority: 300 is out of range; 0 to 255$"):
         check_tasks([TASK._replace(priority=300)])
 
@@ -330,7 +333,7 @@ def test_too_long_error_text_is_cut_and_says_so(size: int) -> None:
     [
         (1, -1, "items[7].token: -1 is out of range; 0 to 9223372036854775807"),
         (3, "ok", "items[7].result: 'ok' is not bytes; 0 to 10485760 bytes"),
-        (4, 5, "items[7].error: 5 is not text; 0 to 16384 characters"),
+        (4, 5, "items[7].error: 5 is not a string; 0 to 16384 characters"),
     ],
 )
 def test_wrong_item_in_a_long_settle_is_named(place: int, value: object, text: str) -> None:
@@ -340,7 +343,7 @@ def test_wrong_item_in_a_long_settle_is_named(place: int, value: object, text: s
     assert fault_of(Settle(tuple(SettleItem(*item) for item in items))) == text
 
 
-def test_tasks_of_a_batch_depend_on_so_many_in_all() -> None:
+def test_total_dependencies_of_a_batch_are_limited() -> None:
     each = tuple(n.to_bytes(16, "big") for n in range(DEPENDENCIES_MAX))
     most = limits.BATCH_DEPENDENCIES_MAX // DEPENDENCIES_MAX
     tasks = tuple(TaskSpec(bytes([n]) * 16, "t", dependencies=each) for n in range(1, most + 1))
@@ -348,9 +351,9 @@ def test_tasks_of_a_batch_depend_on_so_many_in_all() -> None:
 
     more = (*tasks, TASK._replace(dependencies=(b"x" * 16,)))
 
-    with pytest.raises(BadRequest, match="^tasks: 10001 dependencies in all; 0 to 10000$"):
+    with pytest.raises(BadRequest, match="^tasks: 10001 dependencies in total; 0 to 10000$"):
         check_tasks(more)
-    with pytest.raises(BadRequest, match="^tasks: 10001 dependencies in all; 0 to 10000$"):
+    with pytest.raises(BadRequest, match="^tasks: 10001 dependencies in total; 0 to 10000$"):
         check_request(Submit(more))
 
 

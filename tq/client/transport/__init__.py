@@ -1,1 +1,1 @@
-"""The transport package."""
+"""Connections and connection pools, for asyncio and for threads."""

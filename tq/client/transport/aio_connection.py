@@ -1,9 +1,7 @@
-"""One connection to one broker, on asyncio: many requests in flight, one write per turn of the loop.
+"""A pipelined asyncio connection to one broker.
 
-Rules of this file:
-- Everything happens on the loop's thread. `request` only queues; `_flush`, once per turn, writes what all callers
-  of that turn queued.
-- Whatever ends the connection goes through `_end`, once: it settles every waiter (see `exchange`), then tells the owner.
+Everything runs on the loop's thread. `request` only queues; `_flush` writes once per loop iteration. Every
+close goes through `_end`, which fails all waiters and then notifies the owner.
 """
 
 from __future__ import annotations
@@ -24,23 +22,23 @@ from tq.protocol.events import Welcomed
 from tq.task import TaskView
 
 CONNECT_SECONDS = 5.0
-"""TCP, TLS and hello together; two lost SYNs fit."""
+"""Timeout for TCP, TLS and handshake together. Allows for two lost SYNs."""
 KEEPALIVE_SECONDS = 10.0
-"""While somebody waits: a peer that says nothing for so long, asked in between, is taken for dead."""
+"""The connection closes if the broker is silent this long, despite a ping, while a caller is waiting."""
 KEEPALIVE_CHECKS = 3
-"""In one keep-alive time. A peer silent for a whole one is asked, and has the other two to answer."""
+"""Checks per keepalive period. The first silent one sends a ping."""
 IDLE_SECONDS = 10.0
-"""How often a peer is asked of whom nobody wants anything. A broker may have thousands of those."""
+"""Ping interval of idle connections, of which a broker may have thousands."""
 RECENT_DATA_SECONDS = 0.5
-"""Since a peer sent anything: it is at it."""
+"""Data received within this time counts as progress."""
 CLOSE_SECONDS = 1.0
-"""How long a goodbye may take to leave before the connection is cut."""
+"""Time allowed for a graceful close before the socket is aborted."""
 RESUME_FRACTION = 0.75
-"""Callers held back by a full connection go on when it is this full again, so that they do not wake one by one."""
+"""Blocked callers resume at this fraction of the in-flight limit, so that they wake in batches."""
 
 
 class ClientConnection(asyncio.Protocol):
-    """One open connection. Made by `Link.open`; once lost it stays lost."""
+    """Create it with `open`. It does not reconnect."""
 
     def __init__(
         self,
@@ -49,28 +47,27 @@ class ClientConnection(asyncio.Protocol):
         keepalive_s: float = KEEPALIVE_SECONDS,
         on_push: Callable[[Push], None] | None = None,
     ) -> None:
-        """Use `Link.open`."""
         self.address = address
         self._loop = asyncio.get_running_loop()
-        self._exchange = InflightRequests(str(address), on_push)
+        self._inflight = InflightRequests(str(address), on_push)
         self._on_closed: Callable[[TqError], None] | None = None
         self._keepalive_s = keepalive_s
-        self._idle_beats = max(round(IDLE_SECONDS * KEEPALIVE_CHECKS / keepalive_s), 1)
+        self._idle_checks = max(round(IDLE_SECONDS * KEEPALIVE_CHECKS / keepalive_s), 1)
         self._transport: asyncio.Transport | None = None
-        self._greeted: asyncio.Future[None] = self._loop.create_future()
-        self._gone: asyncio.Future[None] = self._loop.create_future()
-        self._room: asyncio.Future[None] | None = None
+        self._handshake_done: asyncio.Future[None] = self._loop.create_future()
+        self._closed: asyncio.Future[None] = self._loop.create_future()
+        self._capacity_available: asyncio.Future[None] | None = None
         self._flush_due = False
         self._paused = False
         self._retired = False
         self._expire_at = inf
         self._expire_timer: asyncio.TimerHandle | None = None
-        self._beat_timer: asyncio.TimerHandle | None = None
-        self._backlog = SendBufferProbe()
-        self._heard = True
-        self._heard_at = self._loop.time()
-        self._beat_count = 0
-        self._silent_beats = 0
+        self._keepalive_timer: asyncio.TimerHandle | None = None
+        self._send_probe = SendBufferProbe()
+        self._has_received = True
+        self._received_at = self._loop.time()
+        self._check_count = 0
+        self._silent_checks = 0
 
     @classmethod
     async def open(
@@ -86,51 +83,55 @@ class ClientConnection(asyncio.Protocol):
         on_push: Callable[[Push], None] | None = None,
         on_closed: Callable[[TqError], None] | None = None,
     ) -> ClientConnection:
-        """Connect and say hello.
+        """Connect and complete the handshake within `timeout_s`.
 
-        role: `client` or `worker`. token: the API key. name: what this side calls itself, for people.
-        timeout_s: for TCP, TLS and hello together. keepalive_s: a peer silent for so long is dead.
-        on_push: every push, on the loop. on_closed: called once, with the reason, after every waiter was settled;
-            not called when open itself fails.
-        Raises BrokerUnavailable (could not connect, or the broker has no room), AuthenticationFailed (the key,
-            or the broker's certificate), ProtocolError (what listens there is not a tq broker).
+        role: client or worker.
+        token: the API key.
+        on_closed: called once, after all waiters have failed; not called if `open` raises.
+
+        Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate) or
+        ProtocolError (not a tq broker).
         """
         target = parse_address(address) if isinstance(address, str) else address
-        link = cls(target, keepalive_s=keepalive_s, on_push=on_push)
-        is_ours = False
+        connection = cls(target, keepalive_s=keepalive_s, on_push=on_push)
+        is_connected = False
         try:
             async with asyncio.timeout(timeout_s):
-                await link._loop.create_connection(lambda: link, target.host, target.port, ssl=tls)
-                link._exchange.hello(role=role, token=token, name=name)
-                link._flush()
-                await link._greeted
-            is_ours = True
+                await connection._loop.create_connection(
+                    lambda: connection, target.host, target.port, ssl=tls
+                )
+                connection._inflight.hello(role=role, token=token, name=name)
+                connection._flush()
+                await connection._handshake_done
+            is_connected = True
         except TimeoutError as error:
-            if link._transport is not None:
+            if connection._transport is not None:
                 raise unanswered(target) from error
             raise BrokerUnavailable(f"no connection to {target} within {timeout_s:g} s") from error
         except OSError as error:
             raise explained(target, error) from error
         finally:
-            if not is_ours:  # be it that the welcome came in the very turn in which the time was up
-                link._end(BrokerUnavailable("the hello did not get through"))
-        if link._exchange.close_reason is not None:
-            raise link._exchange.close_reason
-        link._on_closed = on_closed
-        link._beat_timer = link._loop.call_later(keepalive_s / KEEPALIVE_CHECKS, link._beat)
-        return link
+            if not is_connected:  # even if WELCOME arrived in the same iteration as the timeout
+                connection._end(BrokerUnavailable("the handshake did not complete"))
+        if connection._inflight.close_reason is not None:
+            raise connection._inflight.close_reason
+        connection._on_closed = on_closed
+        connection._keepalive_timer = connection._loop.call_later(
+            keepalive_s / KEEPALIVE_CHECKS, connection._check_keepalive
+        )
+        return connection
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ requests
 
     def request(self, request: Request, deadline: float = inf) -> asyncio.Future[Reply]:
-        """Send one request; any number may be in flight. Never raises: errors come by the future.
+        """Send a request without backpressure. All errors are reported through the future.
 
-        deadline: on the loop's clock; without an answer by then the future gets OutcomeUnknown. Cancelling the
-        future does not recall the request.
+        At `deadline`, on the loop's clock, the future gets OutcomeUnknown. Cancelling it does not undo the
+        request.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         try:
-            self._exchange.send(request, _Answer(future, deadline))
+            self._inflight.send(request, _FutureWaiter(future, deadline))
         except TqError as error:
             future.set_exception(error)
             return future
@@ -142,24 +143,23 @@ class ClientConnection(asyncio.Protocol):
         return future
 
     def call(self, request: Request, deadline: float = inf) -> Awaitable[Reply]:
-        """`request`, but held back while the connection is full."""
-        exchange = self._exchange
-        # As `is_full`, which would take three calls for every request.
-        if self._paused or exchange.waiting_count >= exchange.requests_max:
+        """Like `request`, but wait while the connection is full."""
+        inflight = self._inflight
+        # Inlines `is_full` to save calls on the hot path.
+        if self._paused or inflight.waiting_count >= inflight.requests_max:
             return self._call_when_drained(request, deadline)
         return self.request(request, deadline)
 
     async def watch(
         self, task_ids: Sequence[bytes], found: dict[bytes, TaskView], deadline: float = inf
     ) -> None:
-        """Wait until all these tasks have ended; their views (with results) are put into `found` as they come.
+        """Fill `found` as the tasks finish. Watches started in one loop iteration share a request.
 
-        Waits begun in one turn of the loop share one frame.
-        Raises BrokerUnavailable when the connection ends or the deadline passes first, TaskNotFound.
+        Raises TaskNotFound, or BrokerUnavailable on disconnect or at the deadline.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
-        vigil = TaskWatch(task_ids, found, _Answer(future, deadline))
-        self._exchange.watch(vigil)
+        watch = TaskWatch(task_ids, found, _FutureWaiter(future, deadline))
+        self._inflight.watch(watch)
         if not self._flush_due:
             self._flush_due = True
             self._loop.call_soon(self._flush)
@@ -168,7 +168,7 @@ class ClientConnection(asyncio.Protocol):
         try:
             await future
         finally:
-            self._exchange.unwatch(vigil)
+            self._inflight.unwatch(watch)
 
     async def _call_when_drained(self, request: Request, deadline: float) -> Reply:
         await self.drained(deadline)
@@ -176,40 +176,40 @@ class ClientConnection(asyncio.Protocol):
 
     @property
     def is_full(self) -> bool:
-        """The peer reads too slowly, or as many requests are in flight as it allows."""
-        return self._paused or self._exchange.waiting_count >= self._exchange.requests_max
+        """Whether the write buffer or the in-flight limit is full."""
+        return self._paused or self._inflight.waiting_count >= self._inflight.requests_max
 
     async def drained(self, deadline: float = inf) -> None:
-        """Wait until the connection takes more. Raises BrokerUnavailable at the deadline; a lost link returns."""
+        """Wait until the connection has capacity or closes. Raises BrokerUnavailable at the deadline."""
         while self.is_full and self.is_open:
-            if self._room is None:
-                self._room = self._loop.create_future()
+            if self._capacity_available is None:
+                self._capacity_available = self._loop.create_future()
             try:
                 async with asyncio.timeout_at(None if deadline == inf else deadline):
-                    await asyncio.shield(self._room)
+                    await asyncio.shield(self._capacity_available)
             except TimeoutError as error:
-                raise BrokerUnavailable(f"{self.address} takes requests too slowly") from error
+                raise BrokerUnavailable(f"{self.address} is accepting requests too slowly") from error
 
     # ------------------------------------------------------------ state
 
     @property
     def is_open(self) -> bool:
-        return self._exchange.close_reason is None
+        return self._inflight.close_reason is None
 
     @property
     def is_usable(self) -> bool:
-        """Open, and the broker has not said that it is stopping."""
-        exchange = self._exchange
-        return exchange.close_reason is None and exchange.draining is None
+        """Whether the connection is open and the broker is not stopping."""
+        inflight = self._inflight
+        return inflight.close_reason is None and inflight.draining is None
 
     @property
     def welcomed(self) -> Welcomed | None:
-        """The broker's greeting, with its limits."""
-        return self._exchange.welcomed
+        """The broker's WELCOME, with its limits."""
+        return self._inflight.welcomed
 
     @property
     def in_flight_count(self) -> int:
-        return self._exchange.waiting_count
+        return self._inflight.waiting_count
 
     def retire(self) -> None:
         """Close as soon as nothing is in flight; watches end then with BrokerUnavailable."""
@@ -217,50 +217,50 @@ class ClientConnection(asyncio.Protocol):
         self._close_if_retired()
 
     def close(self) -> None:
-        """Say goodbye and close. What is unanswered gets OutcomeUnknown. Calling it again does nothing."""
-        self._exchange.close(OutcomeUnknown("this side closed the connection"))
+        """Send CLOSE and disconnect. Requests in flight get OutcomeUnknown. Idempotent."""
+        self._inflight.close(OutcomeUnknown("the client closed the connection"))
         self._flush()
 
     async def wait_closed(self) -> None:
-        """Wait until the socket is closed, at most CLOSE_SECONDS; what is left then is cut off."""
-        await asyncio.wait([self._gone], timeout=CLOSE_SECONDS)
+        """Wait up to CLOSE_SECONDS for the socket to close, then abort it."""
+        await asyncio.wait([self._closed], timeout=CLOSE_SECONDS)
         if self._transport is not None:
             self._transport.abort()
 
     def abandon(self) -> None:
-        """Let go without a word: the loop it lived on is closed, and so are its waiters."""
+        """Drop a connection whose event loop has closed."""
         self._transport = None
 
-    # ------------------------------------------------------------ asyncio calls these
+    # ------------------------------------------------------------ asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclasses of asyncio's.
+        # uvloop's transports do not subclass asyncio's.
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self._heard, self._heard_at = True, self._loop.time()
-        exchange = self._exchange
-        exchange.receive(data)
+        self._has_received, self._received_at = True, self._loop.time()
+        inflight = self._inflight
+        inflight.receive(data)
         if (
             self._retired
-            or not self._greeted.done()
-            or exchange.close_reason is not None
-            or self._room is not None
+            or not self._handshake_done.done()
+            or inflight.close_reason is not None
+            or self._capacity_available is not None
         ):
             self._after_data()
-        if exchange.has_replies_to_send and not self._flush_due:
+        if inflight.has_replies_to_send and not self._flush_due:
             self._flush()
 
     def eof_received(self) -> None:
-        if self._exchange.welcomed is None:
+        if self._inflight.welcomed is None:
             self._end(hung_up(self.address))
         self._end(BrokerUnavailable(f"{self.address} closed the connection"))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        if not self._gone.done():
-            self._gone.set_result(None)
-        if isinstance(exc, OSError) and self._exchange.welcomed is None:
+        if not self._closed.done():
+            self._closed.set_result(None)
+        if isinstance(exc, OSError) and self._inflight.welcomed is None:
             self._end(explained(self.address, exc))
         reason = f": {exc}" if exc is not None else ""
         self._end(BrokerUnavailable(f"the connection to {self.address} was lost{reason}"))
@@ -270,64 +270,64 @@ class ClientConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        self._wake_held_back()
+        self._wake_blocked()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _after_data(self) -> None:
-        """What seldom happens after bytes came in."""
-        if self._exchange.close_reason is not None:
-            self._end(self._exchange.close_reason)
+        """Handle the rare cases: close, handshake, backpressure and retirement."""
+        if self._inflight.close_reason is not None:
+            self._end(self._inflight.close_reason)
             return
-        if not self._greeted.done() and self._exchange.welcomed is not None:
-            self._greeted.set_result(None)
+        if not self._handshake_done.done() and self._inflight.welcomed is not None:
+            self._handshake_done.set_result(None)
         if (
-            self._room is not None
-            and self._exchange.waiting_count <= self._exchange.requests_max * RESUME_FRACTION
+            self._capacity_available is not None
+            and self._inflight.waiting_count <= self._inflight.requests_max * RESUME_FRACTION
         ):
-            self._wake_held_back()
+            self._wake_blocked()
         self._close_if_retired()
 
     def _flush(self) -> None:
         self._flush_due = False
-        data = self._exchange.data_to_send()
+        data = self._inflight.data_to_send()
         if self._transport is None:
             return
         if data and not self._transport.is_closing():
             self._transport.write(data)
-        if self._exchange.close_reason is not None:
-            self._end(self._exchange.close_reason)
+        if self._inflight.close_reason is not None:
+            self._end(self._inflight.close_reason)
 
     def _end(self, error: TqError) -> None:
-        """Settle every waiter, stop the timers, hang up, tell the owner. The first reason counts."""
-        self._exchange.fail_all(error)
-        for timer in (self._expire_timer, self._beat_timer):
+        """Fail all waiters, stop the timers, close the socket and notify the owner. The first error wins."""
+        self._inflight.fail_all(error)
+        for timer in (self._expire_timer, self._keepalive_timer):
             if timer is not None:
                 timer.cancel()
         if self._transport is not None and not self._transport.is_closing():
-            goodbye = self._exchange.data_to_send()
-            if goodbye:
-                self._transport.write(goodbye)
+            close_frame = self._inflight.data_to_send()
+            if close_frame:
+                self._transport.write(close_frame)
             self._transport.close()
-        self._wake_held_back()
-        if not self._greeted.done():
-            self._greeted.set_exception(self._exchange.close_reason or error)
-            self._greeted.exception()  # seen: open may have timed out already
+        self._wake_blocked()
+        if not self._handshake_done.done():
+            self._handshake_done.set_exception(self._inflight.close_reason or error)
+            self._handshake_done.exception()  # mark it retrieved: `open` may have timed out
         if self._on_closed is not None:
             on_closed, self._on_closed = self._on_closed, None
-            on_closed(self._exchange.close_reason or error)
+            on_closed(self._inflight.close_reason or error)
 
     def _close_if_retired(self) -> None:
-        if self._retired and not self._exchange.waiting_count:
+        if self._retired and not self._inflight.waiting_count:
             self.close()
 
-    def _wake_held_back(self) -> None:
-        if self._room is not None:
-            self._room.set_result(None)
-            self._room = None
+    def _wake_blocked(self) -> None:
+        if self._capacity_available is not None:
+            self._capacity_available.set_result(None)
+            self._capacity_available = None
 
     def _expire_by(self, deadline: float) -> None:
-        """Look for overdue requests at this time: one timer for all, moved only to an earlier moment."""
+        """Reschedule the single timer that expires requests."""
         if self._expire_timer is not None:
             self._expire_timer.cancel()
         self._expire_at = deadline
@@ -335,36 +335,43 @@ class ClientConnection(asyncio.Protocol):
 
     def _expire(self) -> None:
         self._expire_timer, self._expire_at = None, inf
-        earliest = self._exchange.expire(self._loop.time())
+        earliest = self._inflight.expire(self._loop.time())
         if earliest < inf:
             self._expire_by(earliest)
-        if self._room is not None or self._retired:
+        if self._capacity_available is not None or self._retired:
             self._after_data()
 
-    def is_progressing(self, seen: SendBufferProbe) -> bool:
-        """Whether bytes get through, though answers may wait behind them: the peer's machine has taken some since `seen` was
-        asked with last, or some have come within HEARD_SECONDS. seen: each who asks has one."""
-        is_taken = self._transport is not None and seen.is_draining(self._transport.get_extra_info("socket"))
-        return is_taken or self._loop.time() - self._heard_at < RECENT_DATA_SECONDS
+    def is_progressing(self, probe: SendBufferProbe) -> bool:
+        """Whether data is flowing, even if replies are queued behind it.
 
-    def _beat(self) -> None:
-        """BEATS times per keep-alive time: a silent peer is asked, and given up when the answer stays out."""
+        True if the send buffer has drained since this probe was last used, or data arrived recently. Each
+        caller needs its own probe.
+        """
+        is_sending = self._transport is not None and probe.is_draining(
+            self._transport.get_extra_info("socket")
+        )
+        return is_sending or self._loop.time() - self._received_at < RECENT_DATA_SECONDS
+
+    def _check_keepalive(self) -> None:
+        """Ping a silent broker, and disconnect if it stays silent."""
         assert self._transport is not None
-        is_reached = not self._backlog.is_draining(self._transport.get_extra_info("socket"))
-        is_silent = is_reached and not self._heard and self._exchange.is_awaited
-        self._silent_beats = self._silent_beats + 1 if is_silent else 0
-        self._heard = False
-        if self._silent_beats == KEEPALIVE_CHECKS:
-            self._end(BrokerUnavailable(f"{self.address} said nothing for {self._keepalive_s:g} s"))
+        is_reached = not self._send_probe.is_draining(self._transport.get_extra_info("socket"))
+        is_silent = is_reached and not self._has_received and self._inflight.is_awaited
+        self._silent_checks = self._silent_checks + 1 if is_silent else 0
+        self._has_received = False
+        if self._silent_checks == KEEPALIVE_CHECKS:
+            self._end(BrokerUnavailable(f"{self.address} did not respond for {self._keepalive_s:g} s"))
             return
-        self._beat_count += 1
-        if self._silent_beats == 1 or self._beat_count % self._idle_beats == 0:
+        self._check_count += 1
+        if self._silent_checks == 1 or self._check_count % self._idle_checks == 0:
             self.request(Ping()).add_done_callback(_ignore)
-        self._beat_timer = self._loop.call_later(self._keepalive_s / KEEPALIVE_CHECKS, self._beat)
+        self._keepalive_timer = self._loop.call_later(
+            self._keepalive_s / KEEPALIVE_CHECKS, self._check_keepalive
+        )
 
 
-class _Answer:
-    """A future as a waiter; cancelled ones are passed over."""
+class _FutureWaiter:
+    """Adapts a future to Waiter, ignoring it once cancelled."""
 
     __slots__ = ("_future", "deadline")
 
@@ -372,17 +379,17 @@ class _Answer:
         self._future = future
         self.deadline = deadline
 
-    def settle(self, answer: Reply | TqError) -> None:
+    def settle(self, reply: Reply | TqError) -> None:
         future = self._future
         if future.done():
             return
-        if isinstance(answer, TqError):
-            future.set_exception(answer)
+        if isinstance(reply, TqError):
+            future.set_exception(reply)
         else:
-            future.set_result(answer)
+            future.set_result(reply)
 
 
 def _ignore(ping: asyncio.Future[Reply]) -> None:
-    """An unanswered ping needs no report: the next beat sees the silence."""
+    """Discard a ping's error; the next keepalive check detects the silence."""
     if not ping.cancelled():
         ping.exception()

@@ -1,8 +1,7 @@
-"""The way from one client to its cluster: a pool of connections, failover, and trying again.
+"""Connection pool with failover and retries.
 
-Everything that waits is a call into `aio_waits` or `link`; `sync_channel.py` is this file made blocking by
-`scripts/unasync.py`. So the short critical sections are under a mutex here too, where it costs nothing,
-and nothing waits inside one.
+`scripts/unasync.py` generates `sync_pool.py` from this file. That is why critical sections take a mutex here
+too, and why all waiting goes through `aio_waits` or the connection, never inside the mutex.
 """
 
 from __future__ import annotations
@@ -23,13 +22,14 @@ from tq.task import TaskView
 POOL_SIZE_MAX = 64
 """One connection carries thousands of requests at once; more than a few gain nothing."""
 FAILOVER_SECONDS = 3.0
-"""The keep-alive time where there are other nodes to go to: by then those have a new leader, if this one is stuck. A slow
-disk is no reason to leave: brokers answer pings while it syncs."""
+"""Keepalive timeout with several addresses: by then the other nodes have replaced a stuck leader. A slow disk
+does not trigger it, because brokers answer pings during an fsync.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PoolOptions:
-    """How to reach the cluster. Times in seconds. keepalive_s: None = by whether there are other nodes to go to."""
+    """Connection settings. If `keepalive_s` is None, it depends on the number of addresses."""
 
     addresses: tuple[Address, ...]
     api_key: str = ""
@@ -41,11 +41,11 @@ class PoolOptions:
 
     def __post_init__(self) -> None:
         if not 1 <= self.pool_size <= POOL_SIZE_MAX:
-            raise BadRequest(f"pool_size is {self.pool_size!r}; it is from 1 to {POOL_SIZE_MAX}")
+            raise BadRequest(f"pool_size is {self.pool_size!r}; it must be from 1 to {POOL_SIZE_MAX}")
 
 
 class ConnectionPool:
-    """Takes requests to whichever node can answer them."""
+    """Routes requests to a node that can handle them."""
 
     def __init__(self, options: PoolOptions, rng: Rng) -> None:
         self._options = options
@@ -55,72 +55,69 @@ class ConnectionPool:
         self._rng = rng
         self._now_s = clock()
         self._mutex = threading.Lock()
-        self._rotation = NodeSelector(options.addresses)
+        self._selector = NodeSelector(options.addresses)
         self._slots = [_Slot() for _ in range(options.pool_size)]
         self._turn = 0
-        self._links: list[ClientConnection] = []
+        self._connections: list[ClientConnection] = []
         self._is_closed = False
 
-    async def call(self, request: Request, within_s: float) -> Reply:
-        """Send it, again where that is safe, until it is answered or the time is up.
+    async def call(self, request: Request, timeout_s: float) -> Reply:
+        """Send a request, retrying where safe until the deadline.
 
-        Raises what the broker answered, BrokerUnavailable (it did not happen), OutcomeUnknown (it may have).
+        Raises the broker's error, BrokerUnavailable or OutcomeUnknown.
         """
-        deadline = self._now_s() + within_s
+        deadline = self._now_s() + timeout_s
         slot = self._slots[0] if len(self._slots) == 1 else self._next_slot()
         tries: RetryState | None = None
         while True:
-            link = slot.link
-            if link is None or not link.is_usable:
-                link = await self._connected(slot, deadline, tries)
+            connection = slot.connection
+            if connection is None or not connection.is_usable:
+                connection = await self._connected(slot, deadline, tries)
             try:
-                return await link.call(request, deadline)
+                return await connection.call(request, deadline)
             except TqError as error:
                 tries = tries or RetryState(type(request))
                 pause_s = tries.pause_s(error, self._rng)
-                self._look_elsewhere(slot, link, error)
+                self._fail_over(slot, connection, error)
             if self._now_s() + pause_s >= deadline:
                 raise tries.timeout_error()
             await pause(pause_s)
 
-    async def watch(self, task_ids: Sequence[bytes], found: dict[bytes, TaskView], within_s: float) -> None:
-        """Wait until all these tasks have ended, across lost connections; fills `found`.
-
-        Raises TaskNotFound, TimeoutError when the time is up.
-        """
-        deadline = self._now_s() + within_s
+    async def watch(self, task_ids: Sequence[bytes], found: dict[bytes, TaskView], timeout_s: float) -> None:
+        """Fill `found` as the tasks finish, reconnecting if needed. Raises TaskNotFound, TimeoutError."""
+        deadline = self._now_s() + timeout_s
         tries = RetryState(Watch)
         while missing := [task_id for task_id in task_ids if task_id not in found]:
             slot = self._slots[0]
-            link: ClientConnection | None = None
+            connection: ClientConnection | None = None
             try:
-                link = await self._connected(slot, deadline, tries)
-                await link.watch(missing, found, deadline)
+                connection = await self._connected(slot, deadline, tries)
+                await connection.watch(missing, found, deadline)
             except TqError as error:
                 pause_s = tries.pause_s(error, self._rng)
-                if link is not None:
-                    self._look_elsewhere(slot, link, error)
+                if connection is not None:
+                    self._fail_over(slot, connection, error)
                 if self._now_s() + pause_s >= deadline:
                     raise TimeoutError(_not_ended(task_ids, found, error)) from error
-                if slot.link is not None and not slot.link.is_open:
-                    pause_s = 0.0  # the connection attempt has its own pauses, and shared it wakes all waits at once
+                if slot.connection is not None and not slot.connection.is_open:
+                    pause_s = 0.0  # The shared connection attempt has its own backoff.
                 await pause(pause_s)
 
     async def close(self) -> None:
-        """Close every connection. Calling it again does nothing."""
+        """Close every connection. Idempotent."""
         with self._mutex:
             self._is_closed = True
-            links, self._links = self._links, []
-        for link in links:
-            link.close()
-        for link in links:
-            await link.wait_closed()
+            connections, self._connections = self._connections, []
+        for connection in connections:
+            connection.close()
+        for connection in connections:
+            await connection.wait_closed()
 
     def abandon(self) -> None:
-        """Let go of every connection without a word: they belong to another loop or process."""
+        """Drop connections that belong to another loop or process, without sending anything."""
         self._is_closed = True
-        for link in self._links:
-            link.abandon()
+        for connection in self._connections:
+            connection.abandon()
 
     # ------------------------------------------------------------ connections
 
@@ -129,50 +126,50 @@ class ConnectionPool:
         return self._slots[self._turn % len(self._slots)]
 
     async def _connected(self, slot: _Slot, deadline: float, tries: RetryState | None) -> ClientConnection:
-        """The slot's connection. Whoever needs it first opens it; the others wait for that and share its end."""
-        told: TqError | None = None
+        """Return the slot's connection. The first caller opens it and the others share that attempt."""
+        last_error: TqError | None = None
         while True:
-            mine: _Attempt | None = None
+            own_attempt: _Attempt | None = None
             try:
                 with self._mutex:
                     if self._is_closed:
-                        raise _refused(BadRequest("this client is closed; make a new one"), tries)
-                    if slot.link is not None and slot.link.is_usable:
-                        return slot.link
+                        raise _refused(BadRequest("this client is closed; create a new one"), tries)
+                    if slot.connection is not None and slot.connection.is_usable:
+                        return slot.connection
                     attempt = slot.attempt
                     if attempt is None:
-                        attempt = mine = slot.attempt = _Attempt()
-                if mine is not None:
-                    await self._open(slot, mine, deadline)
+                        attempt = own_attempt = slot.attempt = _Attempt()
+                if own_attempt is not None:
+                    await self._open(slot, own_attempt, deadline)
                 else:
-                    await attempt.over.wait(deadline - self._now_s())
+                    await attempt.finished.wait(deadline - self._now_s())
             finally:
-                if mine is not None:
-                    slot.end(mine)  # once more: Ctrl-C may have struck while `_open` did it
+                if own_attempt is not None:
+                    slot.end(own_attempt)  # again, in case Ctrl-C interrupted `_open` while it did this
             error = attempt.error
             if error is not None and error.outcome is Outcome.REJECTED:
                 raise _refused(type(error)(error.text), tries)
             is_late = self._now_s() >= deadline
-            if told is None or not is_late:
-                told = error or told  # one that the deadline cut short says less than the one before
-            if is_late and not (slot.link is not None and slot.link.is_usable):
-                late = unreachable(told or slot.error)
+            if last_error is None or not is_late:
+                last_error = error or last_error  # prefer an earlier error to one caused by the deadline
+            if is_late and not (slot.connection is not None and slot.connection.is_usable):
+                late = unreachable(last_error or slot.error)
                 raise tries.timeout_error(late) if tries is not None else late
 
     async def _open(self, slot: _Slot, attempt: _Attempt, deadline: float) -> None:
-        """One attempt, after the pause that earlier failures asked for."""
+        """Make one connection attempt, after the backoff from earlier failures."""
         options = self._options
         try:
             await pause(min(slot.not_before, deadline) - self._now_s())
             if self._now_s() < slot.not_before:
-                return  # this caller has no more time; the next one goes on waiting
-            old = slot.link
+                return  # out of time; the next caller waits out the backoff
+            old = slot.connection
             with self._mutex:
                 if old is not None and old.is_open:
-                    self._rotation.leave(old.address)  # open and yet not usable: it is stopping
-                address = self._rotation.current
+                    self._selector.leave(old.address)  # open but unusable: the broker is stopping
+                address = self._selector.current
             try:
-                link = await ClientConnection.open(
+                connection = await ClientConnection.open(
                     address,
                     token=options.api_key,
                     name=options.name,
@@ -184,71 +181,71 @@ class ConnectionPool:
                 attempt.error = slot.error = error
                 self._failed(slot, address, error)
             else:
-                self._attach(slot, link)
+                self._attach(slot, connection)
         finally:
             slot.end(attempt)
 
     def _failed(self, slot: _Slot, address: Address, error: TqError) -> None:
         with self._mutex:
-            pause_s = self._rotation.failed(address, self._rng)
+            pause_s = self._selector.failed(address, self._rng)
             if isinstance(error, NotLeader):
-                self._rotation.redirect(address, error.leader)
+                self._selector.redirect(address, error.leader)
         slot.not_before = self._now_s() + max(pause_s, error.retry_after_ms / 1000)
 
-    def _attach(self, slot: _Slot, link: ClientConnection) -> None:
+    def _attach(self, slot: _Slot, connection: ClientConnection) -> None:
         with self._mutex:
-            old, slot.link = slot.link, link
-            self._rotation.connected()
-            self._links = [each for each in self._links if each.is_open] + [link]
+            old, slot.connection = slot.connection, connection
+            self._selector.connected()
+            self._connections = [each for each in self._connections if each.is_open] + [connection]
             is_late = self._is_closed
         if old is not None:
             old.retire()
         if is_late:
-            link.close()
+            connection.close()
 
-    def _look_elsewhere(self, slot: _Slot, link: ClientConnection, error: TqError) -> None:
-        """Go where the node points, or on from one that was lost or cannot serve.
+    def _fail_over(self, slot: _Slot, connection: ClientConnection, error: TqError) -> None:
+        """Follow a leader hint, or leave a node that is lost or unavailable.
 
-        Other refusals are no reason to move: a full queue is as full on every node.
+        Other errors, such as a full queue, would be the same on every node.
         """
-        if link.is_open and not isinstance(error, BrokerUnavailable):
+        if connection.is_open and not isinstance(error, BrokerUnavailable):
             return
         with self._mutex:
             if isinstance(error, NotLeader):
-                self._rotation.redirect(link.address, error.leader)
+                self._selector.redirect(connection.address, error.leader)
             else:
-                self._rotation.leave(link.address)
-            if slot.link is not link or self._rotation.current == link.address:
+                self._selector.leave(connection.address)
+            if slot.connection is not connection or self._selector.current == connection.address:
                 return
-            slot.link = None
-        link.retire()
+            slot.connection = None
+        connection.retire()
 
 
 class _Slot:
-    """One place in the pool."""
+    """One connection of the pool and its reconnect state."""
 
-    __slots__ = ("attempt", "error", "link", "not_before")
+    __slots__ = ("attempt", "error", "connection", "not_before")
 
     def __init__(self) -> None:
-        self.link: ClientConnection | None = None
+        self.connection: ClientConnection | None = None
         self.attempt: _Attempt | None = None
         self.not_before = -inf
         self.error: TqError = BrokerUnavailable("no connection was tried")
 
     def end(self, attempt: _Attempt) -> None:
-        """Let go those who wait for it. Twice is as good as once."""
+        """Wake the callers waiting for this attempt. Idempotent."""
         if self.attempt is attempt:
             self.attempt = None
-        attempt.over.set()
+        attempt.finished.set()
 
 
 class _Attempt:
-    """One attempt to connect, shared by all who need it. error: None while it runs and when it worked."""
+    """A shared connection attempt. `error` is set if it failed."""
 
-    __slots__ = ("error", "over")
+    __slots__ = ("error", "finished")
 
     def __init__(self) -> None:
-        self.over = Signal()
+        self.finished = Signal()
         self.error: TqError | None = None
 
 

@@ -1,4 +1,4 @@
-"""The few waits a channel needs, on asyncio. `sync_waits` has the same names for threads."""
+"""Waiting primitives for the asyncio pool. `sync_waits` has the same interface for threads."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 class Signal:
-    """Something that happens once and wakes everybody who waits for it."""
+    """A one-shot event."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
@@ -16,7 +16,7 @@ class Signal:
         self._event.set()
 
     async def wait(self, seconds: float) -> bool:
-        """False: it has not happened within so many seconds."""
+        """Return False on timeout."""
         try:
             async with asyncio.timeout(max(seconds, 0.0)):
                 return await self._event.wait()
@@ -25,20 +25,18 @@ class Signal:
 
 
 def clock() -> Callable[[], float]:
-    """What tells the time in seconds that deadlines here are on."""
+    """Return the clock that deadlines use, in seconds."""
     return asyncio.get_running_loop().time
 
 
 async def pause(seconds: float) -> None:
-    """Wait; 0 or less does not."""
     if seconds > 0:
         await asyncio.sleep(seconds)
 
 
 current_scope = asyncio.get_running_loop
-"""What connections live and die with: the running event loop."""
+"""Connections belong to the running event loop."""
 
 
 def is_scope_closed(loop: asyncio.AbstractEventLoop) -> bool:
-    """No connection of that home can be used any more."""
     return loop.is_closed()

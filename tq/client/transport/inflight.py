@@ -1,23 +1,13 @@
-"""One connection's questions and answers, without I/O: who waits for which answer, and what each gets if none comes.
+"""Tracking and batching of one connection's requests, without I/O.
 
-Both links (asyncio and blocking) are shells around an Exchange. It is not thread-safe: the shell sees to it that
-one thread at a time is inside. The rule it keeps: every waiter given to it is settled exactly once, whatever
-happens to the connection:
+The asyncio and blocking connections both wrap InflightRequests, which is not thread-safe. Every waiter is
+settled exactly once:
 
-    answered                                the reply, or the error the broker named
-    not answered before its deadline        OutcomeUnknown
-    connection lost, bytes handed out       OutcomeUnknown
-    connection lost, bytes still here       BrokerUnavailable
-    a watch, connection lost                BrokerUnavailable (watching changes nothing)
-
-What an answer is delivered to.
-
-Submits of one turn of the loop, made one: tasks that are submitted side by side travel in one request.
-
-A request costs the broker several times what a task in it costs, and callers that submit at the same moment do not
-care in which frame their task leaves. Each still gets the answer to its own task. What was refused because of its
-company (one bad task refuses a whole request, a queue that is nearly full may have room for some) is asked again
-alone; every task carries its own id, so asking again submits nothing twice.
+    reply received                      the reply, or the broker's error
+    deadline passed                     OutcomeUnknown
+    connection lost after sending       OutcomeUnknown
+    connection lost before sending      BrokerUnavailable
+    connection lost during a watch      BrokerUnavailable
 """
 
 from __future__ import annotations
@@ -55,41 +45,47 @@ from tq.protocol.events import CloseReceived, Failed, PushReceived, ReplyReceive
 from tq.task import TaskSpec, TaskView
 from tq.version import VERSION
 
+COALESCED_TASKS_MAX = 1_000
+COALESCED_BYTES_MAX = 1024**2
+"""Payload bytes per batch. Larger batches add latency and save little."""
+DEPENDENCY_BYTES = COALESCED_BYTES_MAX // BATCH_DEPENDENCIES_MAX + 1
+"""Weight of one dependency, chosen so that a batch stays within BATCH_DEPENDENCIES_MAX."""
+DEADLINE_SPREAD_SECONDS = 1.0
+"""Maximum difference between deadlines in a batch, which times out at the earliest one."""
+WATCH_IDS_MAX = 1_000
+"""Ids per Watch request. The reply may carry every result and should stay well below the frame limit."""
+
 
 class Waiter(Protocol):
-    """Somebody who waits for one answer. deadline: monotonic seconds, inf = none."""
+    """Receives one reply. `deadline` is in monotonic seconds, or inf."""
 
     @property
     def deadline(self) -> float: ...
 
-    def settle(self, answer: Reply | TqError) -> None:
-        """The answer has come. Called once, from inside the exchange; must not call back into it."""
+    def settle(self, reply: Reply | TqError) -> None:
+        """Called once by InflightRequests; must not call back into it."""
         ...
 
-
-COALESCED_TASKS_MAX = 1_000
-COALESCED_BYTES_MAX = 1024**2
-"""Payload bytes. Larger requests cost little less per task, and are answered later."""
-DEPENDENCY_BYTES = COALESCED_BYTES_MAX // BATCH_DEPENDENCIES_MAX + 1
-"""What one counts as, so that no request comes to more of them than a broker takes."""
-DEADLINE_SPREAD_SECONDS = 1.0
-"""Seconds. All of a request share its earliest deadline: nobody gives up sooner than he said by more than this."""
 
 SendAlone = Callable[[Submit, Waiter], None]
 
 
 class SubmitBatcher:
-    """Submits of one task each that wait to leave together."""
+    """Combines concurrent single-task submits, since a request costs the broker several times more than a
+    task.
+
+    Each caller gets its own reply. If the batch is rejected, perhaps for one bad task or a nearly full queue,
+    its tasks are resent individually. Task ids make that idempotent.
+    """
 
     def __init__(self) -> None:
         self.specs: list[TaskSpec] = []
-        """What is held; for others to count."""
         self._waiters: list[Waiter] = []
         self._bytes = 0
         self._deadline = 0.0
 
     def try_add(self, request: Submit, waiter: Waiter) -> bool:
-        """Whether it was taken; if not, what is held must leave first."""
+        """Add a submit, or return False if the batch must be flushed first."""
         spec, deadline = request.tasks[0], waiter.deadline
         size = len(spec.payload) + DEPENDENCY_BYTES * len(spec.dependencies)
         if not self.specs:
@@ -97,7 +93,7 @@ class SubmitBatcher:
         elif (
             len(self.specs) >= COALESCED_TASKS_MAX
             or self._bytes + size > COALESCED_BYTES_MAX
-            # Two without a deadline are no distance apart: inf - inf is no number.
+            # With no deadlines, inf - inf is NaN and the comparison is false.
             or abs(deadline - self._deadline) > DEADLINE_SPREAD_SECONDS
         ):
             return False
@@ -108,42 +104,41 @@ class SubmitBatcher:
         self._bytes += size
         return True
 
-    def flush(self, ask_alone: SendAlone) -> tuple[Submit, Waiter]:
-        """One request with everything held, and the waiter for its answer; nothing is held after.
-
-        ask_alone: called for each of those that were refused together.
-        """
+    def flush(self, send_alone: SendAlone) -> tuple[Submit, Waiter]:
+        """Return the batch and its waiter, and start a new one. `send_alone` resends after a rejection."""
         request = Submit(tuple(self.specs))
         waiters, self.specs, self._waiters, self._bytes = self._waiters, [], [], 0
         if len(waiters) == 1:
             return request, waiters[0]
-        return request, _Company(request, waiters, self._deadline, ask_alone)
+        return request, _BatchWaiter(request, waiters, self._deadline, send_alone)
 
 
-class _Company:
-    """The waiter for the answer to many."""
+class _BatchWaiter:
+    """Distributes the reply to a batched submit."""
 
-    __slots__ = ("_ask_alone", "_request", "_waiters", "deadline")
+    __slots__ = ("_send_alone", "_request", "_waiters", "deadline")
 
-    def __init__(self, request: Submit, waiters: list[Waiter], deadline: float, ask_alone: SendAlone) -> None:
+    def __init__(
+        self, request: Submit, waiters: list[Waiter], deadline: float, send_alone: SendAlone
+    ) -> None:
         self._request, self._waiters, self.deadline = request, waiters, deadline
-        self._ask_alone = ask_alone
+        self._send_alone = send_alone
 
-    def settle(self, answer: Reply | TqError) -> None:
-        if isinstance(answer, Submitted):
-            self._share(answer)
-        elif isinstance(answer, QueueFull | RateLimited) or (
-            isinstance(answer, TqError) and answer.outcome is Outcome.REJECTED
+    def settle(self, reply: Reply | TqError) -> None:
+        if isinstance(reply, Submitted):
+            self._distribute(reply)
+        elif isinstance(reply, QueueFull | RateLimited) or (
+            isinstance(reply, TqError) and reply.outcome is Outcome.REJECTED
         ):
             for spec, waiter in zip(self._request.tasks, self._waiters, strict=True):
-                self._ask_alone(Submit((spec,)), waiter)
+                self._send_alone(Submit((spec,)), waiter)
         else:
             for waiter in self._waiters:
-                waiter.settle(_copy(answer))
+                waiter.settle(_copy(reply))
 
-    def _share(self, answer: Submitted) -> None:
-        """To each its own part. New tasks in the same state share one: nothing in it is of one task only."""
-        created_ms, states, existing = answer
+    def _distribute(self, reply: Submitted) -> None:
+        """Settle each waiter. New tasks in the same state share one reply object."""
+        created_ms, states, existing = reply
         found = {one.position: (Existing(0, one.task_id, one.created_ms),) for one in existing}
         of_state: dict[bytes, Submitted] = {}
         for position, waiter in enumerate(self._waiters):
@@ -157,19 +152,15 @@ class _Company:
             waiter.settle(own)
 
 
-def _copy(answer: Reply | TqError) -> Reply | TqError:
-    """Each waiter its own: an exception raised in two places would mix their tracebacks."""
-    if isinstance(answer, TqError):
-        return type(answer)(answer.text, retry_after_ms=answer.retry_after_ms, leader=answer.leader)
-    return answer
-
-
-WATCH_IDS_MAX = 1_000
-"""Ids in one Watch frame: its answer may carry every result, and should stay far from the frame limit."""
+def _copy(reply: Reply | TqError) -> Reply | TqError:
+    """Copy an error: raising one instance in two places would mix the tracebacks."""
+    if isinstance(reply, TqError):
+        return type(reply)(reply.text, retry_after_ms=reply.retry_after_ms, leader=reply.leader)
+    return reply
 
 
 class TaskWatch:
-    """One wait for the end of some tasks. found: task id -> its view, filled as they end; the caller's own."""
+    """A wait for tasks to finish. Their views are added to the caller's `found` dict."""
 
     __slots__ = ("found", "missing", "waiter")
 
@@ -180,7 +171,7 @@ class TaskWatch:
 
 
 class InflightRequests:
-    """Requests out, answers to their waiters, pushes to `on_push` (Draining and TaskEnded are taken note of too)."""
+    """Matches replies to waiters and passes every push to `on_push`."""
 
     def __init__(self, peer: str, on_push: Callable[[Push], None] | None = None) -> None:
         """peer: the address, for error texts."""
@@ -188,91 +179,90 @@ class InflightRequests:
         self._on_push = on_push
         self._connection = Connection(Role.PEER)
         self._waiting: dict[int, Waiter] = {}
-        self._vigils: dict[bytes, list[TaskWatch]] = {}
-        self._unasked: list[bytes] = []
-        self._gathering = SubmitBatcher()
+        self._watches: dict[bytes, list[TaskWatch]] = {}
+        self._unsent_watch_ids: list[bytes] = []
+        self._batcher = SubmitBatcher()
         self._last_id = 0
-        self._handed_out_id = 0
+        self._last_sent_id = 0
         self.requests_max = limits.REQUESTS_MAX
-        """How many may be in flight: the protocol's limit, or the broker's if that is lower."""
+        """In-flight limit: the lower of ours and the broker's."""
         self.welcomed: Welcomed | None = None
-        """The broker's greeting; None before."""
+        """Set once the handshake completes."""
         self.close_reason: TqError | None = None
-        """Why the connection is over; None while it lives."""
+        """None while the connection is open."""
         self.draining: Draining | None = None
-        """What the broker said when it began to stop."""
+        """Set once the broker announces that it is stopping."""
 
     # ------------------------------------------------------------ out
 
     def hello(self, *, role: str, token: str, name: str) -> None:
-        """Introduce this side; `welcomed` or `end` tells how it went."""
-        if self.close_reason is None:  # a broker without room says so before anybody asks
+        """Start the handshake, which ends by setting `welcomed` or `close_reason`."""
+        if self.close_reason is None:  # a full broker sends CLOSE without waiting for HELLO
             self._connection.start_hello(role, token, name, f"tq-python/{VERSION}")
 
     def send(self, request: Request, waiter: Waiter) -> None:
-        """Queue one request. Raises what forbids sending it; the waiter is then not kept and nothing was sent.
+        """Queue a request. If this raises, nothing was sent and the waiter is not kept.
 
-        Submits of one task, asked before the next `data_to_send`, share frames; all else keeps its place.
+        Consecutive single-task submits are batched until the next `data_to_send`. Order is preserved.
         """
         if self.close_reason is not None:
             raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.close_reason.text}")
         if type(request) is Submit and len(request.tasks) == 1:
-            if not self._gathering.try_add(request, waiter):
-                self._send_gathered()
-                self._gathering.try_add(request, waiter)
+            if not self._batcher.try_add(request, waiter):
+                self._send_batch()
+                self._batcher.try_add(request, waiter)
             return
-        if self._gathering.specs:
-            self._send_gathered()
-        self._ask_now(request, waiter)
+        if self._batcher.specs:
+            self._send_batch()
+        self._send_now(request, waiter)
 
-    def watch(self, vigil: TaskWatch) -> None:
-        """Wait for the end of tasks. All watches begun before the next `data_to_send` share frames.
+    def watch(self, watch: TaskWatch) -> None:
+        """Start a watch. Watches are batched until the next `data_to_send`.
 
-        Settles with Done when every view is found, with TaskNotFound when the broker does not know one of them.
+        The waiter gets Done when all tasks have finished, or TaskNotFound if one is unknown.
         """
         if self.close_reason is not None:
             raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.close_reason.text}")
-        for task_id in vigil.missing:
-            vigils = self._vigils.get(task_id)
-            if vigils is None:
-                self._vigils[task_id] = [vigil]
-                self._unasked.append(task_id)
+        for task_id in watch.missing:
+            watches = self._watches.get(task_id)
+            if watches is None:
+                self._watches[task_id] = [watch]
+                self._unsent_watch_ids.append(task_id)
             else:
-                vigils.append(vigil)
+                watches.append(watch)
 
-    def unwatch(self, vigil: TaskWatch) -> None:
-        """Stop waiting; nothing is settled. The broker's later push for it is ignored."""
-        for task_id in vigil.missing:
-            vigils = self._vigils.get(task_id, [])
-            if vigil in vigils:
-                vigils.remove(vigil)
-            if not vigils:
-                self._vigils.pop(task_id, None)
+    def unwatch(self, watch: TaskWatch) -> None:
+        """Cancel a watch without settling its waiter. Later pushes for it are ignored."""
+        for task_id in watch.missing:
+            watches = self._watches.get(task_id, [])
+            if watch in watches:
+                watches.remove(watch)
+            if not watches:
+                self._watches.pop(task_id, None)
 
     def close(self, error: TqError) -> None:
-        """Say goodbye and end; what is unanswered is settled. The goodbye is in `data_to_send`."""
+        """Queue a CLOSE and fail all waiters."""
         if self.close_reason is None:
             self._connection.send_close()
             self.fail_all(error)
 
     def data_to_send(self) -> bytes:
-        """Everything queued. From here on these requests count as sent."""
-        if self._gathering.specs:
-            self._send_gathered()
-        if self._unasked:
-            self._ask_unasked()
-        self._handed_out_id = self._last_id
+        """Return the queued bytes. Their requests count as sent from now on."""
+        if self._batcher.specs:
+            self._send_batch()
+        if self._unsent_watch_ids:
+            self._send_watches()
+        self._last_sent_id = self._last_id
         return self._connection.data_to_send()
 
     @property
     def has_replies_to_send(self) -> bool:
-        """Reading queued bytes: the broker asked whether this side lives."""
+        """Whether receiving queued any output, such as the reply to a ping."""
         return self._connection.pending_out_bytes > 0
 
     # ------------------------------------------------------------ in
 
     def receive(self, data: bytes) -> None:
-        """Bytes arrived."""
         for event in self._connection.receive(data):
             kind = type(event)
             if kind is ReplyReceived:
@@ -290,30 +280,30 @@ class InflightRequests:
                 self.fail_all(event.error)
 
     def fail_all(self, cause: TqError) -> None:
-        """The connection is gone: settle everybody. The first cause is kept; later calls do nothing."""
+        """Mark the connection closed and fail all waiters. Only the first call has an effect."""
         if self.close_reason is not None:
             return
         self.close_reason = cause
         waiting, self._waiting = self._waiting, {}
-        watching, self._vigils = self._vigils, {}
-        self._unasked.clear()
-        self._strand_gathered(cause)
+        watching, self._watches = self._watches, {}
+        self._unsent_watch_ids.clear()
+        self._fail_batch(cause)
         for request_id, waiter in waiting.items():
-            if request_id > self._handed_out_id:
+            if request_id > self._last_sent_id:
                 waiter.settle(
                     BrokerUnavailable(f"not sent: the connection to {self._peer} ended: {cause.text}")
                 )
             else:
                 waiter.settle(
-                    OutcomeUnknown(f"no answer before the connection to {self._peer} ended: {cause.text}")
+                    OutcomeUnknown(f"no reply before the connection to {self._peer} ended: {cause.text}")
                 )
-        for vigil in _each_once(watching):
-            vigil.waiter.settle(BrokerUnavailable(f"the connection to {self._peer} ended: {cause.text}"))
+        for watch in _distinct_watches(watching):
+            watch.waiter.settle(BrokerUnavailable(f"the connection to {self._peer} ended: {cause.text}"))
 
     # ------------------------------------------------------------ time
 
     def expire(self, now: float) -> float:
-        """Settle what is past its deadline; returns the earliest deadline left, inf = none."""
+        """Fail overdue waiters and return the next deadline, or inf."""
         earliest = inf
         for request_id, waiter in list(self._waiting.items()):
             if waiter.deadline <= now:
@@ -321,104 +311,104 @@ class InflightRequests:
                 waiter.settle(OutcomeUnknown(f"{self._peer} did not answer in time"))
             elif waiter.deadline < earliest:
                 earliest = waiter.deadline
-        for vigil in _each_once(self._vigils):
-            if vigil.waiter.deadline <= now:
-                self.unwatch(vigil)
-                vigil.waiter.settle(BrokerUnavailable("the tasks did not end in time"))
-            elif vigil.waiter.deadline < earliest:
-                earliest = vigil.waiter.deadline
+        for watch in _distinct_watches(self._watches):
+            if watch.waiter.deadline <= now:
+                self.unwatch(watch)
+                watch.waiter.settle(BrokerUnavailable("the tasks did not end in time"))
+            elif watch.waiter.deadline < earliest:
+                earliest = watch.waiter.deadline
         return earliest
 
     @property
     def waiting_count(self) -> int:
-        """Requests not answered, those counted in that have not left."""
-        return len(self._waiting) + len(self._gathering.specs)
+        """Requests without a reply, including unsent ones."""
+        return len(self._waiting) + len(self._batcher.specs)
 
     @property
     def is_awaited(self) -> bool:
-        """Somebody waits for an answer, or for tasks to end."""
-        return self.waiting_count > 0 or bool(self._vigils)
+        """Whether any request or watch is outstanding."""
+        return self.waiting_count > 0 or bool(self._watches)
 
     # ------------------------------------------------------------ submitting
 
-    def _ask_now(self, request: Request, waiter: Waiter) -> None:
+    def _send_now(self, request: Request, waiter: Waiter) -> None:
         self._last_id = request_id = self._connection.send_request(request)
         self._waiting[request_id] = waiter
 
-    def _send_gathered(self) -> None:
-        self._ask_or_settle(*self._gathering.flush(self._ask_or_settle))
+    def _send_batch(self) -> None:
+        self._send_or_fail(*self._batcher.flush(self._send_or_fail))
 
-    def _ask_or_settle(self, request: Submit, waiter: Waiter) -> None:
-        """As `ask`, at once, for a waiter that was promised an answer."""
+    def _send_or_fail(self, request: Submit, waiter: Waiter) -> None:
+        """Send without batching, reporting any error to the waiter."""
         try:
-            self._ask_now(request, waiter)
+            self._send_now(request, waiter)
         except TqError as error:
             waiter.settle(error)
 
-    def _strand_gathered(self, cause: TqError) -> None:
-        if self._gathering.specs:
-            _, waiter = self._gathering.flush(self._ask_or_settle)
+    def _fail_batch(self, cause: TqError) -> None:
+        if self._batcher.specs:
+            _, waiter = self._batcher.flush(self._send_or_fail)
             waiter.settle(BrokerUnavailable(f"not sent: the connection to {self._peer} ended: {cause.text}"))
 
     # ------------------------------------------------------------ watching
 
     def _push(self, push: Push) -> None:
         if isinstance(push, TaskEnded):
-            self._ended(push.tasks)
+            self._on_tasks_ended(push.tasks)
         elif isinstance(push, Draining):
             self.draining = push
         if self._on_push is not None:
             self._on_push(push)
 
-    def _ask_unasked(self) -> None:
-        task_ids, self._unasked = self._unasked, []
+    def _send_watches(self) -> None:
+        task_ids, self._unsent_watch_ids = self._unsent_watch_ids, []
         for start in range(0, len(task_ids), WATCH_IDS_MAX):
             chunk = tuple(task_ids[start : start + WATCH_IDS_MAX])
-            asked = _Asked(self, chunk)
+            waiter = _WatchWaiter(self, chunk)
             try:
-                self.send(Watch(chunk), asked)
+                self.send(Watch(chunk), waiter)
             except TqError as error:
-                asked.settle(error)
+                waiter.settle(error)
 
-    def _ended(self, views: Sequence[TaskView]) -> None:
+    def _on_tasks_ended(self, views: Sequence[TaskView]) -> None:
         for view in views:
-            for vigil in self._vigils.pop(view.task_id, ()):
-                vigil.found[view.task_id] = view
-                vigil.missing.discard(view.task_id)
-                if not vigil.missing:
-                    vigil.waiter.settle(Done())
+            for watch in self._watches.pop(view.task_id, ()):
+                watch.found[view.task_id] = view
+                watch.missing.discard(view.task_id)
+                if not watch.missing:
+                    watch.waiter.settle(Done())
 
-    def _watch_answered(self, task_ids: Sequence[bytes], answer: Reply | TqError) -> None:
-        if isinstance(answer, Watching):
-            self._ended(answer.ended)
-            for task_id in answer.unknown:
-                self._abandon(task_id, TaskNotFound(f"no task has the id {ids.to_text(task_id)}"))
-        elif isinstance(answer, TqError):
+    def _on_watch_reply(self, task_ids: Sequence[bytes], reply: Reply | TqError) -> None:
+        if isinstance(reply, Watching):
+            self._on_tasks_ended(reply.ended)
+            for task_id in reply.unknown:
+                self._fail_watches(task_id, TaskNotFound(f"no task has the id {ids.to_text(task_id)}"))
+        elif isinstance(reply, TqError):
             for task_id in task_ids:
-                self._abandon(task_id, answer)
+                self._fail_watches(task_id, reply)
 
-    def _abandon(self, task_id: bytes, error: TqError) -> None:
-        for vigil in tuple(self._vigils.get(task_id, ())):
-            self.unwatch(vigil)
-            # Each waiter its own: an exception raised in two places would mix their tracebacks.
-            vigil.waiter.settle(
+    def _fail_watches(self, task_id: bytes, error: TqError) -> None:
+        for watch in tuple(self._watches.get(task_id, ())):
+            self.unwatch(watch)
+            # Copy the error: raising one instance in two places would mix the tracebacks.
+            watch.waiter.settle(
                 type(error)(error.text, retry_after_ms=error.retry_after_ms, leader=error.leader)
             )
 
 
-class _Asked:
-    """Waits for the answer to one Watch frame; the vigils' own deadlines bound it."""
+class _WatchWaiter:
+    """Waiter for one Watch request. It needs no deadline, since each watch has its own."""
 
-    __slots__ = ("_exchange", "_task_ids")
+    __slots__ = ("_inflight", "_task_ids")
     deadline = inf
 
-    def __init__(self, exchange: InflightRequests, task_ids: tuple[bytes, ...]) -> None:
-        self._exchange = exchange
+    def __init__(self, inflight: InflightRequests, task_ids: tuple[bytes, ...]) -> None:
+        self._inflight = inflight
         self._task_ids = task_ids
 
-    def settle(self, answer: Reply | TqError) -> None:
-        self._exchange._watch_answered(self._task_ids, answer)
+    def settle(self, reply: Reply | TqError) -> None:
+        self._inflight._on_watch_reply(self._task_ids, reply)
 
 
-def _each_once(vigils: dict[bytes, list[TaskWatch]]) -> list[TaskWatch]:
-    return list({id(vigil): vigil for of_task in vigils.values() for vigil in of_task}.values())
+def _distinct_watches(watches: dict[bytes, list[TaskWatch]]) -> list[TaskWatch]:
+    return list({id(watch): watch for of_task in watches.values() for watch in of_task}.values())

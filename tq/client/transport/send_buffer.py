@@ -1,6 +1,6 @@
-"""Whether a silent peer has not even been reached yet: over a slow line a large payload is under way for seconds.
+"""Tells a slow upload from a dead peer: on a slow link, sending a large payload can take seconds.
 
-Linux tells how far the bytes have come. Elsewhere nothing is known, and silence is silence.
+Uses TCP_INFO on Linux. On other systems it never reports progress.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _PROGRESS = Struct("=120xQ16xI")
 
 
 class Socket(Protocol):
-    """The one thing wanted of a socket; a loop's transport has no other."""
+    """The part of a socket that asyncio transports also expose."""
 
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
 
 
 class SendBufferProbe:
-    """Looked at now and then, never for each request."""
+    """Samples a socket's send progress. Call it periodically, not per request."""
 
     __slots__ = ("_taken", "_unsent")
 
@@ -29,9 +29,9 @@ class SendBufferProbe:
         self._taken = self._unsent = 0
 
     def is_draining(self, sock: Socket) -> bool:
-        """Whether bytes had to wait here at the last look, and the peer's machine has taken some since.
+        """Whether data was queued at the last call and the peer has acknowledged some since.
 
-        A frozen process is no such case: its machine takes what little there is at once, or, once full, no more.
+        False for a frozen process: its kernel accepts data immediately until its buffer is full, then none.
         """
         had_to_wait, taken = self._unsent > 0, self._taken
         self._taken, self._unsent = _progress(sock)
@@ -39,7 +39,7 @@ class SendBufferProbe:
 
 
 def _progress(sock: Socket) -> tuple[int, int]:
-    """Bytes that the peer's machine has taken, and bytes that have not left this one."""
+    """Return (acknowledged bytes, unsent bytes)."""
     if _TCP_INFO is None:
         return 0, 0
     info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _PROGRESS.size)

@@ -1,23 +1,17 @@
-"""One connection to one broker for threads, on a plain socket: no loop and no thread of its own.
+"""A blocking connection to one broker, shared by threads with the leader/followers pattern.
 
-How threads share it (leader and followers): whoever waits for an answer and finds nobody at the socket becomes the
-leader: it polls, reads, and settles every waiter whose answer came. When its own has come it steps down and wakes
-one follower, who leads on. So a single thread does send, poll, recv and nothing else: no switch between threads.
+The first waiting thread becomes the leader: it reads the socket and settles all waiters. When its own reply
+arrives, it wakes a follower to take over. A single-threaded caller therefore does only send, poll and recv.
 
-Rules of this file:
-- `_mutex` guards the exchange, what is queued to go out, and every call on the socket. The socket is non-blocking,
-  so nothing waits inside; `poll` runs outside. A method that says *held* wants the mutex held.
-- `_leader` polls for reading. Whoever is in `_present` waits for an answer; who leaves while nobody leads wakes another.
-- The descriptor is closed only when nobody is present: who polls it could meet another socket under its number.
-- An exception from outside (Ctrl-C, a signal's handler) may strike after any call. So the mutex is a lock made in C, taken
-  by `with`: CPython lets nothing in between its taking and the block (3.14 does at first, see CPython #148874). What is
-  done inside is a `_Step`: one left half-way ends the connection, whose stream is in doubt. Who is struck while leaving
-  leaves again; and if that is struck too, those who follow find the connection silent, and end it.
-- Nobody reads while nobody waits. `is_usable` therefore looks at the socket, and so notices a broker that hung up.
-
-One thread's wait for one answer, on a connection that several threads share.
-
-Connecting a blocking socket, with or without TLS, and what to call it when that fails.
+- `_mutex` guards the in-flight state, the output queue and all socket calls. The socket is non-blocking, and
+  `poll` runs outside the mutex.
+- `_present` holds the waiting threads. The descriptor is closed only when it is empty, or a polling thread
+  could see the number reused.
+- An asynchronous exception, such as Ctrl-C, can follow any call. The mutex is therefore a C lock taken by
+  `with`, which CPython does not interrupt (early 3.14 does: CPython #148874). An interrupted `_Step` closes
+  the connection, since the stream may be corrupt. An interrupted `_leave` runs again; if that fails too, the
+  followers' keepalive closes the connection.
+- No thread reads an idle socket, so `is_usable` does, to detect a disconnect.
 """
 
 from __future__ import annotations
@@ -43,11 +37,21 @@ from tq.protocol.events import Welcomed
 from tq.task import TaskView
 
 POLL_SECONDS_MAX = 60.0
-"""Nobody looks at the clock more seldom than this."""
+"""Longest single poll or sleep."""
+CONNECT_SECONDS = 5.0
+"""Timeout for TCP, TLS and handshake together. Allows for two lost SYNs."""
+KEEPALIVE_SECONDS = 10.0
+"""While a caller waits, a silent broker is pinged after half of this time and dropped after all of it."""
+READ_BYTES = 64 * 1024
+"""Size of one recv. At twice this size, the allocator makes a system call per read."""
+
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_READ = select.POLLIN
+_READ_WRITE = select.POLLIN | select.POLLOUT
 
 
 class ThreadWaiter:
-    """A waiter of an `Exchange`. value: the answer, None until it is there. deadline: on time.monotonic."""
+    """One thread's wait for a reply. `value` is None until settled; `deadline` uses time.monotonic."""
 
     __slots__ = ("_lock", "deadline", "value")
 
@@ -56,33 +60,32 @@ class ThreadWaiter:
         self.value: Reply | TqError | None = None
         self._lock: threading.Lock | None = None
 
-    def settle(self, answer: Reply | TqError) -> None:
-        self.value = answer
+    def settle(self, reply: Reply | TqError) -> None:
+        self.value = reply
         self.wake()
 
     def prepare_sleep(self) -> None:
-        """Get ready to sleep; with the link's mutex held, so that no wake is missed."""
+        """Call with the connection's mutex held, so that no wake-up is missed."""
         if self._lock is None:
             self._lock = threading.Lock()
             self._lock.acquire()
 
     def sleep(self, seconds_max: float) -> None:
-        """Until `wake`, or the deadline, and no longer than this."""
+        """Sleep until `wake`, the deadline or `seconds_max`, whichever comes first."""
         assert self._lock is not None
         seconds = min(max(self.deadline - time.monotonic(), 0.0), seconds_max, POLL_SECONDS_MAX)
         self._lock.acquire(timeout=seconds)
 
     def wake(self) -> None:
-        """With the link's mutex held; once is as good as twice."""
+        """Call with the connection's mutex held. Idempotent."""
         if self._lock is not None and self._lock.locked():
             self._lock.release()
 
 
 def dial(target: Address, tls: ssl.SSLContext | None, timeout_s: float) -> socket.socket:
-    """A connected socket, its TLS handshake done. timeout_s: for each address the name has, and for TLS.
+    """Connect and complete any TLS handshake. The timeout applies per resolved address.
 
-    Raises BrokerUnavailable, AuthenticationFailed when the certificate is not trusted, ProtocolError when what listens
-    there speaks no TLS.
+    Raises BrokerUnavailable, AuthenticationFailed (untrusted certificate) or ProtocolError (no TLS).
     """
     deadline = time.monotonic() + timeout_s
     try:
@@ -102,28 +105,15 @@ def dial(target: Address, tls: ssl.SSLContext | None, timeout_s: float) -> socke
     return sock
 
 
-CONNECT_SECONDS = 5.0
-"""TCP, TLS and hello together; two lost SYNs fit."""
-KEEPALIVE_SECONDS = 10.0
-"""While somebody waits: a peer silent for half of it is asked, and for the whole of it taken for dead."""
-READ_BYTES = 64 * 1024
-"""One recv. Twice as much and the allocator goes to the system for every read."""
-
-_NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_READ = select.POLLIN
-_READ_WRITE = select.POLLIN | select.POLLOUT
-
-
 class ClientConnection:
-    """One open connection. Made by `Link.open`; once lost it stays lost. Thread-safe."""
+    """Create it with `open`. Thread-safe; does not reconnect."""
 
     def __init__(self, address: Address, sock: socket.socket, keepalive_s: float) -> None:
-        """Use `Link.open`. sock: connected."""
         self.address = address
         sock.setblocking(False)
         self._sock = sock
         self._keepalive_s = keepalive_s
-        self._exchange = InflightRequests(str(address))
+        self._inflight = InflightRequests(str(address))
         self._mutex = threading.Lock()
         self._step = _Step(self)
         self._out: deque[memoryview] = deque()
@@ -133,7 +123,7 @@ class ClientConnection:
         self._is_expecting = False
         self._quiet_since = time.monotonic()
         self._pinged_at: float | None = None
-        self._backlog = SendBufferProbe()
+        self._send_probe = SendBufferProbe()
 
     @classmethod
     def open(
@@ -147,79 +137,77 @@ class ClientConnection:
         timeout_s: float = CONNECT_SECONDS,
         keepalive_s: float = KEEPALIVE_SECONDS,
     ) -> ClientConnection:
-        """Connect and say hello.
+        """Connect and complete the handshake within `timeout_s`, not counting the DNS lookup.
 
-        token: the API key. name: what this side calls itself, for people. timeout_s: for TCP, TLS and hello together
-        (looking up a host name is the system's and not bounded by it). keepalive_s: a peer silent for so long is dead.
-        Raises BrokerUnavailable (could not connect, or the broker has no room), AuthenticationFailed (the key, or
-            the broker's certificate), ProtocolError (what listens there is not a tq broker).
+        Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate) or
+        ProtocolError (not a tq broker).
         """
         target = parse_address(address) if isinstance(address, str) else address
         deadline = time.monotonic() + timeout_s
-        link = cls(target, dial(target, tls, timeout_s), keepalive_s)
+        connection = cls(target, dial(target, tls, timeout_s), keepalive_s)
         try:
-            link._greet(role, token, name, deadline)
+            connection._handshake(role, token, name, deadline)
         except BaseException:
-            link.close()
+            connection.close()
             raise
-        return link
+        return connection
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ requests
 
     def call(self, request: Request, deadline: float = inf) -> Reply:
-        """Send one request and wait for its answer. deadline: on time.monotonic.
+        """Send a request and wait for its reply until `deadline`, on time.monotonic.
 
-        Raises what the broker answered, BrokerUnavailable (not sent), OutcomeUnknown (no answer).
+        Raises the broker's error, BrokerUnavailable (not sent) or OutcomeUnknown (no reply).
         """
-        answer = ThreadWaiter(deadline)
+        waiter = ThreadWaiter(deadline)
         try:
             with self._mutex, self._step:
-                self._exchange.send(request, answer)
+                self._inflight.send(request, waiter)
                 self._expect()
                 self._write()
-            return self._wait(answer)
+            return self._wait(waiter)
         except BaseException:
-            self._leave(answer)
+            self._leave(waiter)
             raise
 
     def watch(self, task_ids: Sequence[bytes], found: dict[bytes, TaskView], deadline: float = inf) -> None:
-        """Wait until all these tasks have ended; their views (with results) are put into `found` as they come.
+        """Fill `found` as the tasks finish.
 
-        Raises BrokerUnavailable when the connection ends or the deadline passes first, TaskNotFound.
+        Raises TaskNotFound, or BrokerUnavailable on disconnect or at the deadline.
         """
-        answer = ThreadWaiter(deadline)
-        vigil = TaskWatch(task_ids, found, answer)
+        waiter = ThreadWaiter(deadline)
+        watch = TaskWatch(task_ids, found, waiter)
         try:
             with self._mutex, self._step:
-                self._exchange.watch(vigil)
+                self._inflight.watch(watch)
                 self._expect()
                 self._write()
-            self._wait(answer)
+            self._wait(waiter)
         finally:
-            self._leave(answer)
+            self._leave(waiter)
             with self._mutex, self._step:
-                self._exchange.unwatch(vigil)
+                self._inflight.unwatch(watch)
 
     # ------------------------------------------------------------ state
 
     @property
     def is_open(self) -> bool:
-        return self._exchange.close_reason is None
+        return self._inflight.close_reason is None
 
     @property
     def is_usable(self) -> bool:
-        """Open, and the broker has not said that it is stopping. Looks at the socket when nobody else does."""
-        exchange = self._exchange
-        if exchange.close_reason is None and self._leader is None:
+        """Whether the connection is open and the broker is not stopping. Reads the socket if it is idle."""
+        inflight = self._inflight
+        if inflight.close_reason is None and self._leader is None:
             with self._mutex, self._step:
                 if self._leader is None:
                     self._read()
-        return exchange.close_reason is None and exchange.draining is None
+        return inflight.close_reason is None and inflight.draining is None
 
     @property
     def welcomed(self) -> Welcomed | None:
-        """The broker's greeting, with its limits."""
-        return self._exchange.welcomed
+        """The broker's WELCOME, with its limits."""
+        return self._inflight.welcomed
 
     def retire(self) -> None:
         """Close as soon as nothing is in flight; watches end then with BrokerUnavailable."""
@@ -228,98 +216,97 @@ class ClientConnection:
             self._close_if_retired()
 
     def close(self) -> None:
-        """Say goodbye and close. What is unanswered gets OutcomeUnknown. Calling it again does nothing."""
+        """Send CLOSE and disconnect. Requests in flight get OutcomeUnknown. Idempotent."""
         with self._mutex, self._step:
             self._close()
 
     def wait_closed(self) -> None:
-        """Nothing to wait for: `close` has closed. Here because the asyncio link needs it."""
+        """Do nothing; exists to match the asyncio connection."""
 
     def abandon(self) -> None:
-        """After a fork, in the child: let go without a word and without the mutex, which a thread that does not
-        exist here may hold. The parent's connection goes on."""
+        """Close the descriptor in a forked child. Skips the mutex, which a parent thread may have held."""
         self._sock.close()
 
     # ------------------------------------------------------------ leader and followers
 
-    def _wait(self, answer: ThreadWaiter) -> Reply:
-        """Lead or follow until the answer is there or its time is up."""
-        while answer.value is None:
+    def _wait(self, waiter: ThreadWaiter) -> Reply:
+        """Lead or follow until the reply arrives or the deadline passes."""
+        while waiter.value is None:
             try:
                 with self._mutex, self._step:
                     self._keep_alive(time.monotonic())
-                    if answer.value is None and self._exchange.close_reason is not None:
-                        # Who was to settle it was interrupted.
-                        answer.settle(
-                            OutcomeUnknown(f"no answer before the end: {self._exchange.close_reason.text}")
+                    if waiter.value is None and self._inflight.close_reason is not None:
+                        # The thread that should have settled it was interrupted.
+                        waiter.settle(
+                            OutcomeUnknown(f"closed before the reply: {self._inflight.close_reason.text}")
                         )
-                    if answer.value is not None:
+                    if waiter.value is not None:
                         break
-                    self._present[answer] = None
+                    self._present[waiter] = None
                     is_blocked = bool(self._out)
                     if self._leader is None:
-                        self._leader = answer
+                        self._leader = waiter
                     else:
-                        answer.prepare_sleep()
-                if self._leader is answer:
-                    self._lead(answer)
+                        waiter.prepare_sleep()
+                if self._leader is waiter:
+                    self._lead(waiter)
                 elif is_blocked:
-                    self._help_write(answer.deadline)
+                    self._help_write(waiter.deadline)
                 else:
-                    answer.sleep(self._keepalive_s)
+                    waiter.sleep(self._keepalive_s)
             finally:
-                self._leave(answer)
-            if answer.value is None and answer.deadline <= time.monotonic():
+                self._leave(waiter)
+            if waiter.value is None and waiter.deadline <= time.monotonic():
                 with self._mutex, self._step:
-                    self._exchange.expire(time.monotonic())
-        if isinstance(answer.value, TqError):
-            raise answer.value
-        return answer.value
+                    self._inflight.expire(time.monotonic())
+        if isinstance(waiter.value, TqError):
+            raise waiter.value
+        return waiter.value
 
-    def _leave(self, answer: ThreadWaiter) -> None:
-        """Neither lead nor follow any more; another thread leads on. Twice is as good as once."""
+    def _leave(self, waiter: ThreadWaiter) -> None:
+        """Stop waiting, and wake another thread if there is no leader. Idempotent."""
         with self._mutex, self._step:
-            self._present.pop(answer, None)
-            if self._leader is answer:
+            self._present.pop(waiter, None)
+            if self._leader is waiter:
                 self._leader = None
             if self._leader is None and self._present:
                 next(iter(self._present)).wake()
             self._close_socket_if_over()
 
-    def _lead(self, answer: ThreadWaiter) -> None:
-        """Read, and settle whoever's answer comes, until this thread's own has come or its time is up."""
-        while answer.value is None and self._exchange.close_reason is None:
+    def _lead(self, waiter: ThreadWaiter) -> None:
+        """Read replies for all threads until this thread's reply arrives or its deadline passes."""
+        while waiter.value is None and self._inflight.close_reason is None:
             now = time.monotonic()
-            if now >= answer.deadline:
+            if now >= waiter.deadline:
                 return
             with self._mutex, self._step:
                 self._keep_alive(now)
-                wake_at = min(answer.deadline, self._next_beat(), now + POLL_SECONDS_MAX)
+                wake_at = min(waiter.deadline, self._next_keepalive(), now + POLL_SECONDS_MAX)
                 has_bytes = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
-            if not has_bytes and answer.value is None:
+            if not has_bytes and waiter.value is None:
                 self._poll(_READ_WRITE if self._out else _READ, wake_at - now)
             with self._mutex, self._step:
                 self._write()
                 self._read()
 
     def _help_write(self, deadline: float) -> None:
-        """A follower whose bytes did not all leave: the leader may be polling for reading only."""
+        """Flush a follower's unsent data; the leader may be polling only for reads."""
         self._poll(select.POLLOUT, min(deadline - time.monotonic(), POLL_SECONDS_MAX))
         with self._mutex, self._step:
             self._write()
 
     def _poll(self, events: int, seconds: float) -> None:
-        """For who is present, or has the link to itself: the socket is open still."""
+        """The caller must be in `_present` or own the connection, so that the socket stays open."""
         poll = select.poll()
         poll.register(self._sock, events)
-        # Rounded up: waking a moment too early would spin until the deadline.
+        # Round up: waking early would spin until the deadline.
         poll.poll(max(seconds, 0.0) * 1000 + 1)
 
-    # ------------------------------------------------------------ the socket; all of it held
+    # ------------------------------------------------------------ socket I/O (mutex held)
 
     def _write(self) -> None:
-        """Send what is queued, as much as the socket takes."""
-        data = self._exchange.data_to_send()
+        """Send as much queued data as the socket accepts."""
+        data = self._inflight.data_to_send()
         if data:
             self._out.append(memoryview(data))
         try:
@@ -329,98 +316,98 @@ class ClientConnection:
                     self._out[0] = self._out[0][sent:]
                 else:
                     self._out.popleft()
-        except _NOT_NOW:
+        except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._lose(error)
+            self._fail(error)
 
     def _read(self) -> None:
-        """Take in what has arrived, at most READ_BYTES."""
-        if self._exchange.close_reason is not None:
+        """Process up to READ_BYTES without blocking."""
+        if self._inflight.close_reason is not None:
             return
         try:
             data = self._sock.recv(READ_BYTES)
-        except _NOT_NOW:
+        except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._lose(error)
+            self._fail(error)
             return
         if not data:
-            is_new = self._exchange.welcomed is None
+            is_new = self._inflight.welcomed is None
             closed = BrokerUnavailable(f"{self.address} closed the connection")
-            self._lose(hung_up(self.address) if is_new else closed)
+            self._fail(hung_up(self.address) if is_new else closed)
             return
-        exchange = self._exchange
-        exchange.receive(data)
+        inflight = self._inflight
+        inflight.receive(data)
         self._pinged_at = None
         self._quiet_since = time.monotonic()
-        self._is_expecting = exchange.waiting_count > 0
-        if exchange.has_replies_to_send:
+        self._is_expecting = inflight.waiting_count > 0
+        if inflight.has_replies_to_send:
             self._write()
-        if exchange.close_reason is not None:
-            self._hang_up()
+        if inflight.close_reason is not None:
+            self._shutdown()
         self._close_if_retired()
 
-    def _lose(self, error: OSError | TqError) -> None:
+    def _fail(self, error: OSError | TqError) -> None:
         if isinstance(error, TqError):
-            self._exchange.fail_all(error)
-        elif self._exchange.welcomed is None:
-            self._exchange.fail_all(explained(self.address, error))
+            self._inflight.fail_all(error)
+        elif self._inflight.welcomed is None:
+            self._inflight.fail_all(explained(self.address, error))
         else:
-            self._exchange.fail_all(BrokerUnavailable(f"connection lost: {error}"))
-        self._hang_up()
+            self._inflight.fail_all(BrokerUnavailable(f"connection lost: {error}"))
+        self._shutdown()
 
     def _close(self) -> None:
-        self._exchange.close(OutcomeUnknown("this side closed the connection"))
+        self._inflight.close(OutcomeUnknown("the client closed the connection"))
         if self._sock.fileno() >= 0:
             self._write()
-            self._hang_up()
+            self._shutdown()
 
     def _close_if_retired(self) -> None:
-        if self._is_retired and not self._exchange.waiting_count:
+        if self._is_retired and not self._inflight.waiting_count:
             self._close()
 
-    def _hang_up(self) -> None:
-        """Whoever polls wakes up from this."""
+    def _shutdown(self) -> None:
+        """Shut the socket down, which wakes any polling thread."""
         self._out.clear()
         with suppress(OSError):  # it may be down already
             self._sock.shutdown(socket.SHUT_RDWR)
         self._close_socket_if_over()
 
     def _close_socket_if_over(self) -> None:
-        if self._exchange.close_reason is not None and not self._present:
+        if self._inflight.close_reason is not None and not self._present:
             self._sock.close()
 
-    # ------------------------------------------------------------ is the peer alive; all of it held
+    # ------------------------------------------------------------ keepalive (mutex held)
 
     def _expect(self) -> None:
-        """Something was asked: silence counts from here, unless it lasts already."""
+        """Start the keepalive period, unless a reply is already outstanding."""
         if not self._is_expecting:
             self._is_expecting = True
             self._quiet_since = time.monotonic()
 
-    def _next_beat(self) -> float:
+    def _next_keepalive(self) -> float:
         return (self._quiet_since if self._pinged_at is None else self._pinged_at) + self._keepalive_s / 2
 
     def _keep_alive(self, now: float) -> None:
-        if now < self._next_beat():
+        if now < self._next_keepalive():
             return
-        is_reached = not self._backlog.is_draining(self._sock)
+        is_reached = not self._send_probe.is_draining(self._sock)
         if self._pinged_at is not None and is_reached:
-            self._lose(BrokerUnavailable(f"{self.address} said nothing for {self._keepalive_s:g} s"))
-        elif self._exchange.close_reason is None:
+            self._fail(BrokerUnavailable(f"{self.address} did not respond for {self._keepalive_s:g} s"))
+        elif self._inflight.close_reason is None:
             self._pinged_at = now
-            self._exchange.send(Ping(), ThreadWaiter(inf))
+            self._inflight.send(Ping(), ThreadWaiter(inf))
             self._write()
 
-    # ------------------------------------------------------------ beginning
+    # ------------------------------------------------------------ handshake
 
-    def _greet(self, role: str, token: str, name: str, deadline: float) -> None:
-        exchange = self._exchange
+    def _handshake(self, role: str, token: str, name: str, deadline: float) -> None:
+        inflight = self._inflight
         with self._mutex, self._step:
-            exchange.hello(role=role, token=token, name=name)
+            inflight.hello(role=role, token=token, name=name)
             self._write()
-        while exchange.welcomed is None and exchange.close_reason is None:
+        while inflight.welcomed is None and inflight.close_reason is None:
             now = time.monotonic()
             if now >= deadline:
                 raise unanswered(self.address)
@@ -428,29 +415,29 @@ class ClientConnection:
             with self._mutex, self._step:
                 self._write()
                 self._read()
-        if exchange.close_reason is not None:
-            raise exchange.close_reason
+        if inflight.close_reason is not None:
+            raise inflight.close_reason
 
 
 class _Step:
-    """What one thread does while it has the mutex: all of it, or the connection ends.
+    """Detects an interrupted critical section; the next one then closes the connection.
 
-    It is no lock: one whose taking and letting go is code in Python can be interrupted in there, and stays taken for
-    ever. Here a step that was left half-way is seen by the next one. An error of ours leaves all as it should be.
+    It is separate from the mutex because a lock implemented in Python can be interrupted and stay locked. A
+    TqError leaves the state consistent and does not count.
     """
 
-    __slots__ = ("_is_under_way", "_link")
+    __slots__ = ("_is_active", "_connection")
 
-    def __init__(self, link: ClientConnection) -> None:
-        self._link = link
-        self._is_under_way = False
+    def __init__(self, connection: ClientConnection) -> None:
+        self._connection = connection
+        self._is_active = False
 
     def __enter__(self) -> None:
-        if self._is_under_way:
-            self._link._lose(BrokerUnavailable("a call was interrupted while it sent or received"))
-        self._is_under_way = True
+        if self._is_active:
+            self._connection._fail(BrokerUnavailable("a call was interrupted while it sent or received"))
+        self._is_active = True
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._is_under_way = error is not None and not isinstance(error, TqError)
+        self._is_active = error is not None and not isinstance(error, TqError)

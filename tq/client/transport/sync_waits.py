@@ -1,4 +1,4 @@
-"""The few waits a channel needs, for threads. `aio_waits` has the same names on asyncio."""
+"""Waiting primitives for the blocking pool. `aio_waits` has the same interface for asyncio."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from collections.abc import Callable
 
 
 class Signal:
-    """Something that happens once and wakes everybody who waits for it.
+    """A one-shot event with one lock per waiter.
 
-    Each waits at a lock of its own. A threading.Event has one for all, taken in Python code: a thread that Ctrl-C
-    strikes in there keeps it, and the others wait for ever.
+    threading.Event acquires a shared lock in Python code, so Ctrl-C there can deadlock the other threads.
     """
 
     def __init__(self) -> None:
@@ -20,37 +19,36 @@ class Signal:
         self._sleepers: list[threading.Lock] = []
 
     def set(self) -> None:
-        """By one thread; twice is as good as once."""
+        """Call from one thread only. Idempotent."""
         self._is_set = True
         for sleeper in self._sleepers:
             if sleeper.locked():
                 sleeper.release()
 
     def wait(self, seconds: float) -> bool:
-        """False: it has not happened within so many seconds."""
+        """Return False on timeout."""
         sleeper = threading.Lock()
         sleeper.acquire()
         self._sleepers.append(sleeper)
-        if not self._is_set:  # looked at after the append: `set` has either been here or will find the lock
+        if not self._is_set:  # checked after the append, so a concurrent `set` cannot be missed
             sleeper.acquire(timeout=max(seconds, 0.0))
         return self._is_set
 
 
 def clock() -> Callable[[], float]:
-    """What tells the time in seconds that deadlines here are on."""
+    """Return the clock that deadlines use, in seconds."""
     return time.monotonic
 
 
 def pause(seconds: float) -> None:
-    """Wait; 0 or less does not."""
     if seconds > 0:
         threading.Event().wait(seconds)
 
 
 current_scope = os.getpid
-"""What connections live and die with: the process. After a fork the child makes its own."""
+"""Connections belong to a process; a forked child opens its own."""
 
 
 def is_scope_closed(pid: int) -> bool:
-    """No connection of that home can be used any more: it is the parent's."""
+    """Whether the connections were inherited from a parent process."""
     return pid != os.getpid()

@@ -1,1 +1,1 @@
-"""The tcp package."""
+"""The server for tq's native TCP protocol."""

@@ -1,4 +1,4 @@
-"""A connection tells the backend whether its peer reads, so that what can wait does."""
+"""A connection reports a slow reader to the backend, which can then defer output."""
 
 from __future__ import annotations
 

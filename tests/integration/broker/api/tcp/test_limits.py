@@ -1,4 +1,4 @@
-"""The TCP door's limits: connections, bytes and requests in flight, unread answers."""
+"""TCP server limits: connections, bytes and requests in flight, and unread replies."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_one_connection_too_many_is_told_the_limit_and_the_others_stay() -> None
     run(scenario())
 
 
-def test_who_has_not_said_hello_gives_way_to_who_comes_and_a_peer_never_does(
+def test_only_connections_without_a_hello_are_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(server, "EVICTABLE_MS", 0)
@@ -65,7 +65,7 @@ def test_who_has_not_said_hello_gives_way_to_who_comes_and_a_peer_never_does(
     run(scenario())
 
 
-def test_more_refusals_than_can_be_spoken_at_a_time_are_dropped_without_a_word() -> None:
+def test_rejections_over_their_limit_are_aborted() -> None:
     async def scenario() -> None:
         async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as here:
             kept = await here.dial()
@@ -83,7 +83,7 @@ def test_more_refusals_than_can_be_spoken_at_a_time_are_dropped_without_a_word()
 
 
 async def _stuff(here: Serving, client: Dialler, payload_bytes: int) -> int:
-    """Send submits without reading answers until the door stops reading; returns how many it took."""
+    """Send submits until the server stops reading, and return how many it accepted."""
     sent = 0
     while not client.writer.transport.get_write_buffer_size():
         client.send(Submit((TaskSpec(new_id(), "t", b"x" * payload_bytes),)))
@@ -101,7 +101,7 @@ def test_a_connection_with_too_many_bytes_unanswered_is_not_read_until_half_are_
             sent = await _stuff(here, greedy, 50_000)
             held = here.backend.held_count
 
-            # One read may bring as much again; what is in the kernel's buffers is not ours to count.
+            # One read can overshoot the limit; kernel buffers are not counted.
             assert held * 50_000 <= most + 512 * 1024
             ping = honest.send(Ping())
             await here.until_held(held + 1)
@@ -112,7 +112,7 @@ def test_a_connection_with_too_many_bytes_unanswered_is_not_read_until_half_are_
     run(scenario())
 
 
-def test_all_connections_together_may_not_have_more_than_so_many_bytes_unanswered() -> None:
+def test_total_bytes_in_flight_are_limited() -> None:
     async def scenario() -> None:
         async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
             first, second = await here.dial(), await here.dial()
@@ -136,7 +136,7 @@ def test_all_connections_together_may_not_have_more_than_so_many_bytes_unanswere
     run(scenario())
 
 
-def test_a_request_that_waits_for_a_task_does_not_keep_what_came_with_it_under_way() -> None:
+def test_long_poll_does_not_hold_bytes_in_flight() -> None:
     async def scenario() -> None:
         async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
             client = await here.dial()
@@ -174,7 +174,7 @@ def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
     run(scenario())
 
 
-def test_who_holds_most_of_a_frame_that_is_not_whole_goes_when_all_hold_too_much() -> None:
+def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
     async def scenario() -> None:
         async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
             greedy, modest, honest = await here.dial(), await here.dial(), await here.dial()
@@ -194,7 +194,7 @@ def test_who_holds_most_of_a_frame_that_is_not_whole_goes_when_all_hold_too_much
     run(scenario())
 
 
-def test_frames_that_become_whole_do_not_add_up() -> None:
+def test_completed_frames_do_not_count_as_partial() -> None:
     async def scenario() -> None:
         async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
             client = await here.dial()
@@ -230,7 +230,7 @@ def test_a_connection_with_too_many_requests_unanswered_is_not_read_until_half_a
     run(scenario())
 
 
-def test_a_peer_that_does_not_read_its_answers_is_closed_and_others_are_unharmed() -> None:
+def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_unharmed() -> None:
     async def scenario() -> None:
         limits = Limits(unread_ms=100, linger_ms=60, out_high_bytes=64 * 1024, out_low_bytes=1024)
         async with serving(limits) as here:
@@ -249,7 +249,7 @@ def test_a_peer_that_does_not_read_its_answers_is_closed_and_others_are_unharmed
     run(scenario())
 
 
-def test_a_slow_reader_that_makes_progress_gets_all_its_answers() -> None:
+def test_a_slow_reader_that_makes_progress_gets_all_its_replies() -> None:
     async def scenario() -> None:
         limits = Limits(unread_ms=200, unread_bytes_min=1, out_high_bytes=64 * 1024, out_low_bytes=1024)
         async with serving(limits) as here:
@@ -267,7 +267,7 @@ def test_a_slow_reader_that_makes_progress_gets_all_its_answers() -> None:
     run(scenario())
 
 
-def test_a_peer_whose_unread_answers_pass_all_bounds_is_cut_at_once() -> None:
+def test_a_peer_whose_unread_replies_pass_all_bounds_is_cut_immediately() -> None:
     async def scenario() -> None:
         limits = Limits(out_high_bytes=1024, out_low_bytes=512, out_max_bytes=1024 * 1024)
         async with serving(limits) as here:

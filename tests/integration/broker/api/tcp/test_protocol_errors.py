@@ -1,4 +1,4 @@
-"""The TCP door against peers that break the rules: they are told why, cut off, and nobody else notices."""
+"""The TCP server disconnects peers that violate the protocol, without affecting others."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tq.task import TaskSpec
 from tq.telemetry import logs
 
 QUICK = Limits(handshake_ms=60, idle_ms=60, unread_ms=60, linger_ms=60)
-"""Times short enough to be waited for; what a test waits for is still an event, never a time."""
+"""Short timeouts. Tests still wait for events, not for fixed times."""
 
 
 def hello() -> bytes:
@@ -50,7 +50,9 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("data", BROKEN.values(), ids=BROKEN.keys())
-def test_a_peer_that_breaks_the_protocol_is_told_and_cut_off_and_others_are_unharmed(data: bytes) -> None:
+def test_a_peer_that_breaks_the_protocol_is_told_and_disconnected_and_others_are_unharmed(
+    data: bytes,
+) -> None:
     async def scenario() -> None:
         async with serving() as here:
             honest = await here.dial()
@@ -93,7 +95,7 @@ def test_a_client_of_another_protocol_gets_one_readable_line(data: bytes, answer
     run(scenario())
 
 
-def test_a_tls_client_on_a_plain_port_is_cut_off() -> None:
+def test_a_tls_client_on_a_plain_port_is_disconnected() -> None:
     async def scenario() -> None:
         async with serving() as here:
             reader, writer = await here.stranger()
@@ -187,7 +189,7 @@ def test_a_silent_peer_is_closed_and_one_that_pings_is_not() -> None:
     run(scenario())
 
 
-def test_a_peer_that_waits_for_an_answer_is_not_idle() -> None:
+def test_a_peer_that_waits_for_a_reply_is_not_idle() -> None:
     async def scenario() -> None:
         async with serving(Limits(idle_ms=60)) as here:
             silent, waiting = await here.dial(), await here.dial()
@@ -202,7 +204,7 @@ def test_a_peer_that_waits_for_an_answer_is_not_idle() -> None:
     run(scenario())
 
 
-def test_a_frame_that_never_ends_is_given_up() -> None:
+def test_a_frame_that_never_ends_is_dropped() -> None:
     async def scenario() -> None:
         async with serving(QUICK) as here:
             client = await here.dial()
@@ -232,7 +234,7 @@ def test_a_slow_frame_that_keeps_its_pace_may_take_longer_than_the_idle_time() -
 def test_a_crowd_of_bad_peers_does_not_flood_the_log() -> None:
     out = StringIO()
     logs.configure("warning", "json", out)
-    bad = 3 * PEER_WARNINGS_MAX + 5  # two sweeps among them, and one third is still too many
+    bad = 3 * PEER_WARNINGS_MAX + 5  # over the limit even if two sweeps fall in between
 
     async def scenario() -> None:
         async with serving() as here:

@@ -1,4 +1,4 @@
-"""The TCP door at work: hello, requests, answers, pushes."""
+"""The TCP server: handshake, requests, replies and pushes."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_answers_of_one_loop_turn_leave_in_one_write() -> None:
     run(scenario())
 
 
-def test_requests_that_arrive_with_the_welcome_still_under_way_are_answered() -> None:
+def test_requests_that_arrive_with_the_welcome_still_in_flight_are_answered() -> None:
     async def scenario() -> None:
         async with serving() as here:
             client = await here.dial()
@@ -127,7 +127,7 @@ def test_requests_that_arrive_with_the_welcome_still_under_way_are_answered() ->
     run(scenario())
 
 
-def test_an_invalid_request_is_refused_and_the_connection_lives_on() -> None:
+def test_an_invalid_request_is_refused_and_the_connection_stays_open() -> None:
     async def scenario() -> None:
         async with serving() as here:
             client = await here.dial()
@@ -155,7 +155,7 @@ def test_a_submit_over_the_queue_depth_is_refused_with_a_time_to_try_again() -> 
 
 
 class OneKey(Access):
-    """Knows one key, and takes its time as a check of bcrypt does: `decide` gives the verdicts."""
+    """Accepts one key, asynchronously like bcrypt; `decide` completes the checks."""
 
     is_open = False
 
@@ -222,7 +222,7 @@ def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
             writer.write(core.data_to_send())
             await here.until(lambda: access.waiting)
             writer.transport.abort()
-            # While a token is checked the socket is not read, so the door learns of the end with its answer.
+            # Reading is paused during authentication, so the server sees the disconnect only afterwards.
             access.decide()
             await here.until(lambda: here.observer.connections_open == 0)
 
@@ -230,7 +230,7 @@ def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("leave", ["close", "abort"])
-def test_the_backend_hears_once_that_a_peer_is_gone(leave: str) -> None:
+def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             client = await here.dial("worker")
@@ -248,7 +248,7 @@ def test_the_backend_hears_once_that_a_peer_is_gone(leave: str) -> None:
     run(scenario())
 
 
-def test_a_peer_that_never_said_hello_is_none_of_the_backends_business() -> None:
+def test_backend_is_not_notified_without_a_handshake() -> None:
     async def scenario() -> None:
         async with serving() as here:
             _, writer = await here.stranger()
@@ -261,7 +261,7 @@ def test_a_peer_that_never_said_hello_is_none_of_the_backends_business() -> None
     run(scenario())
 
 
-def test_a_peer_that_says_goodbye_is_let_go() -> None:
+def test_close_frame_ends_the_connection() -> None:
     async def scenario() -> None:
         async with serving() as here:
             client = await here.dial()
@@ -276,7 +276,7 @@ def test_a_peer_that_says_goodbye_is_let_go() -> None:
     run(scenario())
 
 
-def test_an_answer_for_a_peer_that_has_left_is_dropped() -> None:
+def test_a_reply_for_a_peer_that_has_left_is_dropped() -> None:
     async def scenario() -> None:
         async with serving() as here:
             client = await here.dial()
@@ -293,7 +293,7 @@ def test_an_answer_for_a_peer_that_has_left_is_dropped() -> None:
     run(scenario())
 
 
-def test_a_stop_announces_itself_answers_what_is_under_way_and_says_goodbye() -> None:
+def test_shutdown_pushes_draining_finishes_requests_and_sends_close() -> None:
     async def scenario() -> None:
         async with serving() as here:
             client = await here.dial()
@@ -342,8 +342,8 @@ def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
 
 
 @pytest.mark.parametrize("run_on", [run, asyncio.run], ids=["uvloop", "asyncio"])
-def test_goodbye_reaches_the_others_when_a_peer_has_hung_up_unnoticed(run_on: Callable[..., None]) -> None:
-    """`tq.testing` runs the door on asyncio's own loop."""
+def test_close_reaches_the_others_when_a_peer_has_hung_up_unnoticed(run_on: Callable[..., None]) -> None:
+    """`tq.testing` runs the server on the standard asyncio loop."""
 
     async def scenario() -> None:
         async with serving() as here:

@@ -1,4 +1,4 @@
-"""The TCP door under a crowd of random peers: whatever they do, one honest peer is served and nothing is left over."""
+"""Randomly misbehaving peers neither disturb a valid client nor leak resources in the TCP server."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ async def babble(here: Serving, rng: random.Random) -> None:
 
 
 async def vanish(here: Serving, rng: random.Random) -> None:
-    """A connection that is gone before it was looked at."""
+    """Connect and disconnect immediately."""
     _, writer = await here.stranger()
     writer.transport.abort()
 
 
 async def flood(here: Serving, rng: random.Random) -> None:
-    """Requests without reading an answer, then gone in the middle of one."""
+    """Send requests without reading replies, then disconnect mid-frame."""
     peer = await here.dial()
     peer.stop_reading()
     for _ in range(rng.randrange(1, 300)):
@@ -77,7 +77,7 @@ def _some_request(here: Serving, rng: random.Random) -> Submit | GetTask | Ping:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_peers_harm_neither_an_honest_one_nor_the_door(seed: int) -> None:
+def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int) -> None:
     async def scenario() -> None:
         rng = random.Random(seed)
         async with serving(LIMITS) as here:
@@ -91,7 +91,7 @@ def test_random_peers_harm_neither_an_honest_one_nor_the_door(seed: int) -> None
                 await asyncio.sleep(0.001)
                 here.backend.release()
                 assert await honest.ask(Ping()) == Done()
-            # Being refused or cut off is what they were after; anything else is a defect of the test.
+            # Rejection and disconnection are expected; anything else is a bug in the test.
             ends = await asyncio.gather(*crowd, return_exceptions=True)
             assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
 

@@ -1,4 +1,4 @@
-"""The TCP door behind TLS."""
+"""The TCP server with TLS."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def client_side(certificate: Path) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=str(certificate / "cert.pem"))
 
 
-def test_requests_and_large_answers_pass_through_tls(certificate: Path) -> None:
+def test_requests_and_large_replies_pass_through_tls(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(tls=server_side(certificate)) as here:
             client = await here.dial(tls=client_side(certificate))
@@ -54,7 +54,7 @@ def test_requests_and_large_answers_pass_through_tls(certificate: Path) -> None:
     run(scenario())
 
 
-def test_a_goodbye_is_read_through_tls(certificate: Path) -> None:
+def test_a_close_is_read_through_tls(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(tls=server_side(certificate)) as here:
             client = await here.dial(tls=client_side(certificate))
@@ -67,7 +67,7 @@ def test_a_goodbye_is_read_through_tls(certificate: Path) -> None:
     run(scenario())
 
 
-def test_a_plain_client_on_a_tls_port_is_cut_off_and_others_are_unharmed(certificate: Path) -> None:
+def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unharmed(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(tls=server_side(certificate)) as here:
             honest = await here.dial(tls=client_side(certificate))
@@ -82,7 +82,7 @@ def test_a_plain_client_on_a_tls_port_is_cut_off_and_others_are_unharmed(certifi
     run(scenario())
 
 
-def test_a_tls_handshake_that_never_comes_is_given_up(certificate: Path) -> None:
+def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(Limits(handshake_ms=60), tls=server_side(certificate)) as here:
             reader, _ = await here.stranger()
