@@ -49,7 +49,9 @@ async def read_contents(client: AsyncClient) -> dict[str, set[str]]:
         task = await client.call(verbs.GetTask(listed.task_id, with_payload=True))
         contents[f"task/{task.task_id.decode()}"] = _facts("", task._replace(state_reason=""))
     stats = await client.stats()
-    contents.update({f"queue/{queue.queue}": _facts("", queue._replace(unserved=())) for queue in stats.queues})
+    contents.update(
+        {f"queue/{queue.queue}": _facts("", queue._replace(unserved=())) for queue in stats.queues}
+    )
     contents["totals"] = _facts("", stats._replace(queues=(), worker_count=0))
     return contents
 
@@ -58,5 +60,7 @@ def _facts(path: str, value: Any) -> set[str]:
     if isinstance(value, tuple):
         names = getattr(value, "_fields", range(len(value)))
         return set().union(*(_facts(f"{path}.{name}", each) for name, each in zip(names, value, strict=True)))
-    text = json.dumps(value, default=lambda raw: raw.decode("latin-1") if isinstance(raw, bytes) else dict(raw))
+    text = json.dumps(
+        value, default=lambda raw: raw.decode("latin-1") if isinstance(raw, bytes) else dict(raw)
+    )
     return {f"{path[1:]}={text}".replace(" ", "_")}

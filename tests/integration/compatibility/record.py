@@ -21,8 +21,7 @@ from typing import Any
 
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, read_openapi, serving
-from tests.support.release import ROOT
-from tests.support.release import extract_release
+from tests.support.release import ROOT, extract_release
 from tq import AsyncClient, Cause, RetryPolicy, State, verbs
 from tq.clock import ManualClock
 from tq.task import EndedTask, TaskSpec
@@ -112,7 +111,9 @@ async def write_tasks(client: AsyncClient, queue: str) -> None:
     await client.call(verbs.Register(task_id("busy"), f"{queue}-busy", (queue,), ("run",), 0))
     await run("running", None)
     await submit("pending", priority=200, unique_key=f"{queue}-key", metadata={"tenant": "b"})
-    await submit("scheduled", schedule_at_ms=RECORDED_AT_MS + HOUR_MS, expires_at_ms=RECORDED_AT_MS + 9 * HOUR_MS)
+    await submit(
+        "scheduled", schedule_at_ms=RECORDED_AT_MS + HOUR_MS, expires_at_ms=RECORDED_AT_MS + 9 * HOUR_MS
+    )
     await submit("blocked", dependencies=(task_id("pending"),))
     await submit("expired", expires_at_ms=RECORDED_AT_MS - 1)
     for name in ("cancelled", "requeued", "deleted"):
@@ -141,7 +142,15 @@ async def record_data() -> None:
             shutil.copytree(stopped, crashed, ignore=shutil.ignore_patterns("journal"))
     # RocksDB's info logs are left out because they contain absolute paths.
     options = ["--exclude=LOG*", "--exclude=LOCK", "--sparse", "--sort=name", "--numeric-owner", "--mtime=@0"]
-    archive = ["tar", *options, "-cJf", surface.RECORDED / "directories.tar.xz", "stopped", "crashed", "backup"]
+    archive = [
+        "tar",
+        *options,
+        "-cJf",
+        surface.RECORDED / "directories.tar.xz",
+        "stopped",
+        "crashed",
+        "backup",
+    ]
     await asyncio.to_thread(subprocess.run, archive, check=True)
 
 
@@ -162,7 +171,15 @@ def main() -> int:
     with TemporaryDirectory() as directory:
         release = extract_release(Path(directory))
         (release.path / "tests").symlink_to(ROOT / "tests")
-        anonymous = ["unshare", "--map-root-user", "--uts", "sh", "-c", 'hostname localhost && exec "$@"', "sh"]
+        anonymous = [
+            "unshare",
+            "--map-root-user",
+            "--uts",
+            "sh",
+            "-c",
+            'hostname localhost && exec "$@"',
+            "sh",
+        ]
         program = "from tests.integration.compatibility.record import record; record()"
         return subprocess.call([*anonymous, *release.python, "-B", "-c", program], cwd=directory)
 

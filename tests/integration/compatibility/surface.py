@@ -141,7 +141,9 @@ def of_log_events(callee: str = "") -> Surface:
     surface = defaultdict(set)
     for name, call in _named_calls():
         if re.search(callee, ast.unparse(call.func)):
-            surface[name].update(keyword.arg for keyword in call.keywords if keyword.arg)
+            surface[name].update(
+                keyword.arg for keyword in call.keywords if keyword.arg not in (None, "lines_max")
+            )
     return surface
 
 
@@ -183,7 +185,9 @@ def _of_signature(function: Any) -> Iterator[str]:
             yield "*" if each.kind is each.VAR_POSITIONAL else "**"
             continue
         name = each.name if each.kind is each.KEYWORD_ONLY else f"{position}:{each.name}"
-        yield from (name, f"!{each.name}") if each.default is each.empty else (f"{name}={_literal(each.default)}",)
+        yield from (
+            (name, f"!{each.name}") if each.default is each.empty else (f"{name}={_literal(each.default)}",)
+        )
 
 
 def _literal(value: object) -> str:
@@ -223,7 +227,9 @@ def _of_schema(path: str, node: Any) -> Iterator[str]:
             yield from _of_schema(path, item)
     else:
         # Drop the keys that every path repeats.
-        short = re.sub(r"\.(properties|parameters|responses|content|application/json|schema|\$ref)\b", "", path)
+        short = re.sub(
+            r"\.(properties|parameters|responses|content|application/json|schema|\$ref)\b", "", path
+        )
         yield f"{short[1:]}={node}".replace("#/components/schemas/", "").replace(" ", "_")
 
 

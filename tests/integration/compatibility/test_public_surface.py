@@ -12,13 +12,13 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
+from tq.broker.replication.messages import _NUMBERS
+from tq.protocol.frame_types import TYPE_OF
 
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import read_openapi
 from tests.support.release import ROOT
 from tq.broker.machine.commands import CODE_OF
-from tq.broker.replication.messages import _NUMBERS
-from tq.protocol.frame_types import TYPE_OF
 
 
 def describe_python() -> surface.Surface:
@@ -82,10 +82,16 @@ def test_released_entry_points_resolve() -> None:
 
 @pytest.mark.parametrize(
     ("command", "output"),
-    [("tq.broker --version", "tq-broker"), ("tq.config", "data_dir"), ("tq.broker.offline verify .", '"event"')],
+    [
+        ("tq.broker --version", "tq-broker"),
+        ("tq.config", "data_dir"),
+        ("tq.broker.offline verify .", '"event"'),
+    ],
 )
 def test_released_modules_run_with_python_m(command: str, output: str, tmp_path: Path) -> None:
-    done = subprocess.run([sys.executable, "-m", *command.split()], cwd=tmp_path, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-m", *command.split()], cwd=tmp_path, capture_output=True, text=True
+    )
     assert output in done.stdout, done.stderr
 
 
