@@ -52,17 +52,22 @@ STATS = Stats(*range(17), queues=(QueueStats("q", 1, 2, 3, 4, 5, 6, 7, True, "wh
 
 def test_a_task_has_the_contracts_fields() -> None:
     assert set(json_views.of_task(TASK)) >= {
-        *("task_id", "task_type", "queue", "status", "state_reason", "priority", "created_at", "updated_at"),
-        *(
-            "schedule_at",
-            "timeout_seconds",
-            "max_retries",
-            "retry_count",
-            "worker_id",
-            "result",
-            "error",
-            "attempts",
-        ),
+        "task_id",
+        "task_type",
+        "queue",
+        "status",
+        "state_reason",
+        "priority",
+        "created_at",
+        "updated_at",
+        "schedule_at",
+        "timeout_seconds",
+        "max_retries",
+        "retry_count",
+        "worker_id",
+        "result",
+        "error",
+        "attempts",
     }
 
 
@@ -97,15 +102,17 @@ def test_a_cause_of_a_newer_broker_is_its_number() -> None:
 def test_stats_have_the_contracts_fields() -> None:
     document = json_views.of_stats(STATS)
     assert set(document) >= {
-        *(
-            "pending_count",
-            "in_progress_count",
-            "scheduled_count",
-            "dead_letter_count",
-            "completed_last_hour",
-        ),
-        *("failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms"),
-        *("queue_depth_by_priority", "queues"),
+        "pending_count",
+        "in_progress_count",
+        "scheduled_count",
+        "dead_letter_count",
+        "completed_last_hour",
+        "failed_last_hour",
+        "worker_count",
+        "avg_processing_time_ms",
+        "oldest_pending_age_ms",
+        "queue_depth_by_priority",
+        "queues",
     }
     assert document["queue_depth_by_priority"] == {"high": 14, "normal": 15, "low": 16}
     assert "depth_high" not in document

@@ -54,14 +54,14 @@ def test_hello_and_welcome_open_both_ends() -> None:
     pair = new_pair()
     pair.peer.start_hello("worker", "key", "w1", "tq 1")
 
-    assert pair.to_broker() == [HelloReceived(1, "worker", "key", "w1", "tq 1")]
+    assert pair.to_broker() == [HelloReceived(limits.PROTOCOL_VERSION, "worker", "key", "w1", "tq 1")]
     assert not pair.broker.is_open and not pair.peer.is_open
 
     pair.broker.accept_hello("node1", "cluster1", heartbeat_ms=5_000)
 
     (welcome,) = pair.to_peer()
     assert welcome == Welcomed(
-        1,
+        limits.PROTOCOL_VERSION,
         "node1",
         "cluster1",
         limits.FRAME_BYTES_MAX,
@@ -131,9 +131,9 @@ def test_welcome_with_a_version_that_was_not_offered_ends_the_connection() -> No
     peer = Connection(Role.PEER)
     peer.start_hello("client")
 
-    (event,) = peer.receive(Encoder().welcome(Welcomed(2, "node1")))
+    (event,) = peer.receive(Encoder().welcome(Welcomed(limits.PROTOCOL_VERSION + 1, "node1")))
 
-    assert error_of(event).text == "WELCOME: version 2 was not offered"
+    assert error_of(event).text == f"WELCOME: version {limits.PROTOCOL_VERSION + 1} was not offered"
 
 
 def test_unsolicited_welcome_closes_the_connection() -> None:
@@ -309,4 +309,4 @@ def test_connections_of_one_thread_may_share_an_encoder() -> None:
     large.send_request(Submit((TaskSpec(b"i" * 16, "a", PAYLOAD),)))
     other.start_hello("client", name="me")
 
-    assert other.data_to_send() == Encoder().hello(HelloReceived(1, "client", "", "me"))
+    assert other.data_to_send() == Encoder().hello(HelloReceived(limits.PROTOCOL_VERSION, "client", "", "me"))

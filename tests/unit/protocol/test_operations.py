@@ -5,7 +5,16 @@ from __future__ import annotations
 from typing import Any, get_args
 
 from tq import messages
-from tq.protocol.operations import PUSH_OF_TYPE, REPLY_OF, REQUEST_OF_TYPE, REQUESTS, TYPE_OF, FrameType
+from tq.protocol.operations import (
+    PUSH_OF_TYPE,
+    REPLY_OF,
+    REQUEST_OF_TYPE,
+    REQUESTS,
+    TYPE_OF,
+    FrameType,
+    Route,
+    requests_where,
+)
 from tq.protocol.schemas import PUSHES, REPLIES
 from tq.task import TaskSpec
 
@@ -101,3 +110,18 @@ def test_submit_decodes_to_task_specs() -> None:
 
     assert submit == messages.Submit((TaskSpec(b"i" * 16, "echo"),))
     assert type(submit[0][0]) is TaskSpec
+
+
+def test_requests_with_a_consistency_field_are_routed_by_it() -> None:
+    routed = requests_where(lambda op: op.route is Route.BY_CONSISTENCY)
+
+    assert routed == {kind for kind in REQUESTS if "consistency" in kind._fields}
+
+
+def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
+    exempt = requests_where(lambda op: not op.is_rate_limited)
+
+    assert exempt == requests_where(lambda op: op.route is Route.SESSION) | {
+        messages.Ping,
+        messages.GetHealth,
+    }

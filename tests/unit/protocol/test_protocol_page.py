@@ -39,7 +39,7 @@ from tq.protocol.events import (
     RequestRefused,
     Welcomed,
 )
-from tq.protocol.operations import REPLY_OF, REQUESTS, TYPE_OF, FrameType
+from tq.protocol.operations import OPERATIONS, REPLY_OF, REQUESTS, TYPE_OF, FrameType, Idempotency
 from tq.protocol.schemas import PUSHES, REPLIES
 from tq.retry import RetryPolicy
 from tq.task import Attempt, Cause, Counters, EndedTask, State, TaskSpec, TaskView
@@ -203,3 +203,12 @@ def test_tables_of_numbers_have_the_words_of_the_code(words: type[State] | type[
     assert {int(number): word for number, word in rows} == {
         int(member): member.name.lower().replace("_", " ") for member in words
     }
+
+
+def test_resend_table_matches_the_operation_table() -> None:
+    rows = re.findall(r"^\| (?:do not )?resend.*", PAGE, re.MULTILINE)
+    classes = (Idempotency.SAFE_WRITE, Idempotency.CHECKED_WRITE, Idempotency.UNSAFE_WRITE)
+
+    assert [set(re.findall(r"`(\w+)`", row)) for row in rows] == [
+        {kind.__name__ for kind, op in OPERATIONS.items() if op.idempotency is each} for each in classes
+    ]

@@ -1,0 +1,71 @@
+"""A request or field that is newer than the broker is rejected by name before it is sent."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+import pytest
+
+from tests.unit.protocol.cases import CASES, A
+from tests.unit.protocol.pairs import Pair
+from tq.bounds import Since
+from tq.errors import Unsupported
+from tq.messages import Submit, UpdateTask
+from tq.protocol.connection import Connection, Role
+from tq.protocol.events import RequestReceived
+from tq.protocol.operations import OPERATIONS
+from tq.protocol.versions import check_supported
+
+
+class Policy(NamedTuple):
+    burst: Annotated[int, Since(3)] = 1
+
+
+class Row(NamedTuple):
+    policy: Policy | None = None
+    tenant: Annotated[str, Since(2)] = ""
+
+
+class Batch(NamedTuple):
+    rows: tuple[Row, ...]
+
+
+@pytest.fixture
+def old() -> Pair:
+    """A current client connected to a version 1 broker."""
+    pair = Pair(Connection(Role.BROKER, version=1), Connection(Role.PEER))
+    pair.peer.start_hello("client")
+    pair.to_broker()
+    pair.broker.accept_hello("node1")
+    pair.to_peer()
+    return pair
+
+
+def test_new_request_is_not_sent_to_an_old_broker(old: Pair) -> None:
+    with pytest.raises(Unsupported, match="UpdateTask requires protocol version 2.*supports version 1"):
+        old.peer.send_request(UpdateTask(A, 200))
+
+    assert (old.peer.data_to_send(), old.peer.awaited_request_ids, old.peer.is_open) == (b"", [], True)
+
+
+def test_old_requests_are_sent_to_an_old_broker(old: Pair) -> None:
+    requests = [case.value for case in CASES if case.is_request and OPERATIONS[type(case.value)].since == 1]
+
+    sent = [RequestReceived(old.peer.send_request(request), request) for request in requests]
+
+    assert sent and old.to_broker() == sent
+
+
+@pytest.mark.parametrize(
+    ("row", "path", "since"), [(Row(tenant="a"), "tenant", 2), (Row(Policy(0)), "policy.burst", 3)]
+)
+def test_new_field_is_rejected_only_when_set(
+    monkeypatch: pytest.MonkeyPatch, row: Row, path: str, since: int
+) -> None:
+    monkeypatch.setitem(OPERATIONS, Batch, OPERATIONS[Submit])
+    defaults = (Row(), Row(Policy()))
+
+    check_supported(Batch(defaults), 1)
+    check_supported(Batch((*defaults, row)), since)
+    with pytest.raises(Unsupported, match=rf"Batch.rows\[2\].{path} requires protocol version {since}"):
+        check_supported(Batch((*defaults, row)), since - 1)
