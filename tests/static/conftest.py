@@ -12,8 +12,7 @@ from tests.static.sources import tree_of
 
 @pytest.fixture(autouse=True)
 def _uncollected() -> Iterator[None]:
-    """No garbage of earlier tests is collected while a tree is made: what its finalizers do, CPython 3.11's parser takes for
-    a recursion of its own and gives up ("AST constructor recursion depth mismatch", python/cpython#106905)."""
+    """Finalizers that run during `ast.parse` break CPython 3.11 (python/cpython#106905)."""
     was_enabled = gc.isenabled()
     gc.disable()
     yield

@@ -42,7 +42,7 @@ def test_every_page_of_the_documentation_is_in_its_index() -> None:
     assert {name_of(page) for page in pages - listed - {index}} == set()
 
 
-def test_every_verb_has_its_place_on_the_protocol_page() -> None:
+def test_every_message_is_on_the_protocol_page() -> None:
     page = text_of(ROOT / "docs" / "protocol.md")
     names = [
         kind.__name__
@@ -71,7 +71,7 @@ def test_every_make_target_a_document_names_exists() -> None:
 
 
 def test_every_target_of_the_makefile_does_something() -> None:
-    """For one without a rule make says "Nothing to be done", and whoever needs it goes on without."""
+    """A phony target without a rule succeeds silently."""
     makefile = text_of(ROOT / "Makefile")
     phony = re.search(r"^\.PHONY: (.+)$", makefile, re.MULTILINE)
     assert phony is not None

@@ -1,4 +1,4 @@
-"""Each foreign library is known in one place, so that replacing it is a change in one place."""
+"""Each third-party library is imported in few places, so that it stays replaceable."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def foreign_imports() -> list[tuple[str, str]]:
     ]
 
 
-def test_a_foreign_library_is_imported_only_where_it_is_at_home() -> None:
+def test_libraries_are_imported_only_where_permitted() -> None:
     strays = [
         (library, file)
         for library, file in foreign_imports()

@@ -70,18 +70,18 @@ def test_no_function_is_longer_than_seventy_lines() -> None:
     assert not long
 
 
-def test_no_module_is_a_box_for_everything() -> None:
+def test_no_module_has_a_catch_all_name() -> None:
     assert not [name_of(path) for path in python_files() if path.stem in CATCH_ALL_NAMES]
 
 
-def test_every_module_of_tq_says_what_it_is_for() -> None:
+def test_every_module_has_a_docstring() -> None:
     silent = [name_of(path) for path in sources("tq/*.py") if not ast.get_docstring(tree_of(path))]
 
     assert not silent
 
 
 @pytest.mark.parametrize("pattern", BANNED)
-def test_banned_word_stands_nowhere(pattern: str) -> None:
+def test_banned_pattern_is_absent(pattern: str) -> None:
     allowed, instead = BANNED[pattern]
     found = [
         f"{name_of(path)}:{number}: {line.strip()}"
@@ -94,7 +94,7 @@ def test_banned_word_stands_nowhere(pattern: str) -> None:
     assert not found, instead
 
 
-def test_no_text_names_a_path_of_somebodys_machine() -> None:
+def test_no_file_contains_a_local_path() -> None:
     patterns = ("*.py", "*.md", "*.toml", "*.yaml", "*.yml", "*.txt", "Makefile", "*.sh")
     found = [
         f"{name_of(path)}: {match.group()}"

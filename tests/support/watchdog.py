@@ -1,7 +1,7 @@
-"""A pytest plug-in that ends a test which its time-out did not end, and says where it stood.
+"""A pytest plugin that dumps all stacks and exits when a test outlives its timeout.
 
-pytest-timeout raises one exception from a signal handler. uvloop logs it and goes on, and a `finally` that waits outlasts it
-on any loop. So a thread ends the whole process a little later; xdist counts the test as failed and starts another process.
+pytest-timeout raises once from a signal handler, which uvloop swallows and a blocking `finally` outlasts.
+After this plugin exits, xdist fails the test and starts a new process.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> None:
-    """Beside pytest-timeout's own, which is called off at the first failure; this one lasts through the teardown."""
+    """Unlike pytest-timeout's timer, which stops at the first failure, this one covers teardown."""
     if item.config.getoption("usepdb") or is_debugging():
         return
     seconds = settings.timeout + float(item.config.getini("watchdog_grace"))
@@ -65,7 +65,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def _set_last_resort(node: pytest.Item | pytest.Collector) -> None:
-    """For an interpreter in which the timer's thread does not get on."""
+    """A fallback for when the timer thread cannot run."""
     seconds = node.stash[TIMER].interval + REPORT_SECONDS_MAX
     faulthandler.dump_traceback_later(seconds, file=node.config.stash[TERMINAL], exit=True)
 
@@ -88,7 +88,7 @@ def _end_process(item: pytest.Item) -> None:
 
 
 def _awaits(waiting: object) -> Iterator[str]:
-    """From a coroutine down to the innermost one that it waits for; `Task.print_stack` shows the first alone."""
+    """Follow the chain of awaits; `Task.print_stack` shows only the outermost coroutine."""
     while frame := getattr(waiting, "cr_frame", None) or getattr(waiting, "ag_frame", None):
         yield f'File "{frame.f_code.co_filename}", line {frame.f_lineno} in {frame.f_code.co_name}'
         waiting = getattr(waiting, "cr_await", None) or getattr(waiting, "ag_await", None)

@@ -1,6 +1,5 @@
-"""Real brokers in clusters of three and five, under real faults, held to everything they acknowledged.
+"""Fault injection against real clusters, verifying every acknowledged write.
 
-`python -m tests.faults.cluster.chaos --minutes N` is the campaign, `test_chaos` its short form. The simulator (`tests.sim`)
-tries more schedules in an hour than this does in a week; this shows that what it simulates is what runs: processes,
-sockets, disks, clocks, clients and workers as people start them.
+`python -m tests.faults.cluster.chaos --minutes N` runs the campaign, and `test_chaos` a short one. The
+simulator (`tests.sim`) covers far more schedules; this covers real processes, sockets, disks and clocks.
 """

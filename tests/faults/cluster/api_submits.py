@@ -1,6 +1,6 @@
-"""One submit through REST or gRPC, as a program without tq's client makes it: to one node, once. Both block.
+"""Blocking submits to one node over REST or gRPC, without retries.
 
-Only the broker's own word makes a failure definite; a connection that fails or stays silent leaves it unknown.
+Only an error reply is a definite failure. A connection error or timeout is an unknown outcome.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Door: TypeAlias = Callable[[NodeAddress, TaskSpec], Outcome | None]
 """None = acknowledged."""
 
 CALL_SECONDS = 15.0
-"""Longer than a node looks for a leader: what it says when it gives up must be heard."""
+"""Longer than a node waits for a leader, so that its error reply arrives."""
 ONCE_AND_DIRECT = (
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
@@ -34,7 +34,7 @@ ONCE_AND_DIRECT = (
 )
 
 
-def by_rest(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
+def by_rest(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
     body = {
         "task_id": ids.to_text(task.task_id),
         "task_type": task.task_type,
@@ -43,7 +43,9 @@ def by_rest(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
         "max_retries": task.max_retries,
     }
     try:
-        with closing(HTTPConnection(seat.advertised_host, seat.rest_port, CALL_SECONDS)) as connection:
+        with closing(
+            HTTPConnection(node_address.advertised_host, node_address.rest_port, CALL_SECONDS)
+        ) as connection:
             connection.request(
                 "POST", "/api/v1/tasks", json.dumps(body), {"Content-Type": "application/json"}
             )
@@ -54,7 +56,7 @@ def by_rest(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
     return None if response.status in (HTTPStatus.OK, HTTPStatus.CREATED) else Outcome(answer["outcome"])
 
 
-def by_grpc(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
+def by_grpc(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
     spec = pb.TaskSpec(
         task_id=ids.to_text(task.task_id),
         task_type=task.task_type,
@@ -62,7 +64,9 @@ def by_grpc(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
         payload=task.payload,
         max_retries=task.max_retries,
     )
-    with grpc.insecure_channel(f"{seat.advertised_host}:{seat.grpc_port}", ONCE_AND_DIRECT) as channel:
+    with grpc.insecure_channel(
+        f"{node_address.advertised_host}:{node_address.grpc_port}", ONCE_AND_DIRECT
+    ) as channel:
         stub = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
         try:
             stub.SubmitTask(pb.SubmitTaskRequest(task=spec), timeout=CALL_SECONDS)
@@ -72,4 +76,4 @@ def by_grpc(seat: NodeAddress, task: TaskSpec) -> Outcome | None:
     return None
 
 
-DOORS: dict[str, Door] = {"REST": by_rest, "gRPC": by_grpc}
+APIS: dict[str, Door] = {"REST": by_rest, "gRPC": by_grpc}

@@ -1,4 +1,4 @@
-"""The campaign: load on, fault after fault; then stillness and judgement."""
+"""Inject faults under load, then let the cluster converge and verify it."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ WORKERS = 2
 
 
 class Options(NamedTuple):
-    """Of one campaign. The same seed makes the same choices, not the same timing.
+    """A seed fixes the choices but not the timing.
 
-    seconds: no fault begins later, but for the first faults_least of them.
+    No fault starts after `seconds`, unless fewer than `faults_least` have run.
     """
 
     seed: int
@@ -44,7 +44,7 @@ class Options(NamedTuple):
 
 
 class Stage(NamedTuple):
-    """The cluster, not yet started, its network, and what else can be broken; disks: None = not on this machine."""
+    """The unstarted cluster and its environment. `disks` is None without loop devices."""
 
     directory: Path
     brokers: Brokers
@@ -54,10 +54,10 @@ class Stage(NamedTuple):
 
 
 async def run(
-    stage: Stage, options: Options, faults: Mapping[str, Fault], tell: Callable[[str], None]
+    stage: Stage, options: Options, faults: Mapping[str, Fault], report: Callable[[str], None]
 ) -> History:
-    """Strike until the time is up, each fault once before any comes twice, then judge. tell: a line for each step."""
-    history, rng = History(tell), random.Random(options.seed)
+    """Inject shuffled rounds of all faults until time is up, then verify."""
+    history, rng = History(report), random.Random(options.seed)
     register, socket = Register(history), stage.directory / "register"
     with ExitStack() as stack:
         brokers = stage.brokers
@@ -69,16 +69,16 @@ async def run(
             load = Workloads(
                 brokers.addresses, history, random.Random(rng.random()), pause=options.submit_pause
             )
-            scene = ClusterTestbed(
-                *(brokers, stage.network, workers, history, rng, stage.clocks, operator, load.weigh_down),
+            testbed = ClusterTestbed(
+                *(brokers, stage.network, workers, history, rng, stage.clocks, operator, load.submit_bytes),
                 stage.disks,
             )
-            seats = [stage.network.address_of(name) for name in brokers.names]
-            loading = asyncio.create_task(load.run(seats, submitters=options.submitters))
-            await _strike_on(scene, load, faults, options)
+            node_addresses = [stage.network.address_of(name) for name in brokers.names]
+            loading = asyncio.create_task(load.run(node_addresses, submitters=options.submitters))
+            await _inject_until_done(testbed, load, faults, options)
             load.stop()
             await loading
-            await _judge(scene, register)
+            await _verify(testbed, register)
     return history
 
 
@@ -90,34 +90,34 @@ def _start(brokers: Brokers) -> None:
     brokers.wait_for_leader()
 
 
-async def _strike_on(
-    scene: ClusterTestbed, load: Workloads, faults: Mapping[str, Fault], options: Options
+async def _inject_until_done(
+    testbed: ClusterTestbed, load: Workloads, faults: Mapping[str, Fault], options: Options
 ) -> None:
     end = time.monotonic() + options.seconds
     async with load.client() as client:
-        for struck, name in enumerate(_rounds(list(faults), scene.rng)):
+        for struck, name in enumerate(_rounds(list(faults), testbed.rng)):
             if struck >= options.faults_least and time.monotonic() >= end:
                 return
-            await scene.pause(CALM_SECONDS_MAX)
-            await _strike(name, faults[name], scene, load, client)
+            await testbed.pause(CALM_SECONDS_MAX)
+            await _inject(name, faults[name], testbed, load, client)
 
 
 def _rounds(names: list[str], rng: random.Random) -> Iterator[str]:
-    """All in some order, then all in another, for ever."""
+    """Yield the names forever, reshuffled each round."""
     while True:
         yield from rng.sample(names, len(names))
 
 
-async def _strike(
-    name: str, fault: Fault, scene: ClusterTestbed, load: Workloads, client: AsyncClient
+async def _inject(
+    name: str, fault: Fault, testbed: ClusterTestbed, load: Workloads, client: AsyncClient
 ) -> None:
-    history = scene.history
+    history = testbed.history
     history.faults[name] += 1
     start = time.monotonic()
-    async with fault(scene) as leaves_majority:
+    async with fault(testbed) as leaves_majority:
         struck = await load.recovered(client) if leaves_majority else None
-        await scene.pause(HOLD_SECONDS_MAX)
-    await scene.revive()
+        await testbed.pause(HOLD_SECONDS_MAX)
+    await testbed.revive()
     healed = await load.recovered(client)
     for recovered, when in ((struck, "during") if leaves_majority else (0.0, ""), (healed, "after")):
         if recovered is None:
@@ -128,18 +128,18 @@ async def _strike(
         history.told(f"{name}: again after {found:.2f} s, over after {time.monotonic() - start:.1f} s")
 
 
-async def _judge(scene: ClusterTestbed, register: Register) -> None:
-    history, brokers = scene.history, scene.brokers
+async def _verify(testbed: ClusterTestbed, register: Register) -> None:
+    history, brokers = testbed.history, testbed.brokers
     history.told("no more faults; judging")
     try:
         await check_history(brokers.addresses, history, register)
     except TqError as error:
         history.violated(f"the judge got no answer: {error}")
-    scene.workers.close()
-    await scene.revive()
+    testbed.workers.close()
+    await testbed.revive()
     for name in brokers.names:
         if not brokers.is_running(name):
-            scene.ended_by_itself(name)
+            testbed.ended_by_itself(name)
     history.told("every task compared; comparing the nodes")
     await check_equal(brokers, history)
     for term, leaders in brokers.roles.split_terms.items():

@@ -1,4 +1,4 @@
-"""`python -m tests.faults.cluster.chaos --minutes N [--seed S] [--nodes 3|5]`: the campaign; exits 1 on any violation."""
+"""Run the chaos campaign against a real cluster. Exits 1 on any violation."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(dir=SCRATCH))
     start = time.monotonic()
 
-    def tell(text: str) -> None:
+    def report(text: str) -> None:
         print(f"{time.monotonic() - start:7.1f} s  {text}", flush=True)
 
     options = Options(arguments.seed, arguments.minutes * 60)
@@ -51,7 +51,7 @@ def main() -> int:
         chosen = {
             name: fault for name, fault in faults.items() if any(part in name for part in arguments.only)
         }
-        history = asyncio.run(run(stage, options, chosen, tell))
+        history = asyncio.run(run(stage, options, chosen, report))
     print(table(history, seconds=time.monotonic() - start))
     if history.violations:
         print(f"seed {arguments.seed}; data and logs are kept in {directory}")
@@ -61,7 +61,7 @@ def main() -> int:
 
 
 def table(history: History, *, seconds: float) -> str:
-    """Faults with what followed them, then what clients saw, as Markdown."""
+    """A Markdown report of the faults, recovery times and client outcomes."""
     lines = ["", "| fault | times | acknowledged again after: p50 | longest |", "|---|---|---|---|"]
     for name, times in sorted(history.faults.items()):
         found = history.recoveries.get(name, [0.0])
@@ -93,7 +93,7 @@ def _arguments() -> argparse.Namespace:
         "--network",
         choices=("auto", "namespaces", "gates"),
         default="auto",
-        help="namespaces: packets, disks and power too, as root; gates: a proxy, everywhere (what the machine allows)",
+        help="namespaces (root) adds packet, disk and power faults; gates uses proxies (default: detect)",
     )
     parser.add_argument("--only", nargs="+", default=[""], help="only faults with one of these in their name")
     seed = random.SystemRandom().randrange(2**32)
@@ -104,7 +104,7 @@ def _arguments() -> argparse.Namespace:
 def _stage(
     directory: Path, nodes: int, stack: ExitStack, *, has_namespaces: bool
 ) -> tuple[Stage, dict[str, Fault]]:
-    """The cluster with everything the machine allows to break, and the faults for it."""
+    """Set up the cluster, with every fault that this machine supports."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     faults = FAULTS | FILE_FAULTS | MEMBER_FAULTS
     network: ProxyNetwork | Namespaces

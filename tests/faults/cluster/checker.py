@@ -1,4 +1,4 @@
-"""What must be true when the faults have ended."""
+"""Invariants checked after the campaign."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ QUARANTINED = "crashed or lost its worker"
 
 
 async def check_history(addresses: str, history: History, register: Register) -> None:
-    """Wait until the queue is empty, then compare every task; what is wrong goes to `history.violations`."""
+    """Wait for the queue to drain, check every task, and record violations in `history`."""
     async with AsyncClient(addresses, timeout=DRAIN_SECONDS_MAX) as client:
         if not await drained(client.call, QUEUE, DRAIN_SECONDS_MAX):
             left = await _left(client)
@@ -37,11 +37,11 @@ async def check_history(addresses: str, history: History, register: Register) ->
         history.violated(violation)
     history.counts["unknown outcomes that had happened"] = len(history.doubtful & views.keys())
     for view in views.values():
-        _judge_task(view, history, register)
+        _check_task(view, history, register)
 
 
-def _judge_task(view: TaskView, history: History, register: Register) -> None:
-    """It has ended, once, and the newest lease had the last word, in here and outside."""
+def _check_task(view: TaskView, history: History, register: Register) -> None:
+    """The task completed once, and its result and the register both come from the newest lease."""
     text = ids.to_text(view.task_id)
     if view.state == State.DEAD_LETTER and QUARANTINED in view.state_reason:
         history.counts["tasks quarantined for losing their worker again and again"] += 1
@@ -58,7 +58,7 @@ def _judge_task(view: TaskView, history: History, register: Register) -> None:
 
 
 async def _left(client: AsyncClient) -> str:
-    """The oldest of what has not ended, and who is there to do it."""
+    """Describe the oldest unfinished tasks and the connected workers."""
     live = [
         task
         for status in ("pending", "in_progress", "failed", "scheduled", "blocked")

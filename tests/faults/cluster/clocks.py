@@ -27,7 +27,7 @@ class Clocks:
         return {VARIABLE: str(self._path(name)), "PYTHONPATH": str(ROOT)}
 
     def step(self, name: str, seconds: float) -> None:
-        """Set a node's clock so far from the machine's, at once; 0 = right again."""
+        """Offset a node's clock from the machine's. 0 restores it."""
         with self._path(name).open("r+b") as file:
             file.write(OFFSET_NS.pack(int(seconds * 1e9)))
 

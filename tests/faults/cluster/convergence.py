@@ -1,4 +1,4 @@
-"""When nothing happens any more, every node must hold the same."""
+"""Check that all nodes hold the same data once the cluster is idle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.errors import TqError
 from tq.messages import Cluster, GetCluster
 
 STILL_SECONDS = 1.0
-"""Nothing was applied anywhere for so long; what an entry wrote is in the store after 20 ms."""
+"""The time without an applied entry that counts as idle. Writes reach the store within 20 ms."""
 STILL_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.1
 CALL_SECONDS = 5.0
@@ -23,8 +23,8 @@ DIGEST_SECONDS_MAX = 120.0
 
 
 async def check_equal(brokers: Brokers, history: History) -> None:
-    """Wait until all nodes stand at the same entry, kill them all, and compare their stores table by table."""
-    if not await _still(brokers):
+    """Wait until all nodes have applied the same index, kill them, and compare their tables."""
+    if not await _wait_until_idle(brokers):
         history.violated(f"the nodes did not come to stand at one entry: {await _applied(brokers)}")
         return
     await asyncio.to_thread(brokers.kill, *brokers.names)
@@ -36,8 +36,8 @@ async def check_equal(brokers: Brokers, history: History) -> None:
 
 
 def digest(brokers: Brokers, name: str) -> dict[str, object]:
-    """What `tq.broker.offline.__main__ digest` says of a node that is not running."""
-    command = [sys.executable, "-m", "tq.broker.offline.__main__", "digest", str(brokers.data_dir(name))]
+    """What `tq.broker.offline digest` says of a node that is not running."""
+    command = [sys.executable, "-m", "tq.broker.offline", "digest", str(brokers.data_dir(name))]
     done = subprocess.run(command, capture_output=True, timeout=DIGEST_SECONDS_MAX, check=False)
     lines = done.stdout.splitlines()
     found: dict[str, object] = json.loads(lines[-1]) if lines else {"text": done.stderr.decode()}
@@ -61,7 +61,7 @@ def differences(one: str, a: Mapping[str, object], other: str, b: Mapping[str, o
     ]
 
 
-async def _still(brokers: Brokers) -> bool:
+async def _wait_until_idle(brokers: Brokers) -> bool:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + STILL_SECONDS_MAX
     before, since = {0}, loop.time()
@@ -76,7 +76,7 @@ async def _still(brokers: Brokers) -> bool:
 
 
 async def _applied(brokers: Brokers) -> set[int]:
-    """The entries at which the nodes stand by their own account; -1 for one that does not answer."""
+    """Each node's applied index, or -1 if it does not reply."""
     return set(await asyncio.gather(*(_applied_by(brokers.address(name)) for name in brokers.names)))
 
 

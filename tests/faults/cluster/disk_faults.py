@@ -1,4 +1,4 @@
-"""The faults of disks: damaged files, lost ones, no room, no power. As in `faults`: entered they strike, left they heal."""
+"""Disk faults: corruption, data loss, a full disk and power loss. See `faults` for the convention."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from tests.faults.cluster.testbed import ClusterTestbed
 BLOCK_BYTES = 4096
 TAIL_BYTES_MAX = 2000
 HEAVY_BYTES = 24 * 1024**2
-"""More than RocksDB has room for in what it allocated before."""
+"""More than RocksDB has preallocated."""
 
 
 @asynccontextmanager
-async def damaged(scene: ClusterTestbed) -> AsyncIterator[bool]:
-    """A file of a node that is down is not what it was. It notices and is rebuilt by its peers, or it did not matter."""
-    name, history = scene.any_node(), scene.history
-    await scene.kill(name)
-    what = await scene.off(_damage, scene.brokers.data_dir(name), scene.rng)
-    await scene.start(name)
-    is_rebuilt = any(event.get("event") == "needs_repair" for event in scene.brokers.process(name).events())
+async def damaged(testbed: ClusterTestbed) -> AsyncIterator[bool]:
+    """Corrupt a file of a stopped node. Unless that is harmless, the node must detect it and resync."""
+    name, history = testbed.any_node(), testbed.history
+    await testbed.kill(name)
+    what = await testbed.in_thread(_damage, testbed.brokers.data_dir(name), testbed.rng)
+    await testbed.start(name)
+    is_rebuilt = any(event.get("event") == "needs_repair" for event in testbed.brokers.process(name).events())
     history.counts["damages that were noticed" if is_rebuilt else "damages that did not matter"] += 1
     history.told(f"{name}: {what}: {'it is rebuilt' if is_rebuilt else 'it started'}")
     yield True
-    await scene.whole()
+    await testbed.wait_until_healthy()
 
 
 @asynccontextmanager
-async def wiped(scene: ClusterTestbed) -> AsyncIterator[bool]:
-    """A node comes back with an empty disk: as another one, that must not vote on what it has forgotten."""
-    name = scene.any_node()
-    await scene.kill(name)
-    await scene.off(scene.empty, name)
-    await scene.start(name)
+async def wiped(testbed: ClusterTestbed) -> AsyncIterator[bool]:
+    """Restart a node with an empty disk. It must not vote until it has caught up."""
+    name = testbed.any_node()
+    await testbed.kill(name)
+    await testbed.in_thread(testbed.empty, name)
+    await testbed.start(name)
     yield True
-    await scene.whole()
+    await testbed.wait_until_healthy()
 
 
 def _damage(data: Path, rng: random.Random) -> str:
-    """Do one thing to one file of store or journal; what and where, in words."""
+    """Corrupt one file of the store or journal, and describe how."""
     files = [
         path
         for path in sorted(data.rglob("*"))
@@ -87,49 +87,49 @@ def _lose(path: Path, rng: random.Random) -> str:
 
 
 @asynccontextmanager
-async def disk_full(scene: ClusterTestbed) -> AsyncIterator[bool]:
-    """A node runs out of room under load. It may stop; it may not go on as if it had written."""
-    disks, brokers = scene.disks, scene.brokers
+async def disk_full(testbed: ClusterTestbed) -> AsyncIterator[bool]:
+    """Fill a node's disk under load. It may exit, but must not ignore a failed write."""
+    disks, brokers = testbed.disks, testbed.brokers
     assert disks is not None
-    name = scene.leader() if scene.rng.random() < 0.5 else scene.any_node()
-    scene.roomless.add(brokers.process(name))
-    await scene.off(disks.fill, name)
+    name = testbed.leader() if testbed.rng.random() < 0.5 else testbed.any_node()
+    testbed.roomless.add(brokers.process(name))
+    await testbed.in_thread(disks.fill, name)
     try:
-        await scene.weigh_down(HEAVY_BYTES)
+        await testbed.submit_bytes(HEAVY_BYTES)
         yield True
     finally:
-        await scene.off(disks.free, name)
-        if await scene.off(scene.has_given_up, name):
-            scene.ended_by_itself(name)
-            await scene.start(name)
+        await testbed.in_thread(disks.free, name)
+        if await testbed.in_thread(testbed.has_given_up, name):
+            testbed.ended_by_itself(name)
+            await testbed.start(name)
 
 
 @asynccontextmanager
 async def power_cut(
-    scene: ClusterTestbed, choose: Callable[[ClusterTestbed], list[str]]
+    testbed: ClusterTestbed, choose: Callable[[ClusterTestbed], list[str]]
 ) -> AsyncIterator[bool]:
-    """Some nodes lose everything that had not reached their disks, all in the same moment."""
-    disks, brokers = scene.disks, scene.brokers
+    """Discard the unsynced writes of several nodes at once."""
+    disks, brokers = testbed.disks, testbed.brokers
     assert disks is not None
-    names = choose(scene)
+    names = choose(testbed)
     brokers.pause(*names)
     for name in names:
-        await scene.off(disks.photograph, name)
-    await scene.kill(*names)
+        await testbed.in_thread(disks.snapshot, name)
+    await testbed.kill(*names)
     for name in names:
-        await scene.off(disks.lose_power, name)
-    scene.history.counts["disks that lost their power"] += len(names)
-    yield scene.has_majority
-    await scene.start(*names)
+        await testbed.in_thread(disks.lose_power, name)
+    testbed.history.counts["disks that lost their power"] += len(names)
+    yield testbed.has_majority
+    await testbed.start(*names)
 
 
 FILE_FAULTS: dict[str, Fault] = {"damaged file": damaged, "wiped disk": wiped}
-"""What every machine allows."""
+"""Faults that need no privileges."""
 
 DISK_FAULTS: dict[str, Fault] = {
     "disk full": disk_full,
-    "power cut: one node": partial(power_cut, choose=lambda scene: [scene.any_node()]),
-    "power cut: the leader": partial(power_cut, choose=lambda scene: [scene.leader()]),
+    "power cut: one node": partial(power_cut, choose=lambda testbed: [testbed.any_node()]),
+    "power cut: the leader": partial(power_cut, choose=lambda testbed: [testbed.leader()]),
     "power cut: a majority": partial(power_cut, choose=ClusterTestbed.majority),
-    "power cut: all nodes": partial(power_cut, choose=lambda scene: list(scene.names)),
+    "power cut: all nodes": partial(power_cut, choose=lambda testbed: list(testbed.names)),
 }

@@ -1,8 +1,7 @@
-"""A disk for every node: ext4 in a file, mounted over a loop device. It can be full, and it can lose its power.
+"""An ext4 loop device per node, to simulate full disks and power loss. Needs root.
 
-Needs root. The power cut is the image method: what the kernel has not yet sent to the device is not in the file, so a
-copy of the file is what would be left; `commit=300` keeps the file system from sending it by itself. The broker must
-stand still while the copy is taken, as everything does when the power goes.
+A copy of the image holds only what the kernel has sent to the device, which is what survives a power loss.
+`commit=300` prevents background flushes. The broker must be paused during the copy.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ BALLOON = "balloon"
 
 
 class LoopDisks:
-    """Serves `scene.Disks`. Mounts that are left are gone with the process's mount namespace."""
+    """Implements `testbed.Disks`. Leftover mounts vanish with the process's mount namespace."""
 
     def __init__(self, directory: Path, nodes: Sequence[str]) -> None:
         self._directory = directory
@@ -46,7 +45,7 @@ class LoopDisks:
         return self._place(node) / "data"
 
     def fill(self, name: str) -> None:
-        """Leave LEFT_BYTES of room, or less: the node goes on writing meanwhile."""
+        """Leave at most LEFT_BYTES free."""
         place = self._place(name)
         size, part = 0, IMAGE_BYTES
         with (place / BALLOON).open("wb") as balloon:
@@ -62,12 +61,12 @@ class LoopDisks:
     def free(self, name: str) -> None:
         (self._place(name) / BALLOON).unlink(missing_ok=True)
 
-    def photograph(self, name: str) -> None:
-        run("cp", "--sparse=always", "--reflink=auto", str(self._image(name)), str(self._photograph(name)))
+    def snapshot(self, name: str) -> None:
+        run("cp", "--sparse=always", "--reflink=auto", str(self._image(name)), str(self._snapshot_path(name)))
 
     def lose_power(self, name: str) -> None:
         run("umount", str(self._place(name)))
-        self._photograph(name).replace(self._image(name))
+        self._snapshot_path(name).replace(self._image(name))
         self._mount(name)
 
     def close(self) -> None:
@@ -84,5 +83,5 @@ class LoopDisks:
     def _image(self, name: str) -> Path:
         return self._directory / f"{name}.image"
 
-    def _photograph(self, name: str) -> Path:
+    def _snapshot_path(self, name: str) -> Path:
         return self._directory / f"{name}.photograph"

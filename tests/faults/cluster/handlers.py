@@ -13,9 +13,9 @@ app = App()
 
 @app.handler("fenced")
 async def fenced(payload: bytes) -> bytes:
-    """Work for as many milliseconds as the payload begins with, write to the register, and return the token.
+    """Sleep for the milliseconds in the payload, write to the register, and return the fencing token.
 
-    One that the register turned away returns its token all the same: it is the broker's part not to take it.
+    The token is returned even if the register rejected it: the broker must reject the stale result.
     """
     task = current()
     await asyncio.sleep(int(payload.split()[0]) / 1000)

@@ -1,4 +1,4 @@
-"""What the cluster acknowledged, what was done to it, and whatever it did that it must not do."""
+"""The campaign's record of acknowledgements, faults and violations."""
 
 from __future__ import annotations
 
@@ -7,28 +7,26 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 VIOLATIONS_KEPT = 50
-"""More of them say nothing new."""
 
 
 @dataclass
 class History:
-    """Written while the campaign runs, read by the judge at its end. Task ids as 16 bytes."""
+    """Written during the campaign and verified afterwards. Task ids are 16 bytes."""
 
     told: Callable[[str], None]
-    """where the course of the campaign and every violation is told as it happens"""
+    """receives progress and violations as they happen"""
     acknowledged: set[bytes] = field(default_factory=set)
     """every task whose submit was answered with success"""
     doubtful: set[bytes] = field(default_factory=set)
-    """outcome unknown, and not repeated: each exists and ends, or never existed"""
+    """unknown outcome, not retried: each must either finish or not exist"""
     doubtful_batches: list[tuple[bytes, ...]] = field(default_factory=list)
-    """of those, what went together: all or none"""
+    """batches with an unknown outcome, which must be atomic"""
     refused: set[bytes] = field(default_factory=set)
-    """said not to have happened, and not repeated: none may exist"""
+    """definite failures, not retried: none may exist"""
     counts: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     recoveries: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
-    """fault -> seconds until a submit was acknowledged, each time it struck: from the moment it struck where it left
-    a majority, else from its end"""
+    """fault -> seconds to the next acknowledgement; from its start if a quorum remained, else its end"""
     violations: list[str] = field(default_factory=list)
 
     def violated(self, text: str) -> None:

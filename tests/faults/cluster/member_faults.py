@@ -1,4 +1,4 @@
-"""Changes of the cluster itself, as an operator makes them, in the middle of everything else. As in `faults`."""
+"""Membership changes under load. See `faults` for the convention."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ CHANGE_SECONDS_MAX = 30.0
 RETRY_SECONDS = 0.5
 
 
-async def _change(scene: ClusterTestbed, request: AddNode | RemoveNode) -> None:
-    """Ask until it is done: a change may be refused while a node is not connected, or has to wait for the one before."""
+async def _change(testbed: ClusterTestbed, request: AddNode | RemoveNode) -> None:
+    """Retry until accepted: the node may be disconnected, or another change may be in progress."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + CHANGE_SECONDS_MAX
     while True:
         try:
-            await scene.operator.call(request)
+            await testbed.operator.call(request)
         except TqError as error:
             if loop.time() >= deadline:
-                scene.history.violated(f"{request} was refused for {CHANGE_SECONDS_MAX:.0f} s: {error.text}")
+                testbed.history.violated(
+                    f"{request} was refused for {CHANGE_SECONDS_MAX:.0f} s: {error.text}"
+                )
                 return
             await asyncio.sleep(RETRY_SECONDS)
         else:
@@ -33,42 +35,42 @@ async def _change(scene: ClusterTestbed, request: AddNode | RemoveNode) -> None:
 
 
 @asynccontextmanager
-async def leadership_transferred(scene: ClusterTestbed) -> AsyncIterator[bool]:
-    """To a node that is named, or to whichever is furthest on; it may be refused, not half done."""
+async def leadership_transferred(testbed: ClusterTestbed) -> AsyncIterator[bool]:
+    """Transfer to a named node or the most up-to-date one. The request may be rejected."""
     for _ in range(TRANSFERS):
-        target = scene.rng.choice((*scene.names, ""))
+        target = testbed.rng.choice((*testbed.names, ""))
         try:
-            await scene.operator.call(TransferLeadership(target))
-            scene.history.counts["transfers of leadership"] += 1
+            await testbed.operator.call(TransferLeadership(target))
+            testbed.history.counts["transfers of leadership"] += 1
         except TqError as error:
-            scene.history.counts[f"transfers that were not made ({error.code})"] += 1
-        await scene.pause(1)
+            testbed.history.counts[f"transfers that were not made ({error.code})"] += 1
+        await testbed.pause(1)
     yield True
 
 
 @asynccontextmanager
-async def removed_and_added(scene: ClusterTestbed) -> AsyncIterator[bool]:
-    """A node is taken out of the cluster, dies, and is taken in again with what it had."""
-    name = scene.any_node()
-    await _change(scene, RemoveNode(name))
-    await scene.kill(name)
+async def removed_and_added(testbed: ClusterTestbed) -> AsyncIterator[bool]:
+    """Remove a node, kill it, and add it again with its old data."""
+    name = testbed.any_node()
+    await _change(testbed, RemoveNode(name))
+    await testbed.kill(name)
     yield True
-    await scene.start(name)
-    await _change(scene, AddNode(name, scene.brokers.raft_address(name)))
-    await scene.whole()
+    await testbed.start(name)
+    await _change(testbed, AddNode(name, testbed.brokers.raft_address(name)))
+    await testbed.wait_until_healthy()
 
 
 @asynccontextmanager
-async def replaced(scene: ClusterTestbed) -> AsyncIterator[bool]:
-    """A node dies for good; it is taken out, and a new one is taken in under its name."""
-    name = scene.any_node()
-    await scene.kill(name)
-    await _change(scene, RemoveNode(name))
-    await scene.off(scene.empty, name)
-    await scene.start(name)
-    await _change(scene, AddNode(name, scene.brokers.raft_address(name)))
+async def replaced(testbed: ClusterTestbed) -> AsyncIterator[bool]:
+    """Kill and remove a node, then add an empty one with the same name."""
+    name = testbed.any_node()
+    await testbed.kill(name)
+    await _change(testbed, RemoveNode(name))
+    await testbed.in_thread(testbed.empty, name)
+    await testbed.start(name)
+    await _change(testbed, AddNode(name, testbed.brokers.raft_address(name)))
     yield True
-    await scene.whole()
+    await testbed.wait_until_healthy()
 
 
 MEMBER_FAULTS: dict[str, Fault] = {

@@ -1,8 +1,7 @@
-"""A network of packets: every node in a network namespace of its own, with the harness as the router between them.
+"""A test network with one namespace per node and the harness as router. Needs root.
 
-Needs root. What is cut is dropped by the receiver's routing rules, so that TCP's own time-outs and retransmissions are
-part of the game, which a proxy cannot offer. Everything is made inside namespaces that belong to the harness's process
-(`enter`), and is gone when that ends, however it ends: addresses, links, mounts, and the brokers.
+Routing rules drop packets at the receiver, which exercises TCP's timeouts and retransmissions. Everything
+lives in namespaces owned by this process (`enter`) and disappears when it exits.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ def possible() -> bool:
 
 
 def enter(module: str, arguments: Sequence[str]) -> None:
-    """Become this module again, as the first process of new namespaces of network, mounts and processes."""
+    """Re-execute `module` as the first process of new network, mount and PID namespaces."""
     os.environ[INSIDE] = "1"
     unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     os.execvp(unshare[0], [*unshare, sys.executable, "-m", module, *arguments])
@@ -41,7 +40,7 @@ def is_inside() -> bool:
 
 
 class Namespaces:
-    """Serves `network.Network`. Made, it is open; gone with the process."""
+    """Implements `network.Network`."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self._numbers = {node: number for number, node in enumerate(nodes, start=1)}
@@ -65,11 +64,11 @@ class Namespaces:
             verdict = "unreachable" if resets else "blackhole"
             run(*_in(receiver), "ip", "rule", "add", "pref", CUT, *self._from(sender, receiver), verdict)
             if resets:
-                # Both ends lose their connections; not every kernel can.
+                # Reset both ends. Not every kernel supports this.
                 try_to(*_in(receiver), "ss", "-K", "dst", self._seen_by(sender, receiver))
 
     def slow(self, ways: Collection[Direction], seconds: float) -> None:
-        """By a bucket that lets one segment pass in that time. All that goes to a node shares it."""
+        """Use a token bucket of one segment per `seconds`, shared by all traffic to the node."""
         self.heal()
         rate = f"{int(SEGMENT_BITS / seconds)}bit"
         bucket = ["tbf", "rate", rate, "burst", "3000", "limit", str(QUEUE_BYTES)]

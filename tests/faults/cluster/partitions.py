@@ -1,4 +1,4 @@
-"""The shapes in which a network breaks, and who can still work then."""
+"""Network partition shapes, and whether each leaves a quorum."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TypeAlias
 from lab.network import CLIENTS, Direction
 
 Shape: TypeAlias = Callable[[Sequence[str], str, random.Random], set[Direction]]
-"""(nodes, the leader or "", chance) -> the ways that are cut."""
+"""(nodes, leader or "", rng) -> the blocked directions."""
 
 
 def both_ways(one: Collection[str], other: Collection[str]) -> set[Direction]:
@@ -43,7 +43,7 @@ def bridge(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Directi
 
 
 def majority_ring(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
-    """Everybody sees a majority, and nobody the same one. Of three nodes this is the bridge."""
+    """Each node reaches a different majority. With three nodes this is `bridge`."""
     ring = rng.sample(nodes, len(nodes))
     reach = len(nodes) // 4 or 1
     if len(nodes) == 3:
@@ -54,13 +54,13 @@ def majority_ring(nodes: Sequence[str], leader: str, rng: random.Random) -> set[
 
 
 def deaf(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
-    """One node is heard and hears nothing."""
+    """One node can send but not receive."""
     node = pick(nodes, leader, rng)
     return {(other, node) for other in nodes if other != node}
 
 
 def mute(nodes: Sequence[str], leader: str, rng: random.Random) -> set[Direction]:
-    """One node hears and is not heard."""
+    """One node can receive but not send."""
     node = pick(nodes, leader, rng)
     return {(node, other) for other in nodes if other != node}
 
@@ -90,10 +90,10 @@ SHAPES: dict[str, Shape] = {
 
 
 def leaves_majority(nodes: Sequence[str], ways: Collection[Direction], leader: str) -> bool:
-    """Whether clients are served while these ways are cut.
+    """Whether clients can be served while these directions are blocked.
 
-    Some node must talk both ways with a majority and with clients. Bridges and rings leave one, though it may take an
-    election to find it; but a leader that only its clients miss stays the leader.
+    Some node must reach both a majority and the clients. Bridges and rings leave one, perhaps after an
+    election. A leader that is cut off only from clients remains leader.
     """
     cut = set(ways)
 

@@ -1,7 +1,6 @@
-"""The world outside: a register that takes a write only with a token above the one it has for that task.
+"""An external fenced resource: it accepts a write only with a higher token for that task.
 
-Handlers write to it before they return, as one would to a database that several workers might change. It listens at
-a Unix socket, so that worker processes reach it whatever happens to the network of the brokers.
+Handlers write to it as they would to a database. It uses a Unix socket, which network faults do not affect.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class Register:
             server.close()
 
     def write(self, task_id: str, token: int, worker: str) -> bool:
-        """Whether it was taken. A lease that two workers have is a violation."""
+        """Return whether the write was accepted. Two workers with one lease is a violation."""
         counts = self._history.counts
         before = self.tokens.get(task_id, 0)
         first = self._workers.setdefault((task_id, token), worker)

@@ -1,4 +1,4 @@
-"""Programs of the system that namespaces and disks are made with."""
+"""Run the system commands that create namespaces and disks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SECONDS_MAX = 60.0
 
 
 def run(*command: str) -> str:
-    """What it printed. Raises RuntimeError with what it complained of."""
+    """Return the command's output, or raise RuntimeError with its error text."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip() or done.stdout.strip()}")
@@ -16,5 +16,5 @@ def run(*command: str) -> str:
 
 
 def try_to(*command: str) -> bool:
-    """Whether it worked; for what may have been done already."""
+    """Return whether the command succeeded."""
     return subprocess.run(command, capture_output=True, timeout=SECONDS_MAX, check=False).returncode == 0

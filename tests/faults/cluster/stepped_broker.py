@@ -1,8 +1,7 @@
-"""tq-broker with a wall clock that can be set from outside: `python -m tests.faults.cluster.stepped_broker ARGUMENTS`.
+"""tq-broker with an adjustable wall clock.
 
-The time of day is shifted by the nanoseconds that stand in the file CHAOS_CLOCK names, as a signed integer of eight
-bytes; monotonic time is left alone, as a real step of the clock leaves it. tq asks the time in one place only, so this
-is all that its decisions see; what RocksDB writes into its diary stays right.
+Wall time is offset by the signed 64-bit nanosecond count in the file named by CHAOS_CLOCK. Monotonic time is
+unchanged, as in a real clock step, and so are the timestamps in RocksDB's own log.
 """
 
 from __future__ import annotations
@@ -34,6 +33,6 @@ def shift_time(path: Path) -> None:
 
 if __name__ == "__main__":
     shift_time(Path(os.environ[VARIABLE]))
-    from tq.broker.main import main  # only now: nobody may keep the real functions
+    from tq.broker.main import main  # import after patching the clock
 
     sys.exit(main())

@@ -52,7 +52,7 @@ def synced_at(seen: Iterable[Call], task_ids: Collection[bytes]) -> dict[bytes, 
 
 
 class Unproven(NamedTuple):
-    """An acknowledgement that left before the syncs it stands for. synced: the nodes that were in time."""
+    """An acknowledgement sent before a quorum had synced. `synced` lists the nodes that had."""
 
     task_id: bytes
     answered: float
@@ -60,7 +60,7 @@ class Unproven(NamedTuple):
 
 
 def unproven(answered: Mapping[bytes, float], synced: Mapping[str, Mapping[bytes, float]]) -> list[Unproven]:
-    """answered: task id -> when its answer left. synced: node -> task id -> when it was on that node's disk."""
+    """`answered`: task id -> reply time. `synced`: node -> task id -> sync time."""
     found = []
     for task_id, moment in answered.items():
         in_time = tuple(node for node, disk in synced.items() if disk.get(task_id, moment) < moment)
@@ -105,9 +105,9 @@ class _Log:
 
 
 def _unframed(content: bytes) -> tuple[bytes, list[tuple[int, int]]]:
-    """The payloads of all fragments in a row, and (place in that row, place in the file) of each.
+    """Return the concatenated fragments and each one's (offset in them, offset in the file).
 
-    A record may be cut in the middle of an id where a block ends.
+    A block boundary can split a task id.
     """
     row, places, at = bytearray(), list[tuple[int, int]](), 0
     while at + FRAGMENT.size <= len(content):

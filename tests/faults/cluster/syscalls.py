@@ -1,8 +1,7 @@
-"""What strace saw a broker write, send and sync: when, and which bytes.
+"""Parse a broker's write, send and sync calls from strace output.
 
-Stamps are taken while the traced thread stands still: before a call begins, and after it has returned and before the
-thread goes on. So a call began no earlier than `began` and had ended by `ended`, on the clock that all processes of
-a machine share, and "this call had ended before that one began" can be said of calls of two processes.
+Timestamps are taken on the system clock while the thread is stopped, so `began` and `ended` enclose the call
+and can order calls across processes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nothing is acknowledged before a majority has it on its disks: seen from outside, by strace, on every node."""
+"""Use strace to verify that a quorum syncs each task before it is acknowledged."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class _Proof:
 
 
 def _prove(directory: Path, command: Sequence[str], count: int) -> _Proof:
-    """Let three traced brokers acknowledge so many tasks, and look at the traces."""
+    """Submit `count` tasks to three traced brokers and analyse the traces."""
     traces = {node: directory / f"{node}.trace" for node in NODES}
     network = Direct(NODES)
     brokers = Brokers(
@@ -88,7 +88,7 @@ def _prove(directory: Path, command: Sequence[str], count: int) -> _Proof:
 
 
 def _submit(address: str, count: int) -> tuple[str, dict[int, bytes]]:
-    """One task a request, IN_FLIGHT at a time, over one connection: its own address, and request id -> task id."""
+    """Submit single tasks on one connection; return its local address and request id -> task id."""
     host, _, port = address.rpartition(":")
     sent: dict[int, bytes] = {}
     acknowledged = 0
@@ -105,7 +105,7 @@ def _submit(address: str, count: int) -> tuple[str, dict[int, bytes]]:
                 if isinstance(event, ReplyReceived):
                     assert isinstance(event.reply, Submitted), event
                     acknowledged += 1
-        # strace writes a call down when it returns, before the next one begins: this answer is that next one.
+        # One more round trip ensures that strace has logged the last reply.
         connection.send_request(Ping())
         sock.sendall(connection.data_to_send())
         assert connection.receive(sock.recv(65_536)), "the broker hung up"

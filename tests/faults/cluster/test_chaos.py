@@ -1,4 +1,4 @@
-"""The campaign's short form, on the network that every machine has."""
+"""A short chaos campaign on the proxy network."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import pytest
 
 from lab.cluster import Brokers
 from lab.proxy_network import ProxyNetwork
-from tests.faults.cluster.api_submits import DOORS
+from tests.faults.cluster.api_submits import APIS
 from tests.faults.cluster.campaign import Options, Stage, run
 from tests.faults.cluster.clocks import Clocks
 from tests.faults.cluster.faults import FAULTS
 
 SEED = 245
-"""One with which `follower_deaf` and the loss of the leader come early: the time is not enough for all faults."""
+"""There is no time for every fault; this seed runs `follower_deaf` and a leader loss early."""
 STRIKING_SECONDS = 150
 SECONDS_MAX = 480
-"""Start, the last fault and the judging come on top: half a minute on a quiet machine, and two on one with a load of 20."""
+"""Allows for start-up, the last fault and verification on a heavily loaded machine."""
 NODES = ("n1", "n2", "n3")
 FAULTS_LEAST = 10
 """Of different kinds."""
@@ -37,7 +37,7 @@ def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) -> Non
 
     assert history.violations == []
     assert len(history.acknowledged) > 200
-    assert all(history.counts[f"submits by {door}: acknowledged"] for door in DOORS)
+    assert all(history.counts[f"submits by {api}: acknowledged"] for api in APIS)
     assert history.counts["status reads"] > 20
     assert history.counts["terms with a leader"] > 1
     assert len(history.faults) >= FAULTS_LEAST

@@ -19,7 +19,7 @@ from tq.errors import BrokerUnavailable
 ROWS = [Write(Table.RESULT, b"%d" % number, b"value") for number in range(100)]
 
 
-def test_the_way_to_a_content_does_not_show_and_the_content_does(tmp_path: Path) -> None:
+def test_digest_depends_on_content_and_not_on_write_history(tmp_path: Path) -> None:
     _make(tmp_path / "a", ROWS)
     _make(
         tmp_path / "b", [*reversed(ROWS), Write(Table.LIVE, b"gone", b""), Write(Table.LIVE, b"gone", None)]
@@ -32,7 +32,7 @@ def test_the_way_to_a_content_does_not_show_and_the_content_does(tmp_path: Path)
     assert {name for name in a.tables if a.tables[name] != c.tables[name]} == {"result"}
 
 
-def test_the_command_says_it_and_differences_are_named(
+def test_command_prints_the_digest_and_differences_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _make(tmp_path, ROWS)

@@ -1,4 +1,4 @@
-"""The instruments are right: the judge of syncs, the register, the shapes of partitions, the gates."""
+"""Tests of the chaos harness: the sync checker, the register, partitions and proxies."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_shape_leaves_a_majority_or_it_does_not(name: str, nodes: tuple[str, .
         assert is_left == (name != "everyone alone" and not hides_leader), (seed, ways)
 
 
-def test_the_register_takes_growing_tokens_and_tells_of_a_lease_that_two_have() -> None:
+def test_register_accepts_increasing_tokens_and_reports_a_shared_lease() -> None:
     history = History(lambda _: None)
     register = Register(history)
 
@@ -76,12 +76,12 @@ def test_the_register_takes_growing_tokens_and_tells_of_a_lease_that_two_have() 
     assert len(history.violations) == 1
 
 
-def test_a_gate_holds_one_way_lets_the_other_pass_and_breaks_both() -> None:
+def test_proxy_blocks_one_direction_and_resets_both() -> None:
     with closing(ProxyNetwork(["n1"])) as gates, socket.socket() as listener:
-        seat = gates.address_of("n1")
-        listener.bind((seat.host, seat.tcp_port))
+        node_address = gates.address_of("n1")
+        listener.bind((node_address.host, node_address.tcp_port))
         listener.listen()
-        client = socket.create_connection((seat.advertised_host, seat.tcp_port), 10)
+        client = socket.create_connection((node_address.advertised_host, node_address.tcp_port), 10)
         node, _ = listener.accept()
         for each in (client, node):
             each.settimeout(10)

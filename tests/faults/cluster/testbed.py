@@ -1,4 +1,4 @@
-"""What faults act on: the cluster, its network, disks, clocks and workers, and the chance that decides."""
+"""The targets of faults: the cluster with its network, disks, clocks and workers."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Disks(Protocol):
 
     def free(self, name: str) -> None: ...
 
-    def photograph(self, name: str) -> None:
+    def snapshot(self, name: str) -> None:
         """Copy what has reached the device at this moment."""
         ...
 
     def lose_power(self, name: str) -> None:
-        """The node is dead: put the photograph in the place of its disk."""
+        """Replace a stopped node's disk with its snapshot."""
         ...
 
 
@@ -87,7 +87,7 @@ class Workers:
 
 @dataclass
 class ClusterTestbed:
-    """disks: None where the machine does not allow to make any."""
+    """`disks` is None if loop devices are unavailable."""
 
     brokers: Brokers
     network: Network
@@ -96,11 +96,11 @@ class ClusterTestbed:
     rng: random.Random
     clocks: Clocks
     operator: AsyncClient
-    weigh_down: Callable[[int], Awaitable[None]]
+    submit_bytes: Callable[[int], Awaitable[None]]
     """Submit tasks with so many bytes of payload in all."""
     disks: Disks | None = None
     roomless: set[Process] = field(default_factory=set)
-    """Those whose disks were full once: these may end for it, also a moment after there is room again."""
+    """Nodes whose disk was filled. They may exit for it, even shortly after space is freed."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -118,7 +118,7 @@ class ClusterTestbed:
         return self.rng.choice(self.names)
 
     def minority(self) -> list[str]:
-        """As many as may be gone, the leader among them half of the time."""
+        """The largest minority, including the leader half of the time."""
         size = (len(self.names) - 1) // 2
         chosen = self.rng.sample(self.names, size)
         return chosen if self.rng.random() < 0.5 else list({self.leader(), *chosen})[:size]
@@ -127,7 +127,7 @@ class ClusterTestbed:
         return self.rng.sample(self.names, len(self.names) // 2 + 1)
 
     async def kill(self, *names: str) -> None:
-        await self.off(self._kill, names)
+        await self.in_thread(self._kill, names)
 
     def _kill(self, names: tuple[str, ...]) -> None:
         for name in names:
@@ -140,7 +140,7 @@ class ClusterTestbed:
         for name in names:
             self.brokers.start(name)
         for name in names:
-            await self.off(self._ready, name)
+            await self.in_thread(self._ready, name)
 
     def _ready(self, name: str) -> None:
         try:
@@ -151,7 +151,7 @@ class ClusterTestbed:
                 self.brokers.start(name)
 
     async def revive(self) -> None:
-        """Every node must be running now; one that is not is told of, and started."""
+        """Report and restart any node that exited unexpectedly."""
         for name in self.names:
             if not self.brokers.is_running(name):
                 self.ended_by_itself(name)
@@ -165,7 +165,7 @@ class ClusterTestbed:
             self.history.violated(f"{name} ended by itself with {code}\n{process.log_tail()}")
 
     def has_given_up(self, name: str) -> bool:
-        """Whether a node ended or is about to, as its log says; the kernel may need a while to end it."""
+        """Whether the node has exited, or logged that it is about to."""
         process = self.brokers.process(name)
         if process.is_running and all(event.get("event") != "fatal" for event in process.events()):
             return False
@@ -173,14 +173,14 @@ class ClusterTestbed:
         return True
 
     def empty(self, name: str) -> None:
-        """Lose everything a node that is down had."""
+        """Delete a stopped node's data."""
         for path in self.brokers.data_dir(name).iterdir():
             if path.is_dir():
                 shutil.rmtree(path)
             else:
                 path.unlink()
 
-    async def whole(self) -> None:
+    async def wait_until_healthy(self) -> None:
         """Wait until every node votes again and is not far behind: the next fault may take another one."""
         loop = asyncio.get_running_loop()
         deadline, seen, course = loop.time() + WHOLE_SECONDS_MAX, "nobody answered", list[str]()
@@ -198,16 +198,17 @@ class ClusterTestbed:
             await asyncio.sleep(POLL_SECONDS)
         course = course[:: len(course) // COURSE_STEPS or 1]
         self.history.violated(
-            f"the cluster was not whole after {WHOLE_SECONDS_MAX:.0f} s: {seen}; role and lag so far: {course}"
+            f"the cluster was not whole after {WHOLE_SECONDS_MAX:.0f} s: {seen}; role and lag so "
+            f"far: {course}"
         )
 
     async def pause(self, longest: float) -> None:
-        """Let it be as it is for a random while."""
+        """Sleep for a random time."""
         await asyncio.sleep(self.rng.uniform(0, longest))
 
     @staticmethod
-    async def off(work: Callable[..., _T], *arguments: object) -> _T:
-        """Run what blocks in a thread: clients, workers and gates go on."""
+    async def in_thread(work: Callable[..., _T], *arguments: object) -> _T:
+        """Run blocking work in a thread."""
         return await asyncio.to_thread(work, *arguments)
 
 

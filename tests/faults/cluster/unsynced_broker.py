@@ -1,7 +1,4 @@
-"""A broker that says "synced" without a sync: what the proof must notice. `python -m tests.faults.cluster.unsynced_broker`.
-
-It is tq-broker in everything else, its arguments too.
-"""
+"""tq-broker with fsync disabled, to show that the sync checker detects it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients do while the cluster breaks: submit, ask, and see how soon it works again."""
+"""Client load during the campaign: submits, reads and recovery probes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from lab.network import NodeAddress
-from tests.faults.cluster.api_submits import DOORS
+from tests.faults.cluster.api_submits import APIS
 from tests.faults.cluster.history import History
 from tq import AsyncClient, ids
 from tq.errors import Outcome, TaskNotFound, TqError
@@ -21,12 +21,12 @@ QUEUE, TASK_TYPE = "chaos", "fenced"
 BATCH_TASKS_MAX = 20
 WORK_MS_MAX = 60
 MAX_RETRIES = 100
-"""Lost leases are the business of this campaign; running out of attempts is not."""
+"""High enough that no task runs out of retries."""
 HEAVY_BATCH_BYTES, HEAVY_TASKS = 1024**2, 8
 CALL_SECONDS = 6.0
 """Longer than an election, shorter than most faults: some calls must end unknown."""
 DOOR_SUBMITTERS, DOOR_PAUSE_SECONDS = 4, 0.4
-"""For each of REST and gRPC. Several and slow: when a fault strikes, some ask a node before it knows."""
+"""Per API. Several slow submitters ensure that some reach a node before it detects a fault."""
 KEEPALIVE_SECONDS = 2.0
 RECOVERY_SECONDS_MAX = 45.0
 LINEARIZABLE = 2
@@ -35,7 +35,7 @@ WATCHED_MAX = 2_000
 
 
 class Workloads:
-    """Everything that talks to the cluster as clients do. pause: seconds between two submits of one submitter."""
+    """All client activity. `pause` is the seconds between one submitter's requests."""
 
     def __init__(self, addresses: str, history: History, rng: random.Random, *, pause: float) -> None:
         self._addresses = addresses
@@ -48,21 +48,23 @@ class Workloads:
     def client(self) -> AsyncClient:
         return AsyncClient(self._addresses, timeout=CALL_SECONDS, keepalive=KEEPALIVE_SECONDS)
 
-    async def run(self, seats: Sequence[NodeAddress], *, submitters: int) -> None:
-        """Until `stop`; what has begun by then is ended."""
+    async def run(self, node_addresses: Sequence[NodeAddress], *, submitters: int) -> None:
+        """Run until `stop`, then finish the requests in flight."""
         rngs = [random.Random(self._rng.random()) for _ in range(submitters + 1)]
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read_on(rngs.pop()))
             for rng in rngs:
                 group.create_task(self._submit_on(rng))
-            for door in [*DOORS] * DOOR_SUBMITTERS:
-                group.create_task(self._submit_through(door, seats, random.Random(self._rng.random())))
+            for api in [*APIS] * DOOR_SUBMITTERS:
+                group.create_task(
+                    self._submit_through(api, node_addresses, random.Random(self._rng.random()))
+                )
 
     def stop(self) -> None:
         self._stop.set()
 
     async def recovered(self, client: AsyncClient) -> float | None:
-        """Seconds until a submit that begins now, or one after it, is acknowledged; None = it took too long."""
+        """Seconds until a new submit is acknowledged, or None on timeout."""
         start = time.perf_counter()
         while (waited := time.perf_counter() - start) < RECOVERY_SECONDS_MAX:
             if await self._submit(client, (_task(self._rng),)):
@@ -71,7 +73,7 @@ class Workloads:
                 await asyncio.sleep(0.01)
         return None
 
-    async def weigh_down(self, total_bytes: int) -> None:
+    async def submit_bytes(self, total_bytes: int) -> None:
         """Submit tasks with so many bytes of payload in all, or as many as are taken in time."""
         async with self.client() as client:
             for _ in range(total_bytes // HEAVY_BATCH_BYTES):
@@ -89,14 +91,16 @@ class Workloads:
                 await self._submit(client, tuple(_task(rng) for _ in range(size)))
                 await asyncio.sleep(self._pause)
 
-    async def _submit_through(self, door: str, seats: Sequence[NodeAddress], rng: random.Random) -> None:
+    async def _submit_through(
+        self, api: str, node_addresses: Sequence[NodeAddress], rng: random.Random
+    ) -> None:
         """To any node, which has to find the leader itself."""
         loop = asyncio.get_running_loop()
-        with ThreadPoolExecutor(1) as thread:  # the loop's own few are needed to end a fault
+        with ThreadPoolExecutor(1) as thread:  # healing a fault needs the loop's default executor
             while not self._stop.is_set():
                 task = _task(rng)
-                failure = await loop.run_in_executor(thread, DOORS[door], rng.choice(seats), task)
-                self._history.counts[f"submits by {door}: {failure or 'acknowledged'}"] += 1
+                failure = await loop.run_in_executor(thread, APIS[api], rng.choice(node_addresses), task)
+                self._history.counts[f"submits by {api}: {failure or 'acknowledged'}"] += 1
                 if failure is None:
                     self._acknowledged([task.task_id])
                 elif failure is Outcome.UNKNOWN:
@@ -106,7 +110,7 @@ class Workloads:
                 await asyncio.sleep(DOOR_PAUSE_SECONDS)
 
     async def _submit(self, client: AsyncClient, tasks: tuple[TaskSpec, ...]) -> bool:
-        """Whether it was acknowledged. The client repeats what is safe to repeat; what it then says is final."""
+        """Return whether the submit was acknowledged, after the client's own retries."""
         task_ids = [task.task_id for task in tasks]
         try:
             answered = await client.submit_tasks(tasks)
@@ -144,7 +148,7 @@ class Workloads:
                     await self._read(client, rng.choice(list(self._watched)))
 
     async def _read(self, client: AsyncClient, task_id: bytes) -> None:
-        """What was acknowledged is there, and time does not go back: attempts grow, an end is final."""
+        """Check that an acknowledged task exists and that its reads are monotonic."""
         before = self._watched.get(task_id)
         try:
             view = await client.call(GetTask(task_id, consistency=LINEARIZABLE))
@@ -172,6 +176,6 @@ def _goes_back(before: TaskView, after: TaskView) -> bool:
 
 
 def _task(rng: random.Random, *, size: int = 0) -> TaskSpec:
-    """size: of the payload, at least about."""
+    """`size` is the approximate minimum payload size."""
     payload = b"%d " % rng.randint(0, WORK_MS_MAX) + bytes(size)
     return TaskSpec(ids.new_id(), TASK_TYPE, payload, queue=QUEUE, max_retries=MAX_RETRIES)

@@ -1,4 +1,4 @@
-"""`python -m tests.faults.crash --kills N [--seed S]`: the whole campaign, with its table; exits 1 on any violation."""
+"""Run the crash campaign and print a report. Exits 1 on any violation."""
 
 from __future__ import annotations
 
@@ -46,12 +46,20 @@ def main() -> int:
 def table(history: History, *, seconds: float) -> str:
     counts = history.counts
     shown = {
-        "kills of the broker": f"{counts['kills']}, of these {counts['kills during recovery']} soon after a start",
+        "kills of the broker": (
+            f"{counts['kills']}, of these {counts['kills during recovery']} soon after a start"
+        ),
         "kills of a worker": counts["worker kills"],
         "submits acknowledged": len(history.acknowledged),
-        "unknown outcomes": f"{counts['unknown outcomes']}, {counts['given up']} tasks of them not sent again",
-        "deliveries to the exact worker": f"{counts['deliveries']}, {counts['redeliveries']} of them a second time",
-        "its settles": f"{counts['settles accepted']} accepted, {counts['settles refused']} refused (lease lost)",
+        "unknown outcomes": (
+            f"{counts['unknown outcomes']}, {counts['given up']} tasks of them not sent again"
+        ),
+        "deliveries to the exact worker": (
+            f"{counts['deliveries']}, {counts['redeliveries']} of them a second time"
+        ),
+        "its settles": (
+            f"{counts['settles accepted']} accepted, {counts['settles refused']} refused (lease lost)"
+        ),
         "tasks drained in order": len(history.ordered),
         "unique keys": len(history.unique),
         "scheduled tasks": len(history.due_ms),

@@ -1,4 +1,4 @@
-"""The campaign: load on, kill, start, again; then stillness and judgement."""
+"""Kill and restart the broker under load, then verify its data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WORK_SECONDS_MAX = 0.6
 """The longest a ready broker is left alone before the next kill."""
 EARLY_KILL_SHARE = 0.15
 EARLY_SECONDS_MAX = 0.4
-"""So many kills come so soon after the start, mostly before the broker is ready: recovery is killed too."""
+"""Some kills come soon after the start, to interrupt recovery."""
 WORKER_KILL_SHARE = 0.15
 REAL_WORKERS = 2
 CAPACITY = 32
@@ -41,7 +41,7 @@ class Campaign:
         self._workers = [self._start_worker(number) for number in range(REAL_WORKERS)]
 
     async def kill_and_restart(self) -> None:
-        """One round: let it work for a random while, kill -9, start again, now and then kill a worker as well."""
+        """Wait a random time, then kill and restart the broker and sometimes a worker."""
         await asyncio.sleep(self._rng.uniform(0, WORK_SECONDS_MAX))
         self._restart()
         while self._rng.random() < EARLY_KILL_SHARE:
@@ -65,7 +65,7 @@ class Campaign:
         self._started = time.perf_counter()
 
     async def ready(self) -> None:
-        """Wait until the broker is, and note how long it took."""
+        """Wait until the broker is ready and record how long that took."""
         await asyncio.to_thread(broker_address, self._broker)
         self._history.recoveries.append(time.perf_counter() - self._started)
 
@@ -97,9 +97,9 @@ def campaign(directory: Path, rng: random.Random, history: History) -> Iterator[
 
 
 async def run(directory: Path, *, kills: int, seed: int, acknowledged: int = 0) -> History:
-    """Kill the broker at least so many times, then judge. The same seed gives the same choices, not the same timing.
+    """Kill the broker at least `kills` times, and until `acknowledged` tasks exist; then verify.
 
-    acknowledged: tasks there have to be, too, before it is judged; a slow machine takes more kills for them.
+    A seed fixes the choices but not the timing.
     """
     history = History()
     rng = random.Random(seed)

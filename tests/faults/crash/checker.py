@@ -1,4 +1,4 @@
-"""What must be true when the killing has stopped."""
+"""Invariants checked after the campaign."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ async def _compare(ask: Ask, history: History) -> None:
     for task_id, task_type in types.items():
         view = views.get(task_id)
         if view is not None:
-            _judge_task(view, task_type, history)
+            _check_task(view, task_type, history)
         elif task_id in history.acknowledged:
             history.violated(f"{task_type} task {task_id.hex()} was acknowledged and is lost")
     for violation in partial_batches(history.doubtful_batches, views):
         history.violated(violation)
 
 
-def _judge_task(view: TaskView, task_type: str, history: History) -> None:
+def _check_task(view: TaskView, task_type: str, history: History) -> None:
     name = f"{task_type} task {view.task_id.hex()}"
     if view.state != EXPECTED[task_type]:
         history.violated(
@@ -72,7 +72,7 @@ def _judge_task(view: TaskView, task_type: str, history: History) -> None:
 
 
 async def _drain_in_order(address: str, history: History) -> None:
-    """One slot empties the queue that nobody served: highest priority first, and first in first out inside one."""
+    """Drain the unserved queue with one slot, expecting priority order and then FIFO."""
     worker = ExactWorker(address, history, queue=ORDERED, task_types=("ordered",), capacity=1)
     stop = asyncio.Event()
     serving = asyncio.create_task(worker.run_until(stop))

@@ -1,4 +1,4 @@
-"""A connection that is dialled again when it was lost, and requests that are repeated until they are answered."""
+"""A connection that reconnects and resends requests across broker restarts."""
 
 from __future__ import annotations
 
@@ -11,20 +11,18 @@ from tq.messages import Reply, Request
 
 DIAL_SECONDS = 0.02
 REQUEST_SECONDS_MAX = 20.0
-"""Longer than any restart takes: a broker that lives answers sooner."""
+"""Longer than any restart takes."""
 ATTEMPTS_MAX = 500
 
 
 class RawConnection:
-    """One client's way to the broker, wherever in its life the broker is."""
-
     def __init__(self, address: str, history: History) -> None:
         self._address = address
         self._history = history
         self._link: ClientConnection | None = None
 
     async def call(self, request: Request) -> Reply:
-        """One try. Raises what became of it."""
+        """Send the request once."""
         if self._link is None or not self._link.is_usable:
             self._link = await ClientConnection.open(self._address)
         return await self._link.request(request, asyncio.get_running_loop().time() + REQUEST_SECONDS_MAX)

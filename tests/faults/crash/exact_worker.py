@@ -1,7 +1,7 @@
-"""A worker that remembers what it was handed and what the broker said to each of its settles.
+"""A worker that records every delivery and settle reply.
 
-It reconnects as a worker must: with the same session, listing what it holds. A settle whose answer was lost is sent
-again when the broker says that the lease is still held, and forgotten when it says that it is not.
+It reconnects with the same session and lists its leases. After a lost reply, it resends the settle only if
+the broker still holds the lease.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ExactWorker:
         self._asked_about = 0
         self._wake = asyncio.Event()
         self.deliveries: list[Delivery] = []
-        """Everything handed out, in order, for those who check the order."""
+        """All deliveries, in order."""
         self._wanted = 0
         self._reached = asyncio.Event()
 
@@ -120,7 +120,7 @@ class ExactWorker:
             history.violated(f"the fencing token of {task_id.hex()} went back to {delivery.token}")
         if time.time_ns() // 1_000_000 + EARLY_MS_MAX < history.due_ms.get(task_id, 0):
             history.violated(f"{task_id.hex()} was handed out before its time")
-        # What a settle or a register under way tells of may be over for the broker before its answer is here.
+        # The broker may already have applied a settle or register that is still in flight.
         if len(self._held) - self._asked_about > self._capacity:
             history.violated(f"{len(self._held)} tasks were handed to a worker with {self._capacity} slots")
         history.tokens[task_id] = delivery.token

@@ -1,7 +1,7 @@
-"""The submitters: what is put on the queues while the broker is being killed, each in a loop until told to stop.
+"""The submitters that run during the campaign.
 
-Task types: `echo` is served by real workers, `exact`, `flaky` and `timed` by the exact worker; `ordered` and `held`
-are served by nobody until the end.
+Real workers serve `echo`, and ExactWorker serves `exact`, `flaky` and `timed`. `ordered` and `held` have no
+worker until the end.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BATCH_TASKS_MAX = 40
 UNIQUE_KEYS_MAX = 200
 AHEAD_MS_MAX = 4_000
 GIVE_UP_SHARE = 0.2
-"""Of the submits whose outcome is unknown so many are not repeated."""
+"""The share of submits with an unknown outcome that are not retried."""
 PAUSE_SECONDS = 0.002
 """Between two submits of one submitter: the load is to keep the broker busy, not to fill the disk."""
 
@@ -71,7 +71,7 @@ SUBMITTERS: tuple[Submitter, ...] = (one, one, batch, timed, ordered, unique)
 async def submit_until(
     stop: asyncio.Event, submitter: Submitter, address: str, history: History, rng: random.Random
 ) -> None:
-    """Run one submitter over and over. What it has begun when stop is set, it ends."""
+    """Run a submitter in a loop until `stop` is set."""
     line = RawConnection(address, history)
     while not stop.is_set():
         await submitter(line, history, rng)

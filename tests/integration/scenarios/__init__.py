@@ -1,1 +1,1 @@
-"""The same steps through every door: what is answered must be the same everywhere."""
+"""Run the same scenarios over TCP, REST and gRPC and expect the same results."""

@@ -1,4 +1,4 @@
-"""One client for each door, all with the same methods."""
+"""One client per API, with a common interface."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MESSAGE_BYTES_MAX = 32 * 1024 * 1024
 
 
 class ApiDriver(Protocol):
-    """A client of one door, with one key."""
+    """A client for one API and one key."""
 
     async def submit(self, task: Fields) -> ApiResponse: ...
 
@@ -46,7 +46,7 @@ class ApiDriver(Protocol):
 
 
 def _given(task: Fields) -> set[str]:
-    """The fields to send: one that a client leaves out must mean the same everywhere, too."""
+    """The fields to send. Defaults are omitted, to test that the APIs agree on them."""
     defaults = Fields._field_defaults
     return {"task_type"} | {name for name in Fields._fields if getattr(task, name) != defaults.get(name)}
 
@@ -54,7 +54,7 @@ def _given(task: Fields) -> set[str]:
 def _seen(view: Any, status: str, result: bytes | None) -> dict[str, object]:
     """Facts of a task, from a view or a message that names them as REST does."""
     names = ("task_type", "queue", "priority", "max_retries", "retry_count")
-    # JSON says null for nobody.
+    # JSON uses null for "no worker".
     worker_id = view.worker_id or ""
     return {name: getattr(view, name) for name in names} | {
         "status": status,
@@ -109,7 +109,7 @@ class TcpDriver:
         return _done(await self._ask(DrainWorker(worker)))
 
     async def list(self, **asked: Any) -> ApiResponse:
-        # The wire has numbers for statuses: a word that is none becomes a number that is none.
+        # Statuses are numbers on the wire, so an invalid name becomes an invalid number.
         state = STATE_OF_STATUS.get(asked.pop("status"), 99) if "status" in asked else 0
         page = await self._ask(ListTasks(state=state, **asked))
         if isinstance(page, TqError):
@@ -336,11 +336,11 @@ async def grpc_driver(address: str, token: str) -> AsyncIterator[ApiDriver]:
         yield GrpcDriver(channel, token)
 
 
-SPEAKERS: dict[str, Callable[[str, str], AbstractAsyncContextManager[ApiDriver]]] = {
+DRIVERS: dict[str, Callable[[str, str], AbstractAsyncContextManager[ApiDriver]]] = {
     "tcp": tcp,
     "rest": rest,
     "grpc": grpc_driver,
 }
-"""door -> opens a client; address: host:port, token: empty = no key"""
+"""API -> client factory taking (host:port, API key or "")"""
 LACKS = {"grpc": frozenset({"retry", "drain"})}
-"""door -> what it has no call for"""
+"""API -> the methods that it lacks"""

@@ -1,4 +1,4 @@
-"""What a door answered, in words that all doors share."""
+"""Requests and responses in a form common to all APIs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Facts = Mapping[str, object]
 
 
 class ApiResponse(NamedTuple):
-    """code, outcome: of the error, empty when there was none. has_advice: it says when to try again."""
+    """`code` and `outcome` are empty on success. `has_advice`: the error says when to retry."""
 
     code: str = ""
     outcome: str = ""
@@ -20,7 +20,7 @@ class ApiResponse(NamedTuple):
 
 
 class Fields(NamedTuple):
-    """One task to submit, in the words of REST. An id may be any text: doors send it as they would a real one."""
+    """A task to submit, with REST's field names. Invalid ids are sent as they are."""
 
     task_id: str
     task_type: str = "t"

@@ -1,6 +1,6 @@
-"""The scenarios: what is done, and what every door must answer.
+"""The scenarios and their expected responses.
 
-A step calls one method of a speaker, or `work`, `fail` and `release` of the one worker there is, which speaks TCP.
+A step calls a driver's method, or `work`, `fail` or `release` on the single TCP worker.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ KEYS = {
 
 
 class Step(NamedTuple):
-    """do: the method. arguments, named: what it is given. says: the answer, facts being at least these. key: whose."""
+    """Call method `do` using API key `key`. The response must include the facts in `says`."""
 
     do: str
     arguments: tuple[Any, ...] = ()

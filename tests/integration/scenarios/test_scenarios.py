@@ -1,4 +1,4 @@
-"""Every scenario through every door."""
+"""Run every scenario over every API."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.broker.api.serving import Dialler, run
 from tests.integration.broker.auth.keyring import hash_of
-from tests.integration.scenarios.drivers import LACKS, SPEAKERS, ApiDriver
+from tests.integration.scenarios.drivers import DRIVERS, LACKS, ApiDriver
 from tests.integration.scenarios.responses import ApiResponse
 from tests.integration.scenarios.table import KEYS, QUEUE_DEPTH_MAX, SCENARIOS, Step
 from tq.broker.lifecycle import Fatal
@@ -27,37 +27,37 @@ from tq.task import Cause
 
 @pytest.fixture(autouse=True)
 def collector() -> Iterator[None]:
-    """A node tunes the collector of its process; this one has other tests to run."""
+    """Undo the node's garbage collector tuning."""
     before = gc.get_threshold()
     yield
     gc.set_threshold(*before)
     gc.unfreeze()
 
 
-@pytest.mark.parametrize("door", SPEAKERS)
+@pytest.mark.parametrize("api", DRIVERS)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_every_door_answers_the_same(name: str, door: str, tmp_path: Path) -> None:
+def test_every_api_responds_the_same(name: str, api: str, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with started(tmp_path) as addresses, AsyncExitStack() as stack:
             worker = Worker(addresses["tcp"])
             stack.push_async_callback(worker.leave)
             speakers: dict[str, ApiDriver] = {}
             for number, step in enumerate(SCENARIOS[name], 1):
-                if step.do in LACKS.get(door, ()):
+                if step.do in LACKS.get(api, ()):
                     return
                 if step.do in ("work", "settle", "fail"):
                     await getattr(worker, step.do)(*step.arguments)
                     continue
                 if step.key not in speakers:
-                    speaker = SPEAKERS[door](addresses[door], step.key and f"token-of-{step.key}")
-                    speakers[step.key] = await stack.enter_async_context(speaker)
+                    driver = DRIVERS[api](addresses[api], step.key and f"token-of-{step.key}")
+                    speakers[step.key] = await stack.enter_async_context(driver)
                 said = await getattr(speakers[step.key], step.do)(*step.arguments, **step.named)
                 assert shown(said, step) == step.says, f"step {number}: {step.do} with the key {step.key!r}"
 
     run(scenario())
 
 
-def test_every_method_of_a_speaker_is_in_a_scenario() -> None:
+def test_every_driver_method_is_in_a_scenario() -> None:
     methods = {name for name in vars(ApiDriver) if not name.startswith("_")}
 
     assert methods <= {step.do for steps in SCENARIOS.values() for step in steps}
@@ -70,7 +70,7 @@ def shown(said: ApiResponse, step: Step) -> ApiResponse:
 
 @asynccontextmanager
 async def started(directory: Path) -> AsyncIterator[dict[str, str]]:
-    """A broker with all doors. Yields their addresses."""
+    """Run a broker with all APIs and yield their addresses."""
     file = directory / "tq.yaml"
     keys = [
         f"{{name: {name}, key_hash: '{hash_of(f'token-of-{name}')}', permissions: [{permissions}], "
@@ -99,7 +99,7 @@ async def started(directory: Path) -> AsyncIterator[dict[str, str]]:
 
 
 class Worker:
-    """Has one slot, and one task at a time in its hands."""
+    """A worker with one slot."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -133,5 +133,5 @@ class Worker:
     async def _end(self, item: SettleItem) -> None:
         assert self._peer is not None
         assert await self._peer.ask(Settle((item,))) == Settled(b"\0")
-        # It takes no further task: what comes back to pending is to stay there.
+        # Take no further task, so that a requeued one stays pending.
         await self.leave()

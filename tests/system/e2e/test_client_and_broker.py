@@ -1,4 +1,4 @@
-"""Both clients against the real broker, a small worker of links in between."""
+"""Both clients against a real broker and a minimal worker."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def serve(address: str, task_type: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_results_and_failures_of_real_tasks_reach_who_waits(flavour: str, address: str) -> None:
+def test_results_and_failures_reach_the_waiting_client(flavour: str, address: str) -> None:
     task_type = f"reverse-{flavour}"
     with ClientDriver(flavour, address) as client:
         task_ids = client.submit_tasks(
@@ -68,9 +68,7 @@ def test_results_and_failures_of_real_tasks_reach_who_waits(flavour: str, addres
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_every_question_and_change_is_understood_by_the_real_broker(
-    flavour: str, address: str, tmp_path: Path
-) -> None:
+def test_the_real_broker_accepts_every_client_request(flavour: str, address: str, tmp_path: Path) -> None:
     with ClientDriver(flavour, address) as client:
         queue = f"changes-{flavour}"
         task_id = client.submit_task(
