@@ -60,7 +60,7 @@ def tree_of(path: Path) -> ast.Module:
 
 
 def imports_of(path: Path) -> Iterator[str]:
-    """The absolute names of the modules a file imports, in functions too; what only types need is left out."""
+    """The modules that a file imports at run time, including inside functions."""
     tree = tree_of(path)
     type_only = {
         id(inner)

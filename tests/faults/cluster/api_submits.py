@@ -22,7 +22,7 @@ from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.task import TaskSpec
 
-Door: TypeAlias = Callable[[NodeAddress, TaskSpec], Outcome | None]
+SubmitFunction: TypeAlias = Callable[[NodeAddress, TaskSpec], Outcome | None]
 """None = acknowledged."""
 
 CALL_SECONDS = 15.0
@@ -71,9 +71,9 @@ def by_grpc(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
         try:
             stub.SubmitTask(pb.SubmitTaskRequest(task=spec), timeout=CALL_SECONDS)
         except grpc.RpcError as error:
-            said = {each.key: str(each.value) for each in error.trailing_metadata() or ()}
-            return Outcome(said.get("tq-outcome", Outcome.UNKNOWN))
+            response = {each.key: str(each.value) for each in error.trailing_metadata() or ()}
+            return Outcome(response.get("tq-outcome", Outcome.UNKNOWN))
     return None
 
 
-APIS: dict[str, Door] = {"REST": by_rest, "gRPC": by_grpc}
+APIS: dict[str, SubmitFunction] = {"REST": by_rest, "gRPC": by_grpc}

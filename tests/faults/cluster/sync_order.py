@@ -1,7 +1,7 @@
-"""The proof that acknowledgements follow syncs, from what strace saw on every node.
+"""Check from strace output that acknowledgements follow syncs.
 
-For each acknowledged task: on a majority of nodes, the journal's write-ahead log took bytes that hold the task's id,
-then a sync of that file began and ended, and only then did the leader begin to send the last byte of the answer.
+For each task, a majority of nodes must write its id to the journal's WAL and then complete a sync of that
+file before the leader sends the last byte of the reply.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FRAGMENT = Struct("<IHB")
 
 
 def answered_at(sent: Iterable[Call]) -> dict[int, float]:
-    """request id -> when the call began that sent the last byte of its ACK. sent: on one connection, in order."""
+    """Map each request id on one connection to when the last byte of its ACK began to be sent."""
     reader, found = FrameReader(PEER_FRAME_BYTES_MAX), dict[int, float]()
     for call in sent:
         for kind, body in reader.feed(call.data):

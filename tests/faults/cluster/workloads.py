@@ -25,7 +25,7 @@ MAX_RETRIES = 100
 HEAVY_BATCH_BYTES, HEAVY_TASKS = 1024**2, 8
 CALL_SECONDS = 6.0
 """Longer than an election, shorter than most faults: some calls must end unknown."""
-DOOR_SUBMITTERS, DOOR_PAUSE_SECONDS = 4, 0.4
+API_SUBMITTERS, API_PAUSE_SECONDS = 4, 0.4
 """Per API. Several slow submitters ensure that some reach a node before it detects a fault."""
 KEEPALIVE_SECONDS = 2.0
 RECOVERY_SECONDS_MAX = 45.0
@@ -55,7 +55,7 @@ class Workloads:
             group.create_task(self._read_on(rngs.pop()))
             for rng in rngs:
                 group.create_task(self._submit_on(rng))
-            for api in [*APIS] * DOOR_SUBMITTERS:
+            for api in [*APIS] * API_SUBMITTERS:
                 group.create_task(
                     self._submit_through(api, node_addresses, random.Random(self._rng.random()))
                 )
@@ -107,7 +107,7 @@ class Workloads:
                     self._history.doubtful.add(task.task_id)
                 else:
                     self._history.refused.add(task.task_id)
-                await asyncio.sleep(DOOR_PAUSE_SECONDS)
+                await asyncio.sleep(API_PAUSE_SECONDS)
 
     async def _submit(self, client: AsyncClient, tasks: tuple[TaskSpec, ...]) -> bool:
         """Return whether the submit was acknowledged, after the client's own retries."""

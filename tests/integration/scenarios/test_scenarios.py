@@ -41,18 +41,20 @@ def test_every_api_responds_the_same(name: str, api: str, tmp_path: Path) -> Non
         async with started(tmp_path) as addresses, AsyncExitStack() as stack:
             worker = Worker(addresses["tcp"])
             stack.push_async_callback(worker.leave)
-            speakers: dict[str, ApiDriver] = {}
+            drivers: dict[str, ApiDriver] = {}
             for number, step in enumerate(SCENARIOS[name], 1):
                 if step.do in LACKS.get(api, ()):
                     return
                 if step.do in ("work", "settle", "fail"):
                     await getattr(worker, step.do)(*step.arguments)
                     continue
-                if step.key not in speakers:
+                if step.key not in drivers:
                     driver = DRIVERS[api](addresses[api], step.key and f"token-of-{step.key}")
-                    speakers[step.key] = await stack.enter_async_context(driver)
-                said = await getattr(speakers[step.key], step.do)(*step.arguments, **step.named)
-                assert shown(said, step) == step.says, f"step {number}: {step.do} with the key {step.key!r}"
+                    drivers[step.key] = await stack.enter_async_context(driver)
+                response = await getattr(drivers[step.key], step.do)(*step.arguments, **step.named)
+                assert shown(response, step) == step.says, (
+                    f"step {number}: {step.do} with the key {step.key!r}"
+                )
 
     run(scenario())
 
@@ -63,9 +65,9 @@ def test_every_driver_method_is_in_a_scenario() -> None:
     assert methods <= {step.do for steps in SCENARIOS.values() for step in steps}
 
 
-def shown(said: ApiResponse, step: Step) -> ApiResponse:
+def shown(response: ApiResponse, step: Step) -> ApiResponse:
     """The answer with only those facts that the step names."""
-    return said._replace(facts={name: said.facts.get(name) for name in step.says.facts})
+    return response._replace(facts={name: response.facts.get(name) for name in step.says.facts})
 
 
 @asynccontextmanager

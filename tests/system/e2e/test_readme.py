@@ -45,7 +45,7 @@ BLOCKS = blocks_of("docs/quickstart.md")
 
 
 class Newcomer:
-    """Somebody with terminals, an empty directory, and a free port in place of the default one."""
+    """Runs documented commands in an empty directory, on free ports."""
 
     def __init__(self, directory: Path, processes: ExitStack) -> None:
         self.directory = directory
@@ -72,7 +72,7 @@ class Newcomer:
         self._rest = broker.wait_for_event("ready", COMMAND_SECONDS_MAX)["addresses"]["rest"]
 
     def curl(self, command: str) -> dict[str, object]:
-        """What `curl -s` would send, sent; the JSON that came back. curl itself need not be installed here."""
+        """Emulate the curl command and return the JSON response."""
         _, _, url, *options = shlex.split(command)
         given = dict(zip(options[::2], options[1::2], strict=True))
         body = given["-d"].encode() if "-d" in given else None
