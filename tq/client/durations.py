@@ -47,17 +47,17 @@ def duration_s(value: Duration, name: str) -> float:
 
 def to_epoch_ms(value: Timestamp, name: str) -> int:
     """Raises BadRequest for an invalid timestamp, including one without a time zone."""
-    moment = value
-    if isinstance(moment, str):
+    timestamp = value
+    if isinstance(timestamp, str):
         try:
-            moment = datetime.fromisoformat(moment)
+            timestamp = datetime.fromisoformat(timestamp)
         except ValueError as error:
             raise BadRequest(f"{name} is {value!r}, which is not an ISO 8601 time") from error
-    if not isinstance(moment, datetime):
+    if not isinstance(timestamp, datetime):
         raise BadRequest(f"{name} is {value!r}; expected a datetime or an ISO 8601 string")
-    if moment.tzinfo is None:
+    if timestamp.tzinfo is None:
         raise BadRequest(f"{name} is {value!r}, which has no time zone; use datetime.now(timezone.utc) + ...")
-    ms = round((moment - _EPOCH) / _MILLISECOND)
+    ms = round((timestamp - _EPOCH) / _MILLISECOND)
     if ms <= 0:
         raise BadRequest(f"{name} is {value!r}; it must be after 1970")
     return ms

@@ -1,4 +1,4 @@
-"""Current clients against the broker of release 0.1.0, and that release's client against the current broker."""
+"""Client and broker compatibility with release 0.1.0, in both directions."""
 
 from __future__ import annotations
 
