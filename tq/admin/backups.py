@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 MANIFEST = "manifest.json"
-FORMAT = 1
-"""The newest manifest this release reads."""
+FORMAT_MAX = 2
+"""The newest backup format this release reads. A backup's format is the cluster version of its data."""
 MANIFEST_BYTES_MAX = 64 * 1024 * 1024
 """Room for some hundred thousand files."""
 BLOCK_BYTES = 1 << 20
@@ -44,6 +44,7 @@ class Backup(NamedTuple):
     path: Path
     log_index: int
     files: tuple[BackupFile, ...]
+    format: int
 
     @property
     def size(self) -> int:
@@ -62,13 +63,13 @@ def read_backup(path: Path) -> Backup:
     try:
         with (path / MANIFEST).open("rb") as stream:
             document = json.loads(stream.read(MANIFEST_BYTES_MAX))
-        if document["format"] > FORMAT:
+        if document["format"] > FORMAT_MAX:
             raise NotABackup(f"{path} was written by a newer tq; use the tq-admin of that version")
         files = tuple(
             BackupFile(str(each["name"]), int(each["bytes"]), str(each["sha256"]))
             for each in document["files"]
         )
-        backup = Backup(path, int(document["index"]), files)
+        backup = Backup(path, int(document["index"]), files, int(document["format"]))
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise NotABackup(f"{path / MANIFEST} is damaged: {error}") from error
     for file in files:

@@ -1,7 +1,7 @@
 """What only the broker's own code knows of a data directory, asked in a process of its own.
 
 `tq.admin` does not import the broker: it talks to brokers of any release, and starts sooner without it. The program
-is `tq.broker.offline.__main__`, which prints one JSON object a line.
+is `tq.broker.offline`, which prints one JSON object a line.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tq.admin.output.progress import progress
 MARKER, LOCK, JOURNAL = "node.json", "LOCK", "journal"
 SCRATCH = ".restoring"
 
-PROGRAM = (sys.executable, "-m", "tq.broker.offline.__main__")
+PROGRAM = (sys.executable, "-m", "tq.broker.offline")
 
 
 class OfflineFailed(Exception):

@@ -1,7 +1,6 @@
-"""The settings: every section and value there is, with default, bounds and meaning.
+"""Every setting, with its default, bounds and description.
 
-The names are the configuration file's. Durations carry their unit in the name. A value here is always valid by
-itself; what values mean together is checked in `rules`.
+Field names are the keys of the configuration file. Rules that involve several settings are in `validation`.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from tq.config.values import (
     PORT,
     Address,
     Boolean,
+    BrokerAddress,
     Choice,
     Host,
     Integer,
@@ -24,6 +24,7 @@ from tq.config.values import (
     Peer,
     Peers,
     ServerUrl,
+    Size,
     Text,
 )
 from tq.telemetry.logs import FORMATS, LEVELS
@@ -40,80 +41,88 @@ _TOKEN = Text("a key without spaces", r"[\x21-\x7e]+", secret=True)
 
 @dataclass(frozen=True, slots=True)
 class BrokerSection:
-    """The broker's TCP door and its limits."""
+    """The TCP listener and broker-wide limits."""
 
-    host: str = setting("0.0.0.0", Host(), "Address to listen on, for every door.", flag="host")
-    port: int = setting(6379, PORT, "Port of the TCP protocol. 0: the system chooses.", flag="port")
+    host: str = setting(
+        "0.0.0.0", Host(), "Address that the TCP, REST, gRPC and metrics listeners bind.", flag="host HOST"
+    )
+    port: int = setting(6379, PORT, "TCP protocol port; 0 picks a free port.", flag="port PORT")
     max_connections: int = setting(
         1000,
         Integer(1, 100_000),
-        "Connections at a time; one more is told *too many connections* and closed.",
-        flag="max-connections",
+        "Maximum open connections. Further ones get an error and are closed.",
+        flag="max-connections N",
     )
     queue_depth_threshold: int = setting(
         100_000,
         Integer(1, 100_000_000),
-        "Tasks that have not started, scheduled ones too, in all queues; beyond it a submit is answered *queue full*.",
-        flag="queue-depth-threshold",
+        "Maximum waiting tasks, scheduled ones included, across all queues. Further submits are rejected.",
+        flag="queue-depth-threshold TASKS",
     )
     session_grace_seconds: float = setting(
         5.0,
         Number(0, 3600),
-        "How long a worker whose connection broke keeps its tasks while it comes back.",
+        "Seconds that a disconnected worker keeps its tasks while it reconnects.",
     )
     handshake_timeout_seconds: float = setting(
-        10.0, Number(0.1, 600), "A connection that has not said hello by then is closed."
+        10.0, Number(0.1, 600), "Seconds that a new connection has to complete the handshake."
     )
     idle_timeout_seconds: float = setting(
         300.0,
         Number(1, 86_400),
-        "A connection that sent nothing for so long, and waits for nothing, is closed.",
+        "Seconds before a connection with no traffic and no pending request is closed.",
     )
     bytes_in_flight_per_connection: int = setting(
         64 * 1024 * 1024,
         Integer(1024 * 1024, 4 * 1024**3),
-        "Bytes of requests under way and answers not yet taken; beyond it the connection is not read further.",
+        "Bytes of in-flight requests and unread replies at which the broker stops reading a connection.",
+    )
+    max_cluster_version: int = setting(
+        0,
+        Integer(0, 65_535),
+        "Do not raise the cluster version above this, so that an upgrade can be rolled back; 0 is no limit.",
+        flag="max-cluster-version N",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class PersistenceSection:
-    """What is kept on disk, how surely and how long."""
+    """Storage location, durability and retention."""
 
     data_dir: str = setting(
-        "./data", PATH, "Directory of the log and the store; made when absent.", flag="data-dir"
+        "./data", PATH, "Directory for the log and the store, created if missing.", flag="data-dir DIR"
     )
     durability: str = setting(
         "strict",
         Choice(("strict", "relaxed")),
-        "`strict`: acknowledged means synced to disk. `relaxed`: the last moments may be lost with the machine.",
+        "`strict` acknowledges after fsync. `relaxed` can lose the last second of writes on power failure.",
     )
     wal_sync_interval_ms: int = setting(
         0,
         Integer(0, 1000),
-        "Longest time a commit waits for company before it is synced. 0: as soon as the disk is free.",
+        "Milliseconds that a commit may wait to share an fsync; 0 syncs as soon as the disk is free.",
     )
     completed_task_retention_days: float = setting(
         7.0,
         Number(0, DAYS_MAX),
-        "Days a completed, cancelled or expired task can still be asked for. 0: for ever.",
+        "Days to keep completed, cancelled and expired tasks; 0 keeps them forever.",
     )
     dead_letter_retention_days: float = setting(
-        30.0, Number(0, DAYS_MAX), "Days a dead-lettered task is kept for somebody to retry it. 0: for ever."
+        30.0, Number(0, DAYS_MAX), "Days to keep dead-lettered tasks; 0 keeps them forever."
     )
 
 
 @dataclass(frozen=True, slots=True)
 class RaftSection:
-    """This node's place in a cluster."""
+    """Cluster membership and Raft timing."""
 
-    enabled: bool = setting(False, Boolean(), "Replicate to the peers. Off: one broker by itself.")
+    enabled: bool = setting(False, Boolean(), "Run as a cluster member, not as a standalone broker.")
     node_id: str = setting(
-        "node1", NODE_ID, "This node's name, unique in the cluster and kept for ever.", flag="node-id"
+        "node1", NODE_ID, "Permanent name of this node, unique in the cluster.", flag="node-id ID"
     )
-    bind: str = setting("0.0.0.0:7379", Address(), "Where peers may connect to.")
+    bind: str = setting("0.0.0.0:7379", Address(), "Address to listen on for peer connections.")
     advertise: str | None = setting(
-        None, Optional(Address(), "bind"), "Where peers reach this node, if not at `bind`."
+        None, Optional(Address(), "bind"), "Address that peers connect to, if it differs from `bind`."
     )
     peers: tuple[Peer, ...] = setting(
         (), Peers(), "The other nodes: a map from node id to host:port, or a list of host:port."
@@ -121,12 +130,12 @@ class RaftSection:
     join: bool = setting(
         False,
         Boolean(),
-        "Begin as an observer that a cluster is to take in (`tq-admin add-node`). Without meaning once it did.",
+        "Start as an observer and wait for `tq-admin add-node`. Ignored once the node has joined.",
     )
     election_timeout_ms: int = setting(
-        1000, Integer(50, 60_000), "Silence of the leader after which others stand for election."
+        1000, Integer(50, 60_000), "Milliseconds without a leader heartbeat before an election starts."
     )
-    heartbeat_interval_ms: int = setting(100, Integer(10, 10_000), "How often the leader is heard from.")
+    heartbeat_interval_ms: int = setting(100, Integer(10, 10_000), "Milliseconds between leader heartbeats.")
     secret: str | None = setting(
         None,
         Optional(
@@ -137,53 +146,53 @@ class RaftSection:
             ),
             "none",
         ),
-        "What nodes prove to each other to know, the same on all.",
+        "Shared secret that authenticates nodes to each other.",
         secret=True,
     )
-    tls_ca: str | None = setting(
-        None, _CERTIFICATE, "PEM file of the authority that signed the nodes' certificates."
-    )
+    tls_ca: str | None = setting(None, _CERTIFICATE, "PEM file of the CA that signed the node certificates.")
     tls_cert: str | None = setting(None, _CERTIFICATE, "PEM file with this node's certificate.")
-    tls_key: str | None = setting(None, _CERTIFICATE, "PEM file with the key of that certificate.")
+    tls_key: str | None = setting(None, _CERTIFICATE, "PEM file with the certificate's private key.")
 
 
 @dataclass(frozen=True, slots=True)
 class ApiSection:
-    """The REST and gRPC doors, and TLS for every door."""
+    """The REST and gRPC listeners, and TLS for all client connections."""
 
     rest_port: int | None = setting(
-        8080, Optional(PORT), "Port of REST and dashboard. null: closed.", flag="rest-port"
+        8080, Optional(PORT), "REST API and dashboard port; null disables both.", flag="rest-port PORT"
     )
-    grpc_port: int | None = setting(9090, Optional(PORT), "Port of gRPC. null: closed.", flag="grpc-port")
+    grpc_port: int | None = setting(
+        9090, Optional(PORT), "gRPC port; null disables gRPC.", flag="grpc-port PORT"
+    )
     stackduck_port: int | None = setting(
         None,
         Optional(PORT),
-        "A second port of gRPC, for clients of StackDuck that expect theirs (50051). null: only at `grpc_port`.",
+        "Additional gRPC port for StackDuck clients, which expect 50051.",
     )
     enable_tls: bool = setting(
-        False, Boolean(), "Serve TLS at every door (TCP, REST, gRPC, metrics). `--tls-cert` turns it on."
+        False, Boolean(), "Use TLS for TCP, REST, gRPC and metrics. Implied by `--tls-cert`."
     )
     tls_cert_path: str | None = setting(
-        None, _CERTIFICATE, "PEM file with the certificate and its chain.", flag="tls-cert"
+        None, _CERTIFICATE, "PEM file with the certificate and its chain.", flag="tls-cert FILE"
     )
     tls_key_path: str | None = setting(
-        None, _CERTIFICATE, "PEM file with the key of that certificate.", flag="tls-key"
+        None, _CERTIFICATE, "PEM file with the certificate's private key.", flag="tls-key FILE"
     )
     tls_client_ca_path: str | None = setting(
         None,
         _CERTIFICATE,
-        "PEM file of the authorities whose clients are let in. null: clients need no certificate.",
+        "PEM file of the CAs that sign client certificates. Setting it requires mutual TLS.",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class ApiKeySection:
-    """One key and what it permits."""
+    """An API key and its permissions."""
 
-    name: str = required(_NAME, "Who this is; appears in logs and refusals.")
+    name: str = required(_NAME, "Name of the key in logs and error messages.")
     key_hash: str = required(
         Text(
-            "a bcrypt hash of a cost from 4 to 16, as `tq-admin hash-key` prints it, in quotes",
+            "a quoted bcrypt hash with a cost from 4 to 16, as printed by `tq-admin hash-key`",
             r"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{53}",
             secret=True,
         ),
@@ -191,38 +200,41 @@ class ApiKeySection:
         secret=True,
     )
     permissions: tuple[str, ...] = required(
-        Listed(Choice(PERMISSIONS)), "What the key permits; `admin` is everything."
+        Listed(Choice(PERMISSIONS)), "Permissions of the key; `admin` includes all others."
     )
     rate_limit_per_second: float | None = setting(
         100.0,
         _RATE,
-        "Requests a second, each task of a batch counted, with a burst of one second's worth.",
+        "Requests per second, with a one-second burst. Each task in a batch counts.",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class AuthSection:
-    """Who may use the broker."""
+    """Authentication and rate limits."""
 
-    enabled: bool = setting(False, Boolean(), "Ask for a key at every door.")
+    enabled: bool = setting(False, Boolean(), "Require an API key on every listener.")
     api_keys: tuple[ApiKeySection, ...] = sections(ApiKeySection, "The keys.")
     address_rate_limit_per_second: float | None = setting(
-        None, _RATE, "The same limit for each address, while keys are off."
+        None, _RATE, "Requests per second for each client address while authentication is off."
     )
 
 
 @dataclass(frozen=True, slots=True)
 class MonitoringSection:
-    """Logs and metrics, of brokers and workers alike."""
+    """Logs and metrics. The log settings apply to brokers and workers."""
 
     prometheus_port: int | None = setting(
-        None, Optional(PORT), "Port for `/metrics` alone. null: only at the REST port."
+        None, Optional(PORT), "Dedicated port for `/metrics`, which the REST port also serves."
     )
     log_level: str = setting(
-        "info", Choice(tuple(LEVELS)), "The least severe line that is written.", flag="log-level"
+        "info", Choice(tuple(LEVELS)), f"Minimum level to log: {', '.join(LEVELS)}.", flag="log-level LEVEL"
     )
     log_format: str = setting(
-        "json", Choice(FORMATS), "`json`: one object a line. `text`: for people.", flag="log-format"
+        "json",
+        Choice(FORMATS),
+        "Log one JSON object per line, or human-readable text.",
+        flag="log-format {json,text}",
     )
 
 
@@ -232,76 +244,108 @@ class WorkerSection:
 
     app: str = setting(
         "",
-        Text("module:name", r"([A-Za-z_][\w.]*:[A-Za-z_][\w.]*)?"),
-        "The App to serve, as `module:name`. Empty: the built-in handlers.",
+        Text("module[:name] or file.py[:name]", r"[^\x00-\x1f\x7f]*"),
+        "The App to run. If empty, the worker runs the built-in handlers.",
     )
     broker_addrs: tuple[str, ...] = setting(
         (),
-        Listed(Address()),
-        "Brokers to work for; the first that answers is taken. Empty: the App's own, or 127.0.0.1:6379.",
-        flag="broker-addr",
+        Listed(BrokerAddress()),
+        "Broker addresses, tried in order. Default: the App's addresses, or 127.0.0.1:6379.",
+        flag="broker-addr HOST:PORT[,...]",
     )
     api_key: str | None = setting(
-        None, Optional(_TOKEN, "none"), "Key with the permission `work_tasks`.", flag="api-key", secret=True
+        None,
+        Optional(_TOKEN, "none"),
+        "API key with the `work_tasks` permission.",
+        flag="api-key KEY",
+        secret=True,
     )
-    tls: bool = setting(False, Boolean(), "Connect with TLS.", flag="tls", switch=True)
+    tls: bool = setting(False, Boolean(), "Connect with TLS.", flag="tls")
     tls_ca: str | None = setting(
         None,
         _CERTIFICATE,
-        "PEM file of the authority to trust instead of the system's; turns TLS on.",
-        flag="tls-ca",
+        "PEM file of a CA to trust instead of the system CAs. Enables TLS.",
+        flag="tls-ca FILE",
     )
     tls_insecure: bool = setting(
         False,
         Boolean(),
-        "Connect with TLS and do not check who answers. For trials only.",
+        "Connect with TLS but skip certificate verification. For testing only.",
         flag="tls-insecure",
-        switch=True,
     )
     tls_cert: str | None = setting(
         None,
         _CERTIFICATE,
-        "PEM file with the certificate to show a broker that asks for one; turns TLS on.",
-        flag="tls-cert",
+        "PEM file with a client certificate for mutual TLS. Enables TLS.",
+        flag="tls-cert FILE",
     )
     tls_key: str | None = setting(
-        None, _CERTIFICATE, "PEM file with the key of that certificate.", flag="tls-key"
+        None, _CERTIFICATE, "PEM file with the certificate's private key.", flag="tls-key FILE"
     )
-    concurrency: int = setting(4, Integer(1, 10_000), "Tasks run at a time.", flag="concurrency")
+    concurrency: int = setting(
+        4, Integer(1, 10_000), "Maximum tasks running at once in each worker process.", flag="concurrency N"
+    )
     kind: str = setting(
         "auto",
         Choice(("auto", "async", "thread", "process")),
-        "Where handlers run. `auto`: async functions on the loop, others in threads.",
-        flag="kind",
+        "Executor for handlers; `auto` uses the event loop for async functions and threads for the rest.",
+        flag="kind {auto,async,thread,process}",
     )
     queues: tuple[str, ...] = setting(
         (),
         Listed(_NAME),
-        "Queues to serve. Empty: those that the App's tasks name, and `default`.",
-        flag="queues",
+        "Queues to consume. Default: those of the App's tasks, and the default queue.",
+        flag="queues QUEUE[,...]",
     )
     worker_id: str | None = setting(
         None,
         Optional(_NAME, "host and process id"),
-        "This worker's name; may be used again after a restart.",
-        flag="worker-id",
+        "Name of this worker; may be reused after a restart.",
+        flag="worker-id ID",
     )
     heartbeat_interval_secs: float = setting(
         15.0,
         Number(0.1, 3600),
-        "How often the worker says it lives; silent for two, its tasks go back.",
-        flag="heartbeat-interval",
+        "Seconds between heartbeats. After two are missed, the worker's tasks are requeued.",
+        flag="heartbeat-interval SECONDS",
     )
     graceful_shutdown_timeout_secs: float = setting(
         60.0,
         Number(0, 86_400),
-        "After a stop was asked for, how long running tasks may go on before they are handed back.",
-        flag="graceful-shutdown-timeout",
+        "Seconds that running tasks get to finish at shutdown before they are requeued.",
+        flag="graceful-shutdown-timeout SECONDS",
     )
     metrics_port: int | None = setting(
-        None, Optional(PORT), "Port for the worker's `/metrics`. null: none.", flag="metrics-port"
+        None, Optional(PORT), "Port for the worker's `/metrics` endpoint.", flag="metrics-port PORT"
     )
-    burst: bool = setting(False, Boolean(), "Stop when the queues are empty.", flag="burst", switch=True)
+    burst: bool = setting(False, Boolean(), "Exit when the queues are empty.", flag="burst")
+    processes: int = setting(
+        1,
+        Integer(1, 256),
+        "Worker processes to run under a supervisor, each with its own slots.",
+        flag="processes N",
+    )
+    max_tasks: int | None = setting(
+        None,
+        Optional(Integer(1, 10**9), "unlimited"),
+        "Replace a worker process after it has received this many tasks.",
+        flag="max-tasks N",
+    )
+    max_memory: int | None = setting(
+        None,
+        Optional(Size(16 * 1024**2, 1024**4), "unlimited"),
+        "Replace a worker process when its resident set size exceeds this, such as 512MB (powers of 1024).",
+        flag="max-memory SIZE",
+    )
+    metrics_host: str = setting(
+        "0.0.0.0", Host(), "Address that the worker's metrics port binds.", flag="metrics-host HOST"
+    )
+    log_error_text: bool = setting(
+        False,
+        Boolean(),
+        "Include exception messages in logged tracebacks. They may quote task arguments.",
+        flag="log-error-text",
+    )
 
 
 _REDIS_URL = Optional(ServerUrl(Text("redis://host:port/db", r"rediss?://\S+", secret=True)), "none")
@@ -312,34 +356,42 @@ _DATABASE_URL = Optional(
 
 @dataclass(frozen=True, slots=True)
 class StackduckSection:
-    """Where StackDuck's data is."""
+    """Alternative spelling of the store URLs."""
 
-    redis_url: str | None = setting(None, _REDIS_URL, "Its Redis.", secret=True)
-    database_url: str | None = setting(None, _DATABASE_URL, "Its PostgreSQL.", secret=True)
+    redis_url: str | None = setting(
+        None, _REDIS_URL, "Alias of `backend.redis_url`, which takes precedence.", secret=True
+    )
+    database_url: str | None = setting(
+        None, _DATABASE_URL, "Alias of `backend.database_url`, which takes precedence.", secret=True
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class BackendSection:
-    """What keeps the tasks."""
+    """Where tasks are stored."""
 
     kind: str = setting(
         "native",
         Choice(("native", "stackduck")),
-        "`native`: tq's own log and store. `stackduck`: the stores of a StackDuck deployment.",
+        "`native` is tq's own log and store. `stackduck` is a StackDuck deployment's Redis and PostgreSQL.",
     )
-    redis_url: str | None = setting(None, _REDIS_URL, "For `stackduck`: its Redis.", secret=True)
-    database_url: str | None = setting(None, _DATABASE_URL, "For `stackduck`: its PostgreSQL.", secret=True)
+    redis_url: str | None = setting(
+        None, _REDIS_URL, "StackDuck's Redis. Implies `kind: stackduck`.", secret=True
+    )
+    database_url: str | None = setting(
+        None, _DATABASE_URL, "StackDuck's PostgreSQL. Implies `kind: stackduck`.", secret=True
+    )
     stackduck: StackduckSection = section(StackduckSection)
 
     @property
     def stores(self) -> tuple[str | None, str | None]:
-        """StackDuck's Redis and PostgreSQL, wherever they are named."""
+        """The Redis and PostgreSQL URLs, under either spelling."""
         return self.redis_url or self.stackduck.redis_url, self.database_url or self.stackduck.database_url
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerConfig:
-    """Everything `tq-broker` needs to know."""
+    """The configuration of `tq-broker`."""
 
     broker: BrokerSection = section(BrokerSection)
     persistence: PersistenceSection = section(PersistenceSection)
@@ -352,7 +404,7 @@ class BrokerConfig:
 
 @dataclass(frozen=True, slots=True)
 class WorkerConfig:
-    """Everything `tq-worker` needs to know."""
+    """The configuration of `tq-worker`."""
 
     worker: WorkerSection = section(WorkerSection)
     monitoring: MonitoringSection = section(MonitoringSection)
@@ -360,7 +412,7 @@ class WorkerConfig:
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """All that may stand in a file: brokers and workers can share one."""
+    """All sections of a configuration file, which brokers and workers can share."""
 
     broker: BrokerSection = section(BrokerSection)
     persistence: PersistenceSection = section(PersistenceSection)

@@ -24,13 +24,13 @@ class Setting:
     flag: str = ""
     switch: bool = False
     secret: bool = False
+    metavar: str = ""
 
 
-def setting(
-    default: Any, kind: Kind, doc: str, *, flag: str = "", switch: bool = False, secret: bool = False
-) -> Any:
-    """A field of a section. Typed Any, as dataclasses.field is, so that the section can give the real type."""
-    known = Setting(kind, doc, flag, switch, secret)
+def setting(default: Any, kind: Kind, doc: str, *, flag: str = "", secret: bool = False) -> Any:
+    """Declare a field of a section. `flag` is `name METAVAR`, or `name` alone for a switch."""
+    name, _, metavar = flag.partition(" ")
+    known = Setting(kind, doc, name, bool(name) and not metavar, secret, metavar)
     return dataclasses.field(default=default, repr=not secret, metadata={"setting": known})
 
 

@@ -182,6 +182,29 @@ class Address:
 
 
 @dataclass(frozen=True)
+class BrokerAddress:
+    expected: str = "host:port or tq://host:port"
+
+    def read(self, text: str) -> str:
+        address = text.removeprefix("tq://")
+        return address if _HOST.fullmatch(address) else Address().read(address)
+
+
+@dataclass(frozen=True)
+class Size:
+    minimum: int
+    maximum: int
+    expected: str = "a size such as 512MB or 2GiB"
+
+    def read(self, text: str) -> int:
+        match = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?) ?(?:([kmgt])i?)?b?", text.lower())
+        if not match:
+            raise InvalidSetting(f"{quoted(text)} is not a size", f"give {self.expected}")
+        size = int(float(match[1]) * 1024 ** " kmgt".index(match[2] or " "))
+        return Integer(self.minimum, self.maximum).read(str(size))
+
+
+@dataclass(frozen=True)
 class Listed:
     """Several values of one kind: a YAML list, or one text with commas between them."""
 

@@ -25,8 +25,10 @@ from tq.clock import Clock
 from tq.errors import BrokerUnavailable, StoreDamaged, Unsupported
 from tq.ids import new_id, to_text
 
-FORMAT = 1
-"""Version of everything in the directory. A broker opens its own and older ones."""
+INITIAL_FORMAT = 1
+"""The format of a new directory. It rises with the cluster version: see `DataDir.raise_format`."""
+FORMAT_MAX = 2
+"""The newest format this release opens. Equal to the state machine's `SUPPORTED_VERSION`."""
 
 MARKER_NAME = "node.json"
 LOCK_NAME = "LOCK"
@@ -91,6 +93,16 @@ class DataDir:
             self._marker = self._marker._replace(is_new=False)
             write_durably(self.path / MARKER_NAME, pack_marker(self._marker))
 
+    def raise_format(self, version: int) -> None:
+        """Durably record a cluster version, so that releases too old for it refuse the directory.
+
+        Call it before writing any row of that version. It never lowers the format.
+        """
+        if version > self._marker.format:
+            marker = self._marker._replace(format=version)
+            write_durably(self.path / MARKER_NAME, pack_marker(marker))
+            self._marker = marker
+
     def close(self) -> None:
         """Let another broker have it. Calling it twice is allowed."""
         if self._lock >= 0:
@@ -110,10 +122,10 @@ def read_marker(directory: Path) -> Marker | None:
         fields, crc = document["node"], document["crc32"]
         if crc != zlib.crc32(_canonical(fields)):
             raise StoreDamaged(f"{path} is damaged: it does not match its checksum; restore it from a backup")
-        if fields["format"] > FORMAT:
+        if fields["format"] > FORMAT_MAX:
             raise Unsupported(
-                f"{directory} was written by a newer tq (format {fields['format']}, this one knows {FORMAT}); "
-                "run that version or newer"
+                f"{directory} was written by a newer tq (format {fields['format']}; this release reads up "
+                f"to {FORMAT_MAX}); run that version or newer"
             )
         return Marker(**fields)
     except (ValueError, KeyError, TypeError) as error:
@@ -159,7 +171,7 @@ def _settle_marker(directory: Path, clock: Clock) -> Marker:
                     f"{directory} holds data ({path.name}) but no {MARKER_NAME} that says whose; nothing was changed. "
                     f"Restore {MARKER_NAME} from a backup, or use another directory"
                 )
-        marker = Marker(FORMAT, to_text(new_id()), 1, clock.now_ms(), is_new=True)
+        marker = Marker(INITIAL_FORMAT, to_text(new_id()), 1, clock.now_ms(), is_new=True)
         write_durably(directory / MARKER_NAME, pack_marker(marker))
         sync_directory(directory.parent)
         return marker

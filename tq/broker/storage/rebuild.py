@@ -6,7 +6,14 @@ import shutil
 from pathlib import Path
 
 from tq.broker.rocksdb.files import sync_directory, write_durably
-from tq.broker.storage.data_dir import FORMAT, LOCK_NAME, MARKER_NAME, Marker, pack_marker, read_marker
+from tq.broker.storage.data_dir import (
+    INITIAL_FORMAT,
+    LOCK_NAME,
+    MARKER_NAME,
+    Marker,
+    pack_marker,
+    read_marker,
+)
 from tq.clock import Clock
 from tq.errors import StoreDamaged
 from tq.ids import new_id, to_text
@@ -39,7 +46,7 @@ def quarantine(directory: Path, clock: Clock) -> Path | None:
         if path.name not in stays and not path.name.startswith(QUARANTINE_PREFIX):
             path.rename(aside / path.name)
     sync_directory(aside)
-    begun = Marker(FORMAT, uuid, generation, clock.now_ms(), is_new=True)
+    begun = Marker(INITIAL_FORMAT, uuid, generation, clock.now_ms(), is_new=True)
     write_durably(directory / MARKER_NAME, pack_marker(begun))
     _forget_older(directory)
     return aside

@@ -1,0 +1,34 @@
+"""Command-line flags for `tq-broker` and `tq-worker`, generated from the settings."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from functools import reduce
+from typing import Any
+
+from tq.config.settings import Setting, flags_of
+
+
+def add_flags(parser: ArgumentParser, model: type[Any], *, repeatable: tuple[str, ...] = ()) -> None:
+    """Add a flag for each setting of `model` that declares one.
+
+    Values stay strings, or None if absent, so that `load_broker` and `load_worker` can report all errors
+    together. A flag named in `repeatable` collects its values in a list.
+    """
+    defaults = model()
+    for name, flag in flags_of(model).items():
+        text = _help(flag.setting, reduce(getattr, flag.path, defaults))
+        if flag.setting.switch:
+            parser.add_argument(f"--{name}", action="store_const", const="true", help=text)
+        else:
+            action = "append" if name in repeatable else "store"
+            parser.add_argument(f"--{name}", action=action, metavar=flag.setting.metavar, help=text)
+
+
+def _help(setting: Setting, default: object) -> str:
+    text = setting.doc.replace("`", "").replace("%", "%%")  # no Markdown, and argparse expands %
+    if setting.switch or default == ():
+        return text
+    if default is None:
+        default = getattr(setting.kind, "absent", "none")
+    return f"{text} Default: {str(default).removesuffix('.0') if isinstance(default, float) else default}."
