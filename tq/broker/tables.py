@@ -1,4 +1,4 @@
-"""The tables of a broker: the machine writes to them by name, the store keeps them."""
+"""The tables that the state machine writes and the store persists."""
 
 from __future__ import annotations
 
@@ -6,36 +6,36 @@ from enum import Enum
 
 
 class Table(Enum):
-    """Name and content of each table; `storage/keys` says how keys become bytes."""
+    """Each table's keys and values. `storage.keys` defines the key encoding."""
 
-    # Members are dict keys for every row written, and Enum's own hash is a call into Python.
+    # Members are hashed for every row written, and Enum's own hash is a slow Python call.
     __hash__ = object.__hash__
 
     META = "meta"
-    """applied index, sequence, clock of the machine; format version"""
+    """"machine" -> applied index, log time, sequence and, from version 2, the cluster version"""
     LIVE = "live"
-    """seq -> head of a task that has not ended"""
+    """seq -> unfinished task"""
     ENDED = "ended"
-    """task id -> record of a task that has"""
+    """task id -> finished task"""
     PAYLOAD = "payload"
     """seq -> payload bytes"""
     EXTRA = "extra"
-    """seq -> metadata and other things only delivery and views need"""
+    """seq -> task metadata"""
     RESULT = "result"
     """seq -> result bytes"""
     ATTEMPT = "attempt"
-    """seq, number -> one attempt that ended"""
+    """(seq, attempt number) -> finished attempt"""
     INDEX = "index"
-    """state class, kind, seq -> task id: what lists are read from"""
+    """(index class, kind number, seq) -> task id; used to list tasks"""
     KIND = "kind"
     """kind number -> (queue, task type)"""
     SESSION = "session"
-    """session id -> what a worker said of itself"""
+    """session id -> worker registration"""
     UNIQUE = "unique"
-    """unique key -> task id, until"""
+    """unique key -> owning task id, end of the TTL"""
     QUEUE = "queue"
     """queue name -> pause"""
     METER = "meter"
-    """minute -> counts of that minute"""
+    """minute -> completions, dead letters and run time"""
     COUNT = "count"
-    """kind -> how many of its tasks have ended, by state"""
+    """kind number -> finished tasks per state"""

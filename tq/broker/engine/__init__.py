@@ -1,1 +1,1 @@
-"""Between the log and the machine: gather, apply, answer."""
+"""The native backend: batches requests into log entries, applies them and replies."""

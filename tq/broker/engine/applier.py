@@ -1,9 +1,8 @@
-"""An entry, applied: through the machine, into a write batch, and from time to time synced and trimmed.
+"""Applies committed entries to the machine and writes the resulting rows to the store.
 
-What entries write is kept for a moment and goes to the disk thread as one batch for several of them, right behind an
-entry that is on its way to the disk: the answers need not wait for it, and a small entry costs no hop to the thread
-of its own. Until a batch has arrived in the store it stands in for it: the machine's look at ended tasks and the
-delivery's look at payloads ask what is under way first, then the store.
+Rows from several entries are buffered and sent to the disk thread as one batch, just after a log append.
+Replies do not wait for them. Until a batch is written, look-ups of finished tasks and payloads read it from
+the buffer.
 """
 
 from __future__ import annotations
@@ -29,29 +28,29 @@ from tq.errors import StoreDamaged
 from tq.task import TaskSpec
 
 FLUSH_AGE_SECONDS = 0.008
-"""From this age on what is kept goes with the next entry."""
+"""A buffer this old is flushed with the next proposal."""
 FLUSH_ROWS = 512
-"""So many rows go with the next entry at once: preparing them holds the loop for about a millisecond."""
+"""A buffer this large is flushed with the next proposal. Encoding it takes about a millisecond."""
 FLUSH_DELAY_SECONDS_MAX = 0.020
-"""The longest anything is kept when there is no next entry."""
+"""The longest that rows stay buffered when nothing is proposed."""
 RECOVERY_CHUNK_ROWS = 128
-"""Rows read between two pauses: a millisecond's work."""
+"""Rows restored between pauses: about a millisecond of work."""
 SYNC_ENTRIES = 5_000
 """Entries applied before the store is synced and the log behind it may be trimmed."""
 
 
 Row: TypeAlias = tuple[Table, Any, Any]
-"""table, key, record; as `machine.effects.Outcome.writes`. META's row ends with the last sequence given out."""
+"""(table, key, value), as in `ApplyResult.writes`."""
 
 
 def yield_cpu(seconds: float) -> None:
-    """Give the processor to whoever waits for it; 0 = not at all. Holds the event loop, so only before it serves."""
+    """Sleep to let other processes run; 0 does nothing. This blocks the loop, so use it only at start-up."""
     if seconds:
         time.sleep(seconds)
 
 
 class _Batch(NamedTuple):
-    """What entries wrote, in order, and how it is looked up before it is in the store. The last row is META's."""
+    """The rows of consecutive entries, ending with the META row, and maps for reading them early."""
 
     rows: list[Row]
     payloads: dict[int, bytes]
@@ -60,7 +59,7 @@ class _Batch(NamedTuple):
 
 
 class WriteBuffer:
-    """The store as it will be when every batch has been written."""
+    """A view of the store that includes writes that have not reached it yet."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -71,19 +70,19 @@ class WriteBuffer:
         self._handed_over_seq = 0
 
     def begin(self, sequence: int) -> None:
-        """The store holds all that was applied so far; sequence: the last one given out."""
+        """Start buffering. The store is up to date, and `sequence` is the last number assigned."""
         self._handed_over_seq = sequence
 
     def add(self, outcome: ApplyResult) -> None:
-        """One more entry was applied."""
+        """Buffer the writes of an applied entry."""
         if not self._is_open:
             self._is_open = True
-            # The outcome's own containers: nobody else changes them.
+            # No copy is needed: nothing else mutates these containers.
             self._batches.append(_Batch(outcome.writes, outcome.payloads, outcome.metadata, outcome.archived))
             return
         rows, payloads, metadata, archived = self._batches[-1]
         self._is_compactable = self._is_compactable or bool(outcome.ended)
-        rows.pop()  # the index this entry is about to put higher
+        rows.pop()  # the previous META row, which this entry supersedes
         rows += outcome.writes
         payloads.update(outcome.payloads)
         metadata.update(outcome.metadata)
@@ -91,11 +90,10 @@ class WriteBuffer:
 
     @property
     def buffered_rows(self) -> int:
-        """Rows that wait to be handed over."""
         return len(self._batches[-1].rows) if self._is_open else 0
 
     def seal_batch(self) -> list[Row]:
-        """The rows that wait, to be handed over now; at least one must."""
+        """Close the open batch, which must exist, and return its rows for writing."""
         self._is_open = False
         rows = self._batches[-1].rows
         if self._is_compactable:
@@ -106,11 +104,11 @@ class WriteBuffer:
         return rows
 
     def on_batch_written(self) -> None:
-        """The oldest batch is in the store."""
+        """Drop the oldest batch, which is now in the store."""
         self._batches.popleft()
 
     def get(self, task_id: bytes) -> EndedRecord | None:
-        """An ended task: the machine's archive."""
+        """Look up a finished task; implements `Archive.get`."""
         for batch in reversed(self._batches):
             if task_id in batch.archived:
                 return batch.archived[task_id]
@@ -118,9 +116,9 @@ class WriteBuffer:
         return None if value is None else unpack_ended(value)
 
     def known(self, task_ids: Sequence[bytes]) -> list[bytes]:
-        """Those of task_ids that an ended task has, or had until a moment ago."""
+        """Return the ids of finished tasks, possibly including recently removed ones."""
         if len(task_ids) == 1:
-            # By far the most frequent, and a look-up of many costs twice as much for one.
+            # The common case, for which get_many costs twice as much as get.
             found = [] if self._store.get(Table.ENDED, task_ids[0]) is None else [task_ids[0]]
         elif task_ids:
             values = self._store.get_many(Table.ENDED, task_ids)
@@ -159,7 +157,7 @@ class WriteBuffer:
 
 
 def _compacted(rows: list[Row], handed_over_seq: int) -> list[Row]:
-    """The last word on every key, without what came and went: a task above handed_over_seq is not in the store yet."""
+    """Keep the last write per key, and drop deletes of rows that never reached the store."""
     last: dict[tuple[Table, Any], Any] = {}
     for table, key, record in rows:
         last[table, key] = record
@@ -183,7 +181,10 @@ class Applier:
         on_fatal: Callable[[BaseException], None],
         on_version: Callable[[int], None] | None = None,
     ) -> None:
-        """on_synced: told the index up to which the store is durable."""
+        """on_synced: receives the index up to which the store is durable.
+        on_version: receives the cluster version on recovery and when it changes, before any row of the new
+        version is written.
+        """
         self.buffer = WriteBuffer(store)
         self.machine = Machine(self.buffer)
         self._store = store
@@ -200,9 +201,9 @@ class Applier:
         self._is_live = False
 
     def recover(self, rest_s: float = 0.0) -> int:
-        """Rebuild the machine from the store; the index it stands at.
+        """Rebuild the machine from the store and return its applied index.
 
-        rest_s: of a pause after every millisecond of work, for those who serve meanwhile on the same processors.
+        pause_s: sleep after each millisecond of work, for other nodes that share the CPUs.
         """
         restore = self.machine.restore
         for table in RESTORE_ORDER:
@@ -226,7 +227,7 @@ class Applier:
         if self.machine.state.version != self._version:
             self._report_version()
         if not self._is_live:
-            # While the log is replayed entries follow each other faster than the disk thread turns.
+            # Write synchronously during replay, which would outrun the disk thread.
             self._store.write(pack_writes(outcome.writes))
             return outcome
         if not self.buffer.buffered_rows:
@@ -239,7 +240,7 @@ class Applier:
         return outcome
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
-        """How many of these have neither an id nor a unique key that a task has; reads the store for those."""
+        """Count the tasks whose id and unique key are both unused. May read the store."""
         heads, unique = self.machine.state.live_tasks, self.machine.state.unique
         fresh = [
             spec.task_id for spec in tasks if spec.task_id not in heads and spec.unique_key not in unique
@@ -247,18 +248,18 @@ class Applier:
         return len(fresh) - len(set(self.buffer.known(fresh)))
 
     def flush_if_due(self) -> None:
-        """An entry is on its way to the disk, and the loop has time: hand over what is old or large enough."""
+        """Flush an old or large buffer. Called after a proposal, while the loop waits for the fsync."""
         rows = self.buffer.buffered_rows
         if rows >= FLUSH_ROWS or (rows and self._loop.time() - self._kept_since >= FLUSH_AGE_SECONDS):
             self.flush()
 
     def flush(self) -> None:
-        """Give the disk thread all that was kept back. What is given to it after this sees it written."""
+        """Queue the buffered rows on the disk thread. Jobs queued later see them in the store."""
         if self.buffer.buffered_rows:
             self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._arrived)
 
     def stop(self) -> None:
-        """Hand over the rest; nothing is applied after this."""
+        """Flush the remaining rows. No entry may be applied afterwards."""
         if self._timer is not None:
             self._timer.cancel()
         self.flush()
@@ -274,7 +275,7 @@ class Applier:
         self.buffer.on_batch_written()
 
     def checkpoint(self, directory: str, done: Callable[[int | Exception], None]) -> None:
-        """Copy the store to a directory that does not exist yet; done is told the entry the copy ends with."""
+        """Copy the store to a new directory. `done` receives the copy's applied index."""
         self.flush()
         index = self.machine.state.index
 
@@ -284,12 +285,12 @@ class Applier:
         self._disk.call(lambda: self._store.checkpoint(directory), copied)
 
     def finish_replay(self) -> None:
-        """The log is replayed; from here on batches are written on the disk thread."""
+        """Switch to buffered writes on the disk thread."""
         self._is_live = True
         self.buffer.begin(self.machine.state.sequence)
 
     def sync(self) -> None:
-        """Begin making the store durable up to the entry applied last; on_synced tells when it is."""
+        """Start syncing the store up to the last applied entry; `on_synced` reports completion."""
         index = self.machine.state.index
         if self._is_syncing or index == self._synced:
             return

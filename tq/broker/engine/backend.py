@@ -1,8 +1,4 @@
-"""The native backend: verbs in, commands through the log and the machine, answers out.
-
-One owner per piece of state: the machine belongs to `applier`, connections and beats to `roster`, open claims to
-`deliveries`, waits to `waiters`. This file is the table from verb to what is done about it.
-"""
+"""The native backend: builds the engine's components, routes requests to them and runs periodic jobs."""
 
 from __future__ import annotations
 
@@ -54,16 +50,21 @@ from tq.task import IN_PROGRESS, PENDING, TaskSpec
 SWEEP_SECONDS = 0.25
 RETENTION_INTERVAL_SECONDS = 60.0
 STATS_SECONDS = 1.0
-"""How often listeners of the feed get the numbers of the whole."""
+"""Interval between statistics events."""
 SYNC_SECONDS = 5.0
-"""The store is synced at least so often while anything is applied."""
+"""The longest interval between store syncs while entries are being applied."""
 
 
 class EngineSettings(NamedTuple):
-    """grace_ms: how long a disconnected worker keeps its leases. Retentions: 0 = for ever.
+    """The part of the broker's configuration that the engine uses.
 
-    wal_sync_interval_ms: the longest an entry waits for company. durability: `strict` or `relaxed`, to be shown.
-    rest_s: see `Applier.recover`.
+    grace_ms: how long a disconnected worker keeps its leases.
+    retention_ms, dead_letter_retention_ms: how long finished tasks are kept; 0 for ever.
+    wal_sync_interval_ms: how long an idle log waits for more commands before proposing.
+    durability: `strict` or `relaxed`; only reported.
+    recovery_pause_s: see `Applier.recover`.
+    max_cluster_version: do not raise the cluster version above this; 0 for no limit.
+    settle_by_id_queue: the queue whose claimed tasks may be settled without a token; empty for none.
     """
 
     grace_ms: int = 5_000
@@ -94,9 +95,10 @@ class NativeBackend:
         cluster: ClusterStatus | None = None,
         on_version: Callable[[int], None] | None = None,
     ) -> None:
-        """on_fatal: told of what the process must not survive: a failed write, a broken invariant, damage.
-
-        feed: gets what happens to tasks and workers, while somebody listens.
+        """on_fatal: receives errors that must stop the process: failed writes, broken invariants, corruption.
+        feed: receives task and worker events.
+        cluster: None for a standalone broker.
+        on_version: see `Applier`.
         """
         self._store = store
         self._log = log
@@ -201,7 +203,7 @@ class NativeBackend:
             **self.standing.handlers(),
         }
 
-    # ------------------------------------------------------------ the port
+    # ------------------------------------------------------------ Backend interface
 
     @property
     def capabilities(self) -> Capabilities:
@@ -212,7 +214,7 @@ class NativeBackend:
         return self._state.waiting + self._proposer.unapplied_tasks
 
     def measures(self) -> Measures:
-        """What there is to measure, for the exporter; costs a walk over the pairs of queue and task type."""
+        """Collect metrics, in time proportional to the number of kinds."""
         return self._tallies.measures(
             now_ms=self._now_ms(),
             workers=self._roster.connected_count(),
@@ -223,9 +225,10 @@ class NativeBackend:
         return self._applier.count_new(tasks)
 
     async def start(self) -> None:
-        """Recover: rebuild from the store, replay what the log holds beyond it, expect the workers back.
+        """Restore from the store, replay the rest of the log and start the periodic jobs.
 
-        Raises StoreDamaged when store and log do not fit together.
+        Raises StoreDamaged if the store and log are inconsistent, and Unsupported if the store has a newer
+        cluster version than this release supports.
         """
         applied = self._applier.recover(self._settings.recovery_pause_s)
         await self._log.start(applied, self._proposer.on_commit)
@@ -245,7 +248,7 @@ class NativeBackend:
         await self.versions.start(is_standalone=not self._is_clustered and self._leads)
 
     def on_leadership_change(self, leads: bool) -> None:
-        """Told by a cluster's log. A new leader gives every session the grace to come; an old one forgets them."""
+        """Take over or give up the worker sessions when this node is elected or steps down."""
         if not self._is_started or self._is_stopped or leads == self._leads:
             return
         self._leads = leads
@@ -261,7 +264,7 @@ class NativeBackend:
         self._handlers.get(type(request), _unsupported)(peer, request, answer)
 
     async def catch_up(self) -> None:
-        """Return once everything that is due by the clock has been done. For clocks that move only when told to."""
+        """Process everything that is due now. For use with a manual clock."""
         due_ms = self._applier.machine.next_due_ms()
         while due_ms is not None and due_ms <= self._now_ms():
             done: Future[None] = self._loop.create_future()
@@ -291,14 +294,14 @@ class NativeBackend:
         self._applier.stop()
         await self._log.close()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _health(self) -> Health:
         return Health(
             status="healthy" if not self._is_stopped else "degraded",
             is_leader=self._log.is_leader,
             leader="",
-            # A follower knows them by their sessions, those included that are away for a moment.
+            # A follower can only count sessions, which includes briefly disconnected workers.
             connected_workers=self._roster.connected_count() if self._leads else len(self._state.sessions),
             pending_tasks=self._state.totals[PENDING],
             durability=self._settings.durability,
@@ -306,7 +309,7 @@ class NativeBackend:
         )
 
     def _tell_stats(self) -> None:
-        # A follower knows no workers; its node asks the leader.
+        # Followers do not track workers; they relay the leader's statistics.
         if self._leads and self._announcer.wants_stats:
             self._announcer.publish_stats(self._now_ms(), self._operating.stats(), self._operating.latest())
 

@@ -1,8 +1,8 @@
-"""Commands and rows to bytes and back.
+"""Encodes and decodes log entries and store rows.
 
-An entry is msgpack `[format, now_ms, [[code, *fields], ...]]`; a row's value is the machine's record as msgpack, or
-the bytes themselves for payloads, results and ids. Formats are versioned: an entry of a newer one is refused with a
-clear error, never guessed at.
+An entry is msgpack `[format, now_ms, [[code, *fields], ...]]`. Row values are msgpack, except for payloads,
+results and ids, which are raw. Fields added since a row was written take their defaults. Unknown formats,
+commands and cluster versions are errors.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _CLASS_OF_CODE: dict[int, Any] = {code: kind for kind, code in COMMAND_CODES.ite
 
 
 def pack_entry(now_ms: int, commands: Sequence[Command]) -> bytes:
-    """One entry for the log. now_ms: the stamp every command in it is applied at."""
+    """Encode an entry whose commands apply at `now_ms`."""
     packed: bytes = _pack(
         (ENTRY_FORMAT, now_ms, [(COMMAND_CODES[type(command)], *command) for command in commands])
     )
@@ -50,7 +50,7 @@ def pack_entry(now_ms: int, commands: Sequence[Command]) -> bytes:
 
 
 def unpack_entry(data: bytes) -> tuple[int, list[Command]]:
-    """(now_ms, commands). Raises StoreDamaged for what this release cannot read."""
+    """Return (now_ms, commands). Raises StoreDamaged if unreadable, or Unsupported for a newer version."""
     version, now_ms, rows = _unpack(data)
     if version != ENTRY_FORMAT:
         raise StoreDamaged(
@@ -149,7 +149,7 @@ _KEY_FROM: dict[Table, Callable[[bytes], Any]] = {
 
 
 def pack_writes(writes: Iterable[tuple[Table, object, RowValue]]) -> list[tuple[Table, bytes, bytes | None]]:
-    """The machine's writes as the store takes them."""
+    """Encode the machine's writes for the store."""
     key_of, pack = _KEY_OF, _pack
     return [
         (table, key_of[table](key), record if record is None or type(record) is bytes else pack(record))
@@ -158,7 +158,7 @@ def pack_writes(writes: Iterable[tuple[Table, object, RowValue]]) -> list[tuple[
 
 
 def unpack_row(table: Table, key: bytes, value: bytes) -> tuple[Any, Any]:
-    """A row of the machine's state as `Machine.restore` takes it."""
+    """Decode a row for `Machine.restore`."""
     return _KEY_FROM[table](key), _unpack(value)
 
 

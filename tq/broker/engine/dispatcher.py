@@ -1,8 +1,7 @@
-"""Leader only: the machine's leases and revocations become pushes and answers to claims.
+"""Turns the machine's effects into pushes and claim replies. Leader only.
 
-A lease may come to gigabytes. What is read, encoded and on its way to a worker at a time is a portion: the rest follows
-while the worker reads. Nobody writes down what is still to be sent: the session holds it, and when its worker comes back
-without it, it is leased to it again.
+The payloads leased in one entry can total gigabytes, so they are sent in chunks as the worker reads. The list
+of unsent tasks is not persisted: a worker that reconnects gets any leases it does not list again.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, SettleItem
 from tq.task import LEASE_SLACK_MS, Cause, lease_ms
 
 CHUNK_BYTES = 2 * 1024 * 1024
-"""Of payloads in one push, but for the last payload: some milliseconds of the loop."""
+"""Payload bytes per push, which the last payload may exceed: a few milliseconds on the loop."""
 READ_MAX = 16
-"""Payloads read at once. More at a time would not be faster, and they may have 10 MB each."""
+"""Payloads per store read. More is no faster, and each can be 10 MiB."""
 POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
-"""When to look again whether a worker has read what it was sent; each time twice as long after the last."""
+"""Exponential backoff for checking whether a slow worker has caught up."""
 RENEW_MS = LEASE_SLACK_MS // 2
-"""A lease that is older begins anew before its task is sent; while that cannot be, when half of it is over."""
+"""An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
 
 
 class TaskDispatcher:
@@ -40,20 +39,20 @@ class TaskDispatcher:
         *,
         propose: Callable[[Command], None],
     ) -> None:
-        """propose: put a command into the next entry, whose reply interests nobody."""
+        """propose: adds a command to the next entry and ignores its reply."""
         self._loop = loop
         self._written = written
         self._roster = roster
         self._clock = clock
         self._propose = propose
         self._claims: dict[bytes, tuple[Answer, TimerHandle | None]] = {}
-        # What is leased to each peer and still to be sent, by task id and token, in order. There is an entry for as long as `_go_on` is due.
+        # Leased but unsent tasks per peer, in order, by (task id, token). A peer has an entry exactly while
+        # `_send_next` is scheduled for it.
         self._owed: dict[Peer, dict[tuple[bytes, int], LiveTask]] = {}
         self._read_count = READ_MAX
         self._is_stopped = False
 
     def perform_effects(self, outcome: ApplyResult) -> None:
-        """Perform what the outcome asks for."""
         aborts: dict[bytes, list[tuple[bytes, int, str]]] = {}
         for effect in outcome.effects:
             if isinstance(effect, DeliverTasks):
@@ -68,16 +67,16 @@ class TaskDispatcher:
             self._roster.push(session_id, Abort(tuple(items)))
 
     def open_claim(self, session_id: bytes, answer: Answer, wait_ms: int) -> None:
-        """Answer with the session's next lease, or with nothing after wait_ms. A claim before it ends empty.
+        """Reply with the session's next leases, or empty after wait_ms. An earlier claim gets an empty reply.
 
-        To be called before the claim's command is applied, so that a lease of the same entry finds it.
+        Call before the claim's command is applied, so that leases from the same entry find it.
         """
         self.end_claim(session_id)
         timer = self._loop.call_later(wait_ms / 1000, self.end_claim, session_id) if wait_ms else None
         self._claims[session_id] = (answer, timer)
 
     def take_unsent(self, peer: Peer, limit: int) -> list[Delivery]:
-        """The next portion of what is leased to the peer and still to be sent, for a claim: at most so many."""
+        """Take one chunk of at most `limit` unsent tasks, to reply to a claim."""
         owed, session_id = self._owed.get(peer), self._roster.session_of(peer)
         if owed is None or session_id is None or self._is_stopped:
             return []
@@ -90,25 +89,25 @@ class TaskDispatcher:
         return tasks
 
     def end_claim(self, session_id: bytes, *tasks: Delivery) -> bool:
-        """Answer the open claim, if there is one, with these tasks."""
+        """Reply to the open claim with these tasks. Return False if there is none."""
         claim = self._claims.pop(session_id, None)
         if claim is None:
             return False
         answer, timer = claim
         if timer is not None:
             timer.cancel()
-        # Its unspent credit.
+        # Withdraw the unused credit.
         self._propose(ClaimTasks(session_id, 0))
         answer(Claimed(tasks))
         return True
 
     def end_own_claim(self, session_id: bytes, answer: Answer) -> None:
-        """Answer the claim with nothing, if it is still this one that is open."""
+        """Send an empty reply, unless this claim has been answered or replaced."""
         if session_id in self._claims and self._claims[session_id][0] is answer:
             self.end_claim(session_id)
 
     def end_claims(self) -> None:
-        """Answer every open claim with nothing."""
+        """Send an empty reply to every open claim."""
         for session_id in list(self._claims):
             self.end_claim(session_id)
 
@@ -127,7 +126,7 @@ class TaskDispatcher:
                 return
         peer = self._roster.peer_of(session_id)
         if peer is None:
-            # It lists what it holds when it comes back, and what never arrived is leased to it again then.
+            # The tasks are redelivered when the worker registers again.
             return
         if peer not in self._owed and not is_behind(peer):
             tasks = self._portion(heads)
@@ -137,7 +136,7 @@ class TaskDispatcher:
             heads = heads[len(tasks) :]
         self._owe(peer, heads)
 
-    # ------------------------------------------------------------ the rest, a portion at a time
+    # ------------------------------------------------------------ unsent tasks
 
     def _owe(self, peer: Peer, heads: Sequence[LiveTask]) -> None:
         owed = self._owed.get(peer)
@@ -149,7 +148,7 @@ class TaskDispatcher:
             owed[head.task_id, head.lease.token] = head
 
     def _call_off(self, revoke: RevokeLease) -> bool:
-        """Whether the task was still to be sent. Its worker has never heard of it, and would not say that its slot is free."""
+        """Settle a revoked lease that was never sent, since its worker cannot. Return whether it was unsent."""
         peer = self._roster.peer_of(revoke.session_id)
         owed = self._owed.get(peer) if peer is not None else None
         if owed is None or owed.pop((revoke.task_id, revoke.token), None) is None:
@@ -159,12 +158,12 @@ class TaskDispatcher:
         return True
 
     def _go_on(self, peer: Peer, renewed_ms: int, look_again_s: float = POLL_SECONDS) -> None:
-        """Called a turn of the loop after a push: only then is it known whether the worker takes it.
+        """Send the next chunk. Runs one loop iteration after a push, when backpressure is visible.
 
-        renewed_ms: since when the leases of what is owed run, at least.
+        renewed_ms: the monotonic time at which the oldest unsent lease began or was renewed.
         """
         owed, session_id = self._owed[peer], self._roster.session_of(peer)
-        # A worker that is gone, or another session, holds none of them.
+        # Empty if the peer has disconnected or switched sessions.
         heads = [head for (_, token), head in owed.items() if _is_held(head, session_id, token)]
         if session_id is None or not heads or self._is_stopped:
             del self._owed[peer]
@@ -173,7 +172,7 @@ class TaskDispatcher:
         if has_to_wait:
             renew_ms = lease_ms(min([head.policy.timeout_ms for head in heads])) // 2
         if now_ms - renewed_ms >= renew_ms:
-            # Waiting for their turn is not their handlers' time. A worker that reads nothing is ended by its door.
+            # Time spent unsent must not count as run time. The server disconnects a worker that never reads.
             renewed_ms = now_ms
             self._renew(session_id, heads)
         if has_to_wait:
@@ -197,10 +196,10 @@ class TaskDispatcher:
     # ------------------------------------------------------------ reading
 
     def _portion(self, heads: Sequence[LiveTask]) -> list[Delivery]:
-        """The first of these, up to the one whose payload fills the room.
+        """Build deliveries for the first tasks, until their payloads reach CHUNK_BYTES.
 
-        Nobody knows how long a payload is before it is read. What turns out to have no room is read once more, with the next portion; so as
-        many are read at once as had room the last time.
+        Sizes are unknown before reading, and payloads that do not fit are read again for the next chunk. The
+        read size therefore adapts to how many fitted last time.
         """
         made: list[Delivery] = []
         room = CHUNK_BYTES

@@ -1,9 +1,8 @@
-"""The time entries are stamped with: wall time that never jumps under a running task.
+"""The clock for entry timestamps: wall time that never steps while a task is running.
 
-Schedules are in wall time, so stamps must follow the wall clock; leases end by the same stamps, so a wall clock
-that is set forward by an hour must not end every lease. So stamps move with the monotonic clock and drift towards
-wall time by at most a tenth of the time that passes, and jump, forward only, while nothing is leased. They never
-go back.
+Schedules need wall time, but leases expire by the same timestamps, and a clock step must not expire them all.
+Timestamps therefore advance with the monotonic clock and slew towards wall time by at most 10 %. They step
+forward only while no task is leased, and never go back.
 """
 
 from __future__ import annotations
@@ -14,18 +13,18 @@ JUMP_MS = 1_000
 """A smaller difference is drift, not a step."""
 DRIFT_DIVISOR = 10
 ANCHOR_MS = DRIFT_DIVISOR
-"""Drift is worked out at least so far apart, or it would be rounded away."""
+"""The minimum interval between corrections; a shorter one would round to zero."""
 
 
 class EntryClock:
     def __init__(self, clock: Clock, floor_ms: int = 0) -> None:
-        """floor_ms: the last stamp the log holds."""
+        """floor_ms: the last timestamp in the log."""
         self._clock = clock
         self._stamp_ms = max(clock.now_ms(), floor_ms)
         self._monotonic_ms = clock.monotonic_ms()
 
     def now_ms(self, *, may_jump: bool) -> int:
-        """The stamp for an entry made now, at or above every stamp before. may_jump: nothing is leased."""
+        """Return a non-decreasing timestamp. may_jump: no task is leased."""
         passed_ms = self._clock.monotonic_ms() - self._monotonic_ms
         if passed_ms < ANCHOR_MS:
             return self._stamp_ms + passed_ms

@@ -1,7 +1,7 @@
-"""What a node does when it begins to lead, and when it leads no more.
+"""The engine's actions on being elected and on stepping down.
 
-Nothing here trusts another node's clock: leases end by the entries' time, which a new leader goes on with from its own
-wall clock, and that may be ahead. So what is left of each lease is given to it anew, before anything falls due.
+A new leader's clock may be ahead of log time, which would expire leases early. It therefore renews every
+lease for its remaining time before the first tick.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 
 RENEW_THRESHOLD_MS = 500
-"""A smaller jump of the entries' time is less than the slack that leases have."""
+"""Leases have enough slack to absorb a smaller jump in log time."""
 LEASES_MAX = 2_000
 """Leases in one command."""
 
 
 def on_elected(state: MachineState, attendance: WorkerHandlers, proposer: Proposer, *, now_ms: int) -> None:
-    """Give every session the grace to come back, and every lease the time it had left. now_ms: the entries' time."""
+    """Renew the leases and start every session's grace period. now_ms: the entry clock."""
     if now_ms - state.clock_ms > RENEW_THRESHOLD_MS:
         renew_leases(state, proposer, state.clock_ms)
     attendance.start_grace_periods()
 
 
 def on_step_down(roster: WorkerRegistry, deliveries: TaskDispatcher, waiters: Waiters) -> None:
-    """Let workers go, and whoever waits for tasks to end: a node that was cut off would never tell them anything."""
+    """Dismiss workers and watchers so that they find the new leader; this node may be partitioned."""
     peers = dict.fromkeys((*roster.clear(), *waiters.peers()))
     deliveries.end_claims()
     for peer in peers:
@@ -37,7 +37,7 @@ def on_step_down(roster: WorkerRegistry, deliveries: TaskDispatcher, waiters: Wa
 
 
 def renew_leases(state: MachineState, proposer: Proposer, then_ms: int) -> None:
-    """Give every lease the time that it had left at then_ms. What is proposed after this finds it done."""
+    """Give each lease the time it had left at `then_ms`, ahead of any later command."""
     for session_id, session in state.sessions.items():
         items = []
         for task_id, token in session.held.items():

@@ -1,11 +1,7 @@
-"""Group commit: while one entry commits, all that arrives gathers into the next.
+"""Group commit: one entry is in flight, and commands that arrive meanwhile share the next.
 
-One entry is in flight at any time; it holds as many commands as arrived while the one before it was on its way
-to the disk. Under load entries grow by themselves and the cost of an fsync is shared; without load a command waits
-for nobody.
-
-Some commands are patient: nobody can tell whether they are done now or a few milliseconds later. Right behind an
-entry they wait for company, so that a broker that is half busy does not pay for twice the entries it needs.
+Entries grow with load and share the cost of an fsync; an idle broker proposes at once. Commands whose latency
+does not matter may linger briefly, so that they rarely need an entry of their own.
 """
 
 from __future__ import annotations
@@ -27,23 +23,24 @@ from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError, Unsupported
 from tq.messages import Reply
 
 ENTRY_TASKS_MAX = 2_000
-"""Tasks an entry gathers before the next one begins: bounds how long applying it holds the loop. A single larger
-submit makes an entry of its own."""
+"""Tasks per entry, which bounds the time to apply it. A larger submit gets an entry to itself."""
 ENTRY_BYTES_MAX = 16 * 1024 * 1024
-"""The same in payload bytes, so that a few large submits do not become one huge write."""
+"""Payload bytes per entry, with the same exception."""
 LINGER_SECONDS = 0.003
-"""How long after an entry patient commands wait for others to share the next one with. At a few hundred entries a
-second the next command is sooner here than that; with fewer, an entry of their own costs nothing that counts."""
+"""How long after the last proposal a command may linger.
+
+At a few hundred entries a second another command arrives sooner; below that, an extra entry is cheap.
+"""
 LINGERING_COMMANDS_MAX = 64
-"""So many wait no longer."""
+"""This many lingering commands are proposed at once."""
 
 Apply = Callable[[int, int, list[Command]], ApplyResult]
 _Waiting: TypeAlias = tuple[Command, Answer, int, int, int]
-"""A command, its answer, and the tasks, bytes and new tasks that it comes to."""
+"""(command, reply callback, tasks touched, payload bytes, new tasks)"""
 
 
 class Proposer:
-    """Turns commands into entries and outcomes into answers."""
+    """Batches commands into log entries and routes the machine's replies back."""
 
     def __init__(
         self,
@@ -59,9 +56,12 @@ class Proposer:
         version: Callable[[], int] = lambda: BASE_VERSION,
         elapsed_ns: Callable[[], int] = no_time,
     ) -> None:
-        """apply: applies an entry. proposed: called when an entry is on its way to the disk, and there is time. act: performs the outcome's effects, after the answers.
+        """Connect the proposer to the log and the applier.
 
-        wait_ms: the longest an entry waits for company when the log is idle; 0 = not at all.
+        on_proposed: called after an append starts, when the loop would otherwise wait.
+        on_applied: performs an entry's effects, after its replies.
+        wait_ms: how long an idle log waits for more commands.
+        version: returns the current cluster version.
         elapsed_ns: a monotonic clock for `commits`.
         """
         self._loop = loop
@@ -83,11 +83,11 @@ class Proposer:
         self._is_stopped = False
         self._in_flight_new = 0
         self.unapplied_tasks = 0
-        """New tasks of submits that are not applied yet: they are not among those that wait, and will be."""
+        """Submitted tasks that are not applied yet. They count towards the queue depth."""
         self._elapsed_ns = elapsed_ns
         self._proposed_ns = 0
         self.commits = Histogram(DISK_BOUNDS_NS)
-        """How long entries took from this node's proposal until they were committed."""
+        """Latency from proposal to commit."""
 
     def add(
         self,
@@ -99,10 +99,12 @@ class Proposer:
         new: int = 0,
         is_patient: bool = False,
     ) -> None:
-        """Put a command into the next entry; answer gets the machine's reply, or an error.
+        """Add a command to the next entry. `answer` receives the machine's reply or an error.
 
-        tasks: how many tasks it touches, about; size: payload bytes it carries; new: tasks it may add.
-        is_patient: nobody is worse off if it waits for company a few milliseconds.
+        tasks: roughly how many tasks it touches.
+        size: its payload bytes.
+        new: how many tasks it may create.
+        may_linger: it may wait up to LINGER_SECONDS for other commands.
         """
         if self._is_stopped:
             answer(
@@ -131,7 +133,7 @@ class Proposer:
         )
 
     def _schedule(self) -> None:
-        """The log is idle and something waits: it leaves at the end of this turn of the loop, or a little later."""
+        """Schedule a proposal on an idle log: for the next loop iteration, or after the applicable wait."""
         if self._is_urgent:
             self._is_due = True
             if self._wait_ms:
@@ -153,7 +155,8 @@ class Proposer:
         commands = [each[0] for each in batch]
         data = pack_entry(now_ms, commands)
         while len(data) > messages.ENTRY_BYTES_MAX and len(batch) > 1:
-            # What is counted is payloads. Whoever asked for little must not be refused for what others say beside them.
+            # `size` counts only payloads. Split the batch so that a small request is not rejected for others'
+            # size.
             half = len(batch) // 2
             self._waiting.extendleft(reversed(batch[half:]))
             del batch[half:], commands[half:]
@@ -167,7 +170,7 @@ class Proposer:
         self._proposed()
 
     def _gather(self) -> list[_Waiting]:
-        """What the next entry holds: at least one command."""
+        """Take the next entry's commands, at least one."""
         waiting = self._waiting
         batch = [waiting.popleft()]
         room, bytes_left = ENTRY_TASKS_MAX - batch[0][2], ENTRY_BYTES_MAX - batch[0][3]
@@ -178,13 +181,13 @@ class Proposer:
         return batch
 
     def on_commit(self, index: int, data: bytes) -> None:
-        """The log's on_commit: apply, answer, act. Entries of this process are not decoded again."""
+        """Apply a committed entry, reply and perform its effects. Our own entries need no decoding."""
         in_flight = self._in_flight
         try:
             if in_flight is not None and in_flight[0] is data:
                 self.commits.observe(self._elapsed_ns() - self._proposed_ns)
                 _, now_ms, commands, answers = in_flight
-                # Its time may be over as well: what the log says of it in the next turn concerns nobody any more.
+                # The proposal may also have timed out. Clear the callbacks so that they are not called twice.
                 self._in_flight = (data, now_ms, commands, [])
                 outcome = self._apply(index, now_ms, commands)
                 self._count_in()
@@ -193,7 +196,7 @@ class Proposer:
             else:
                 outcome = self._apply(index, *unpack_entry(data))
             self._act(outcome)
-        except Exception as error:  # noqa: BLE001  a machine that cannot apply must not go on
+        except Exception as error:  # noqa: BLE001  a node that cannot apply an entry must stop
             self._on_fatal(error)
 
     def _ended(self, future: Future[int]) -> None:
@@ -218,12 +221,12 @@ class Proposer:
             self._idle.set_result(None)
 
     def _count_in(self) -> None:
-        """The entry in flight is applied, and its new tasks are counted where they wait; or it is lost."""
+        """Stop counting the in-flight entry's tasks, which have been applied or lost."""
         self.unapplied_tasks -= self._in_flight_new
         self._in_flight_new = 0
 
     async def drain(self) -> None:
-        """Take no more commands and return once those taken are answered."""
+        """Reject new commands and wait for the replies to accepted ones."""
         self._is_stopped = self._is_urgent = True
         if self._in_flight is not None or self._waiting:
             self._idle = self._loop.create_future()
@@ -233,4 +236,4 @@ class Proposer:
 
 
 def ignore_reply(reply: Reply | TqError) -> None:
-    """The answer for commands that nobody waits for."""
+    """The reply callback for fire-and-forget commands."""

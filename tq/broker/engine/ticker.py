@@ -1,4 +1,4 @@
-"""Leader only: proposes a Tick when the machine has something due, and calls the regular chores."""
+"""Proposes a Tick when the machine has something due. Leader only."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 
 TICK_SPACING_MS = 5
-"""Ticks are at least so far apart: what falls due in between shares one entry."""
+"""The minimum interval between ticks, so that nearby timers share an entry."""
 POLL_MS = 1_000
-"""The clock is looked at at least so often, so that a wall clock that was set is noticed."""
+"""The longest sleep, so that a step of the wall clock is noticed."""
 
 
 class Ticker:
@@ -31,7 +31,7 @@ class Ticker:
         self._is_stopped = False
 
     def reschedule(self) -> None:
-        """Set the timer anew; to be called after every entry."""
+        """Bring the timer forward if needed. Call after every entry."""
         if self._is_ticking or self._is_stopped:
             return
         due_ms = self._next_due_ms()

@@ -1,7 +1,7 @@
-"""What workers ask of the backend: registering, beating, claiming, settling, leaving.
+"""Handles worker requests and closes the sessions of lost workers.
 
-Everything but the registration, and the end of a StackDuck job by its id, goes by the session of the peer that asks: a peer that
-has none, or whose session was closed meanwhile, is told to register again.
+Requests act on the connection's session, except for Register, DrainWorker and a settle by id. A connection
+without an open session gets LeaseLost and must register again.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class WorkerHandlers:
         grace_ms: int,
         settle_by_id_queue: str,
     ) -> None:
-        """leads: whether this node does, so that the roster is its own to keep."""
+        """is_leader: whether this node is the leader, which alone tracks workers."""
         self._loop = loop
         self._proposer = proposer
         self._roster = roster
@@ -88,9 +88,9 @@ class WorkerHandlers:
         self._leads = leads
         self._grace_ms = grace_ms
         self._settle_by_id_queue = settle_by_id_queue
-        # Sessions that are being opened, at how many peers: what was decided about them before does not hold any more.
+        # Registrations in flight per session. They override an earlier decision to suspend or close it.
         self._registering: Counter[bytes] = Counter()
-        # Peers that have registered and wait for the answer, with how many they wait for; not those that are gone.
+        # Registrations in flight per connected peer.
         self._arriving: Counter[Peer] = Counter()
 
     def handlers(self) -> HandlerTable:
@@ -108,7 +108,7 @@ class WorkerHandlers:
     def register(self, peer: Peer, request: Register, answer: Answer) -> None:
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
-        # It was asked where the worker may not be any more: whatever is leased from here on must come to where it is.
+        # An open claim may belong to the old connection; new leases must go to this one.
         self._deliveries.end_claim(request.session_id)
 
         def registered(reply: Reply | TqError) -> None:
@@ -116,7 +116,7 @@ class WorkerHandlers:
             is_gone = peer not in self._arriving
             _count_off(self._arriving, peer)
             if isinstance(reply, Registered) and not self._leads():
-                # The next leader committed it, and has the session with nobody at it: the worker must come there.
+                # The new leader committed the registration, so the worker must connect there.
                 reply = stepped_down_error()
             if isinstance(reply, Registered):
                 self._roster.attach(request.session_id, peer, request.heartbeat_ms)
@@ -158,7 +158,10 @@ class WorkerHandlers:
             self._proposer.add(command, answer, tasks=len(request.items), size=size, is_patient=is_patient)
 
     def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
-        """End a job in the name of the session without slots that holds it, at whichever node; any other lease needs its token."""
+        """Settle without a token, on behalf of the session that holds the lease.
+
+        Allowed only in the configured queue and for claim-only sessions (capacity 0).
+        """
         head = self._state.live_tasks.get(item.task_id)
         hold = head.lease if head is not None and head.policy.kind.queue == self._settle_by_id_queue else None
         if hold is None or self._state.sessions[hold.session_id].capacity:
@@ -174,8 +177,7 @@ class WorkerHandlers:
         self._proposer.add(command, settled, size=len(item.result) + len(item.error))
 
     def _is_urgent(self, items: Sequence[SettleItem]) -> bool:
-        """Whether anybody is worse off when these end a few milliseconds later: tasks that wait for a slot or for
-        another task, people who wait for a result."""
+        """Whether delaying this settle could hold up a pending task, a dependent or a waiting client."""
         totals, waiters = self._state.totals, self._waiters
         if totals[PENDING] or totals[BLOCKED]:
             return True
@@ -213,13 +215,13 @@ class WorkerHandlers:
             return
         owed = self._deliveries.take_unsent(peer, request.limit)
         if owed:
-            # Leased before, and not sent yet. To lease more first would turn their order around.
+            # Send earlier leases first, to preserve their order.
             answer(Claimed(tuple(owed)))
             return
         self._deliveries.open_claim(session_id, answer, request.wait_ms)
 
         def credited(reply: Reply | TqError) -> None:
-            # A lease of this very entry is handed out after the replies; only then is an empty answer due.
+            # This entry's leases are dispatched after its replies, so defer the empty reply.
             if isinstance(reply, TqError) or not request.wait_ms:
                 self._loop.call_soon(self._deliveries.end_own_claim, session_id, answer)
 
@@ -233,21 +235,21 @@ class WorkerHandlers:
             self._close(session_id, Cause.RELEASED, answer)
 
     def close_lost_sessions(self) -> None:
-        """Give up the workers that are lost. To be called a few times a second on the node that leads."""
-        # One may have come in behind our back: a registration whose fate was unknown was committed after all.
+        """Close the sessions of timed-out workers. The leader calls this several times a second."""
+        # A registration with an unknown outcome may have committed since the last call.
         self.start_grace_periods()
         for session_id in self._roster.take_lost():
             self._close_lost(session_id)
 
     def start_grace_periods(self) -> None:
-        """Give every session that nobody has been seen at the grace for its worker to come."""
+        """Start the grace period of every session that the registry does not know."""
         for session_id in self._state.sessions:
             if self._roster.presence(session_id) is None:
                 self._roster.expect(session_id)
                 self._suspend(session_id)
 
     def _close_lost(self, session_id: bytes) -> None:
-        """Its worker is given up: its tasks go back. Unless it is just coming back."""
+        """Close a lost worker's session, unless it is registering again."""
         if session_id in self._registering:
             self._roster.cancel_close(session_id)
             return
@@ -255,14 +257,17 @@ class WorkerHandlers:
         self._close(session_id, self._cause_of_loss(session_id), ignore_reply)
 
     def _cause_of_loss(self, session_id: bytes) -> Cause:
-        """Tasks whose worker was lost three times are dead letters. Not so those that waited at a broker which was lost itself, for a client
-        without slots: such a one (StackDuck's) cannot come back, and may never have seen them."""
+        """Decide whether closing the session counts against its tasks' crash limit.
+
+        It does not for a claim-only session inherited from a failed broker: such a client (StackDuck's)
+        cannot resume and may never have received the tasks.
+        """
         presence, session = self._roster.presence(session_id), self._state.sessions.get(session_id)
         has_come = presence is not None and presence.has_connected
         return Cause.RELEASED if session and not session.capacity and not has_come else Cause.LEASE_LOST
 
     def disconnected(self, peer: Peer) -> None:
-        """The peer is gone; if it was a worker, its grace begins. If it is about to be one, it begins then."""
+        """Start the grace period of the peer's session, now or when its pending registration commits."""
         self._arriving.pop(peer, None)
         session_id = self._roster.session_of(peer)
         self._roster.release(peer)
@@ -272,11 +277,10 @@ class WorkerHandlers:
             self._suspend(session_id)
 
     def _suspend(self, session_id: bytes) -> None:
-        """Lease nothing more to a session whose worker is away; when it registers again it says how many slots it has.
+        """Set a disconnected worker's capacity to 0, so that new tasks do not wait out its grace period.
 
-        Without this a task submitted during the grace could be leased to nobody and wait until the grace is over.
-        Nothing happens when the worker is back already, by a registration that waits for its entry: what was decided
-        after that would be applied after it, and the worker would sit there without slots for good.
+        Registering restores the capacity. If a registration is in flight, this command would apply after it
+        and leave the worker without slots, so it is skipped.
         """
         if session_id not in self._registering:
             self._propose(ChangeCapacity(session_id, 0), ignore_reply)
@@ -302,7 +306,7 @@ class WorkerHandlers:
 
 
 def _count_off(counter: Counter[_Key], key: _Key) -> None:
-    """One fewer; who has none left is forgotten. `-=` does the same by looking at all others, which may be thousands."""
+    """Decrement a count and drop it at zero. Counter's `-=` would scan every key."""
     if counter[key] > 1:
         counter[key] -= 1
     else:

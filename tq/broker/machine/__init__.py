@@ -1,1 +1,1 @@
-"""Deciding what becomes of tasks: a pure function of the log."""
+"""The deterministic state machine that every node applies the log to."""

@@ -1,7 +1,7 @@
-"""What the log keeps. A released command never changes its meaning; commands are only added.
+"""The commands stored in the log. A released command never changes meaning.
 
-Each class is a NamedTuple and stands in the log as an array: [code, fields...] (`engine/entries`). An entry is a
-time and a list of commands; the time is the leader's wall clock, stamped when the entry is proposed.
+An entry holds the leader's timestamp and a list of commands, each encoded by `engine.codec` as [code,
+fields...]. See `DESIGN.md` before adding a command or a field.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from tq.task import EndedTask, TaskSpec
 
 
 class SubmitTasks(NamedTuple):
-    """All or none. Reply: Submitted, or BadRequest."""
+    """Add a batch atomically. Reply: Submitted or BadRequest."""
 
     tasks: tuple[TaskSpec, ...]
 
 
 class OpenSession(NamedTuple):
-    """A worker registers, for the first time or again. Reply: Registered (grace_ms left 0)."""
+    """Register or re-register a worker. Reply: Registered, with grace_ms left at 0."""
 
     session_id: bytes
     worker_id: str
@@ -33,7 +33,10 @@ class OpenSession(NamedTuple):
 
 
 class CloseSession(NamedTuple):
-    """A worker is gone; its tasks go back. cause: Cause.RELEASED (it said goodbye) or Cause.LEASE_LOST. Reply: Done."""
+    """Remove a worker and requeue its tasks. Reply: Done.
+
+    cause: Cause.RELEASED for a clean shutdown, otherwise Cause.LEASE_LOST.
+    """
 
     session_id: bytes
     cause: int
@@ -47,15 +50,14 @@ class ChangeCapacity(NamedTuple):
 
 
 class ClaimTasks(NamedTuple):
-    """Credit beyond the capacity, spent by the next leases. 0 takes back what is unspent. Reply: Done or LeaseLost."""
+    """Allow `credit` leases beyond the capacity; 0 withdraws unused credit. Reply: Done or LeaseLost."""
 
     session_id: bytes
     credit: int
 
 
 class DrainSessions(NamedTuple):
-    """Hand nothing more to the sessions of this worker id, or to the one of this id as text. Reply: Drained or
-    WorkerNotFound."""
+    """Stop leasing to a worker, given by worker id or session id. Reply: Drained or WorkerNotFound."""
 
     worker: str
 
@@ -89,9 +91,9 @@ class RetryTask(NamedTuple):
 
 
 class DeleteTasks(NamedTuple):
-    """Remove ended tasks with all they left behind; ids of others are passed over. Reply: Purged.
+    """Delete finished tasks and all their rows, skipping other ids. Reply: Purged.
 
-    state: how they must have ended; 0 = anyhow. Whoever looked for them did so some entries ago.
+    state: delete only tasks in this state (0 for any), since they may have changed after being selected.
     """
 
     task_ids: tuple[bytes, ...]
@@ -107,13 +109,13 @@ class SetPause(NamedTuple):
 
 
 class ImportTasks(NamedTuple):
-    """Tasks that ended elsewhere, kept as ended ones; ids that exist are passed over. Reply: Changed, or BadRequest."""
+    """Store tasks that finished in another system, skipping known ids. Reply: Changed or BadRequest."""
 
     tasks: tuple[EndedTask, ...]
 
 
 class Tick(NamedTuple):
-    """Do what has fallen due by the entry's time, at most TICK_TASKS_MAX of it. Reply: Done."""
+    """Process up to TICK_TASKS_MAX timers and lease deadlines that are due. Reply: Done."""
 
 
 class RaiseVersion(NamedTuple):
@@ -170,7 +172,7 @@ COMMAND_CODES: dict[type[Command], int] = {
     RaiseVersion: 15,
     ChangeTask: 16,
 }
-"""Command class -> its number in the log; never reused (a test keeps the list)."""
+"""Each command's code in the log. Codes are never reused."""
 
 GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     ChangeTask: (2, "UpdateTask"),

@@ -1,7 +1,7 @@
-"""What the machine says besides its new state: replies, writes, and hints for the leader.
+"""The output of applying an entry: replies, store writes and effects.
 
-Effects are hints: the leader acts on them, followers drop them, and whatever one would have caused can be derived
-again from the state (a lost delivery is sent again when the worker lists what it holds).
+Only the leader performs effects. Losing one is safe because it can be derived from the state again: a lost
+delivery, for example, is repeated when the worker re-registers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class DeliverTasks(NamedTuple):
-    """Hand these heads to this session (Deliver, or the answer to its claim)."""
+    """Send leased tasks to a session, as a push or as the reply to its claim."""
 
     session_id: bytes
     tasks: tuple[LiveTask, ...]
@@ -35,7 +35,7 @@ class RevokeLease(NamedTuple):
 
 
 class NotifyDrain(NamedTuple):
-    """Tell this session to finish what it holds and go."""
+    """Tell this session to finish its tasks and exit."""
 
     session_id: bytes
 
@@ -43,22 +43,22 @@ class NotifyDrain(NamedTuple):
 Effect: TypeAlias = DeliverTasks | RevokeLease | NotifyDrain
 
 RowValue: TypeAlias = bytes | tuple[object, ...] | dict[str, str] | None
-"""A write's value: bytes as they are, a tuple or map to be packed, None to delete."""
+"""A value to write: raw bytes, a tuple or map to encode, or None to delete the row."""
 
 
 class ApplyResult(NamedTuple):
-    """What one entry did.
+    """The result of applying one entry.
 
-    replies: one per command, in order: a reply class of `tq.messages` or an error.
-    writes: (table, key, record) in order; keys are values (seq, id, name or a tuple of them), which
-        `storage/keys` turns into bytes. payloads, metadata: by seq, of tasks submitted by this entry, and
-        archived: what the archive must answer for an id from now on: until the writes have reached the store,
-        these stand in for it.
-    ended: heads that reached an end in this entry, with their final state; for those who wait, and for metrics. A
-        later command of the entry may have brought one back or forgotten it: `archived` says what stands.
-    changed: every head this entry touched, ended ones too, in the order they were first touched.
-    leased: (kind, ms) for every new lease, how long its task had been ready; for metrics.
-    attempts: attempts that ended without completing their task, with the head; for metrics, events and the log.
+    replies: one reply or error per command, in order.
+    writes: (table, key, value) in order, not yet encoded.
+    payloads, metadata: those of newly submitted tasks, by seq.
+    archived: changes to the archive, None for a removal. Like payloads and metadata, it serves reads until
+    the writes reach the store.
+    ended: tasks that finished. A later command in the entry may have retried or deleted one; `archived` is
+    authoritative.
+    changed: every changed task, finished ones included, in order of first change.
+    leased: (kind, milliseconds spent ready) for each new lease.
+    attempts: unsuccessful attempts, with their tasks.
     """
 
     replies: list[Reply | TqError]

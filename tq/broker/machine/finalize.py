@@ -1,4 +1,4 @@
-"""What happens when a task ends: its record, its dependents, its unique key, the meter."""
+"""Finishes tasks: archives them, resolves dependents, releases unique keys and updates the meter."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ MINUTE_MS = 60_000
 def finish_task(
     state: MachineState, head: LiveTask, end: int, *, reason: str = "", hold: Lease | None = None
 ) -> None:
-    """Bring a live task to an end, and whatever hangs on it.
+    """Move a live task to a final state and resolve its dependents.
 
-    A task that ends otherwise than completed takes its dependents along, and they theirs: done with a list, not by
-    recursion, because a chain may be long. Dependents go in order of seq, and whatever a task depends on has a lower
-    one, so the last on the list never waits for another on it and none is put there twice.
+    Any state but COMPLETED dead-letters the dependents transitively. Chains can be long, so this uses a stack
+    instead of recursion. Dependents are pushed in seq order and a dependency always has the lower seq, so no
+    task is pushed twice.
     """
     fallen = [(head, end, reason, hold)]
     while fallen:
@@ -47,7 +47,6 @@ def finish_task(
 
 
 def failed_dependency_reason(task_id: bytes, end: int) -> str:
-    """Why a task cannot run: what it depends on ended otherwise than completed."""
     return f"its dependency {to_text(task_id)} ended as {STATUS_OF_STATE[end]}"
 
 
@@ -106,7 +105,7 @@ def _one_fewer(state: MachineState, dependent: LiveTask) -> None:
 
 
 def _let_go(state: MachineState, head: LiveTask, extras: TaskExtras, old: int) -> None:
-    """Undo what the extras of a task that has ended had set up."""
+    """Release a finished task's dependency links, expiry timer and unique key."""
     if old == BLOCKED:
         for dependency in extras.dependencies:
             siblings = state.dependents.get(dependency)
@@ -128,7 +127,7 @@ def _release_unique(state: MachineState, key: str) -> None:
 
 
 def update_meter(state: MachineState) -> None:
-    """Add what completed or failed in this entry to its minute."""
+    """Add this entry's completions and dead letters to the current minute."""
     minute = state.clock_ms // MINUTE_MS
     completed, failed, run_ms = state.meter.get(minute, (0, 0, 0))
     counts = MinuteCounts(
@@ -143,9 +142,9 @@ def update_meter(state: MachineState) -> None:
 
 
 def record_attempt(state: MachineState, head: LiveTask, hold: Lease, *, cause: int, error: str) -> None:
-    """Keep a finished attempt that did not complete the task (a completing one is in the ended record).
+    """Store an unsuccessful attempt, keeping the last ATTEMPTS_SHOWN_MAX per task.
 
-    Of a task that is handed back or snoozes again and again only the latest are kept.
+    A successful attempt is described by the task's EndedRecord instead.
     """
     attempt = Attempt(
         head.attempts, hold.worker_id, hold.token, hold.started_ms, state.clock_ms, int(cause), error

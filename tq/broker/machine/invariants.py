@@ -1,4 +1,4 @@
-"""What must hold between any two entries. Checked after every command in tests."""
+"""Invariants that hold between entries. Tests check them after every entry."""
 
 from __future__ import annotations
 

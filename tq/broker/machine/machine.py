@@ -1,7 +1,7 @@
-"""The machine: a table from command to handler, applied entry by entry.
+"""Applies log entries by dispatching each command to its handler.
 
-Applying the same entries to an empty machine gives the same state, the same writes and the same replies on every
-node, whatever the hash seed and the wall clock. `DESIGN.md` beside this file tells the mechanisms.
+The same entries produce the same state, writes and replies on every node, regardless of hash seed and wall
+clock. See `DESIGN.md`.
 """
 
 from __future__ import annotations
@@ -26,20 +26,22 @@ from tq.task import COMPLETED
 _HANDLERS = control.HANDLERS | sessions.HANDLERS | settle.HANDLERS | submit.HANDLERS | tick.HANDLERS
 
 MACHINE_KEY = "machine"
-"""The META row that holds index, clock and sequence."""
+"""The key of the META row; see `MachineState.record`."""
 
 
 class Machine:
-    """Owned by whoever applies; others may read what it publishes, between entries and on the same thread."""
+    """Only the applier mutates the machine. Others may read its state between entries, on the same thread."""
 
     def __init__(self, archive: Archive) -> None:
         self.state = MachineState(archive)
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
-        """Apply one entry and return what it did. Never raises for what a command says.
+        """Apply one entry. A rejected command yields an error reply and never raises.
 
-        index: the entry's place in the log, above the one before. now_ms: the leader's wall clock at proposal.
-        An AssertionError is a broken invariant: the process must stop, for its state can no longer be trusted.
+        index: the entry's log index, higher than the previous one.
+        now_ms: the leader's timestamp.
+
+        An AssertionError is a broken invariant, after which the process must stop.
         """
         state = self.state
         assert index > state.index, f"entry {index} applied after {state.index}"
@@ -66,25 +68,25 @@ class Machine:
         )
 
     def next_due_ms(self) -> int | None:
-        """When a Tick next has something to do, by the entries' clock; None when nothing waits for time."""
+        """Return the log time at which a Tick next has work, or None if there are no timers."""
         waits, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
         if waits is None or deadlines is None:
             return deadlines if waits is None else waits
         return min(waits, deadlines)
 
     def wait_reason(self, head: LiveTask) -> str:
-        """In words, why a live task is not running (or where it is)."""
+        """Explain why a live task is waiting, or where it is running."""
         return wait_reason(self.state, head)
 
     def restore(self, table: Table, key: object, record: object) -> None:
-        """Take back one row of META, KIND, QUEUE, UNIQUE, METER, COUNT, SESSION or LIVE, in that order of tables.
+        """Load one stored row. Tables must arrive in RESTORE_ORDER; lists may replace tuples.
 
-        key and record are as the machine wrote them, lists in place of tuples allowed.
+        Raises Unsupported if the data has a newer cluster version than this release supports.
         """
         restore_row(self.state, table, key, record)
 
     def finish_restore(self) -> None:
-        """All rows are back: rebuild what is derived from them."""
+        """Rebuild the derived indexes once all rows are loaded."""
         rebuild_indexes(self.state)
 
     def digest(self) -> str:
@@ -92,12 +94,12 @@ class Machine:
         return digest(self.state)
 
     def check(self) -> None:
-        """Assert every invariant. Costs a walk over the whole state: for tests."""
+        """Assert every invariant. This scans the whole state and is meant for tests."""
         check_invariants(self.state)
 
 
 def _emit(state: MachineState, changed: list[LiveTask]) -> None:
-    """Turn what was touched into writes, the last state of each head and session only."""
+    """Write the final state of each task and session that the entry changed."""
     write, live, ended, index = state.writes.append, Table.LIVE, Table.ENDED, Table.INDEX
     for session_id, session in state.changed_sessions.items():
         write((Table.SESSION, session_id, session.record()))

@@ -1,10 +1,9 @@
-"""One (queue, task type) with its ready tasks: strict priority, first in first out inside one.
+"""The ready tasks of one kind, a (queue, task type) pair: strict priority, then FIFO.
 
-The ready tasks stand in one deque per priority; a bit per priority that has any makes finding the highest one a
-single machine operation. Tasks that were handed back are older than most of what waits: they stand beside the deque in
-a heap by order, so that ten thousand of them cost no search. A task that ends while it waits stays where it is
-until it comes to the front (its state says it is stale) or until stale ones outnumber the rest. What stands at a
-front is always valid.
+Each priority has a deque, and a bit mask finds the highest non-empty one. Requeued tasks keep their order and
+go in a heap beside the deque, which avoids a search. Deletion is lazy: an entry that is no longer PENDING
+stays until it reaches the front or stale entries outnumber the rest. The front of every deque and heap is
+always valid.
 """
 
 from __future__ import annotations
@@ -22,13 +21,16 @@ if TYPE_CHECKING:
 STALE_MIN = 1_000
 """Fewer stale entries than this are not worth a rebuild."""
 ORDER_BITS = 56
-"""Room for the order of a task below its priority in a rank; more tasks than this are never submitted."""
+"""Low bits of a rank that hold the task's order; the priority is above them."""
 
 
 class ReadyQueue:
-    """counts: tasks by state, ended ones too. groups: the groups of sessions that serve this kind.
+    """The ready tasks and task counts of one kind.
 
-    buckets: priority -> deque, one for each bit of the mask. returned: priority -> heap of (order, head) handed back.
+    counts: tasks per state, finished ones included.
+    groups: the consumer groups that serve this kind.
+    buckets: priority -> deque, one per set bit of `mask`.
+    requeued: priority -> heap of (order, task).
     """
 
     __slots__ = (
@@ -66,7 +68,7 @@ class ReadyQueue:
         self._open(bit)
 
     def requeue(self, head: LiveTask, priority: int) -> None:
-        """Put a task that was handed back where it stood, by its order."""
+        """Insert a task at the position given by its existing order."""
         heappush(self.requeued.setdefault(priority, []), (head.order, head))
         bit = 1 << priority
         if not self.mask & bit:
@@ -76,7 +78,7 @@ class ReadyQueue:
             self._show()
 
     def peek(self) -> LiveTask:
-        """The task to run next. The kind must not be empty."""
+        """Return the next task. The queue must not be empty."""
         priority = self.mask.bit_length() - 1
         bucket = self.buckets[priority]
         if self.requeued:
@@ -97,7 +99,7 @@ class ReadyQueue:
         return head
 
     def discard(self, head: LiveTask, priority: int) -> None:
-        """Forget a task that has ended (its state says so already) without searching for it."""
+        """Lazily remove a task. The caller has already changed its state from PENDING."""
         self.stale += 1
         bucket = self.buckets[priority]
         if self.requeued or bucket[0] is head:
@@ -111,7 +113,7 @@ class ReadyQueue:
             self._hide() if paused else self._show()
 
     def rank(self) -> int:
-        """Of two kinds with ready tasks, the one with the lower rank goes first."""
+        """Return the sort key of the next task. Among kinds, the lowest goes first."""
         head = self.peek()
         return head.order - (head.policy.priority << ORDER_BITS)
 
@@ -127,7 +129,7 @@ class ReadyQueue:
         return head
 
     def _clean(self, priority: int) -> None:
-        """Make the fronts of a priority valid again; close it when nothing is left."""
+        """Drop stale entries from the front of a priority, and remove the priority if it is empty."""
         bucket = self.buckets[priority]
         while bucket and bucket[0].state != PENDING:
             bucket.popleft()
@@ -161,7 +163,7 @@ class ReadyQueue:
             self._show()
 
     def _show(self) -> None:
-        """Tell the groups that there is something to take, or something better than before."""
+        """Notify the groups that this queue became non-empty or has a better first task."""
         if not self.paused:
             rank = self.rank()
             for group in self.groups:

@@ -1,8 +1,7 @@
-"""The part of a task that stays in memory while it lives, and the records it is kept as.
+"""The in-memory form of a live task, and the rows that tasks are stored as.
 
-A million of these must fit, so what many tasks share (queue, type, priority, limits) is one `Terms` object for all
-of them, and what few tasks have (dependencies, expiry, unique key) hangs on an `Extras` that is None for the rest.
-Payloads, results and attempt histories are never here: they go to the store as they come.
+A million tasks must fit in memory. Common settings are shared through `TaskPolicy`, and rare fields are in an
+optional `TaskExtras`. Payloads, results and attempt histories are only in the store.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ if TYPE_CHECKING:
 
 
 class TaskPolicy:
-    """What a task was submitted under; shared by all that were submitted alike. Never changed.
+    """Immutable settings shared by all tasks submitted with the same values.
 
-    tier: 0, 1 or 2 for a low, normal or high priority.
+    tier: 0, 1 or 2 for low, normal or high priority.
     """
 
     __slots__ = ("kind", "max_retries", "priority", "retry", "tier", "timeout_ms")
@@ -44,10 +43,10 @@ ExtrasRecord: TypeAlias = tuple[tuple[bytes, ...], int, str, int, bool]
 
 
 class TaskExtras:
-    """What few tasks have.
+    """Fields that most tasks do not use.
 
-    missing: how many of the dependencies have not completed; worked out anew when a broker starts.
-    has_metadata: there is a row of metadata in the store, to be read when it is delivered.
+    missing: the number of incomplete dependencies; recomputed on restore.
+    has_metadata: whether delivery must read a metadata row from the store.
     """
 
     __slots__ = ("dependencies", "expires_at_ms", "has_metadata", "missing", "schedule_at_ms", "unique_key")
@@ -78,7 +77,7 @@ class TaskExtras:
 
 
 class Lease(NamedTuple):
-    """A session's lease on a task. deadline_ms: by the machine's clock; past it the broker ends the attempt."""
+    """A session's lease on a task. The broker ends the attempt after deadline_ms, in log time."""
 
     session_id: bytes
     worker_id: str
@@ -88,12 +87,13 @@ class Lease(NamedTuple):
 
 
 class LiveTask:
-    """One live task.
+    """The scheduling state of an unfinished task.
 
-    seq: its number since the broker began; the key of its rows. order: its place among its equals; that of
-    the moment it became ready, so that a task handed back returns to where it stood.
-    due_ms: when a scheduled or retrying task becomes ready. attempts: leases so far.
-    filed: the index class its row stands under in the store, 0 for none yet.
+    seq: its permanent sequence number and the key of its rows.
+    order: its FIFO position within a priority, assigned when it becomes ready and kept on requeue.
+    due_ms: when a scheduled or retrying task becomes ready.
+    attempts: the number of leases so far.
+    indexed_class: the class of its index row in the store, or 0 if it has none yet.
     """
 
     __slots__ = (
@@ -136,11 +136,11 @@ class LiveTask:
         self.indexed_class = 0
 
     def __lt__(self, other: LiveTask) -> bool:
-        """Two heads meet in a heap only if one is of a task that was brought back: same seq, and the old one is dead."""
+        """Break heap ties, which occur only between a task and a stale object for the same task."""
         return False
 
     def record(self) -> tuple[object, ...]:
-        """The row it is restored from; `restore.head_of` reads it back."""
+        """Return the task's LIVE row, which `restore` reads back."""
         terms = self.policy
         return (
             self.task_id,
@@ -162,9 +162,10 @@ class LiveTask:
 
 
 class EndedRecord(NamedTuple):
-    """What is kept of a task that has ended.
+    """The stored row of a finished task.
 
-    reason: why it ended as it did, in words. worker_id, token, started_ms: of its last attempt.
+    reason: why it ended, as text.
+    worker_id, token, started_ms: those of its last attempt.
     """
 
     seq: int

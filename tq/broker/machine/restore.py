@@ -1,4 +1,4 @@
-"""Rebuilding the state from the rows it wrote, and hashing it."""
+"""Rebuilds the state from stored rows, and hashes it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ RESTORE_ORDER = (
     Table.SESSION,
     Table.LIVE,
 )
-"""The tables that make up the state, in the order they must come back. The others are read from the store."""
+"""The tables held in memory, in load order. The others are read on demand."""
 
 
 def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> None:
@@ -69,7 +69,7 @@ def _restore_head(state: MachineState, seq: int, record: Any) -> None:
     if hold is not None:
         head.lease = Lease(*hold)
         state.deadlines.add(head, head.lease.deadline_ms)
-        # Closing a session hands back all it holds in the same entry, so the session is there.
+        # The session exists, because closing one releases its leases in the same entry.
         state.sessions[head.lease.session_id].held[task_id] = head.lease.token
     state.live_tasks[task_id] = head
     terms.kind.counts[task_state] += 1
@@ -89,7 +89,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     session = state.sessions[session_id] = Session(session_id, group)
     session.worker_id, session.capacity, session.credit = worker_id, capacity, credit
     session.revoked = dict.fromkeys((task_id, token) for task_id, token in zombies)
-    # Rows of releases that knew no draining are shorter.
+    # Older rows have no draining flag.
     session.is_draining = len(record) > 10 and record[10]
     group.join(session, place)
     session.queues, session.task_types = tuple(queues), tuple(task_types)
@@ -97,7 +97,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
 
 
 def rebuild_indexes(state: MachineState) -> None:
-    # Which tasks were imported is not kept.
+    # Imported tasks are not marked, so any existing task may be one.
     state.imported_seq = state.sequence
     waits: list[Timer] = []
     pending: list[LiveTask] = []
@@ -113,7 +113,7 @@ def rebuild_indexes(state: MachineState) -> None:
             waits.append((extras.expires_at_ms, head.seq, EXPIRY, head))
         if head.state == BLOCKED:
             link_dependencies(state, head, extras)
-    # Rows come in order of seq, which is nearly the order of readiness: sorting them is close to one pass.
+    # Rows arrive in seq order, which is nearly ready order, so this sort is almost linear.
     pending.sort(key=_order)
     for head in pending:
         head.policy.kind.append(head, head.policy.priority)
@@ -131,7 +131,7 @@ def _order(head: LiveTask) -> int:
 
 
 def digest(state: MachineState) -> str:
-    """Over everything that decides what later commands do; derived indexes are left out."""
+    """Hash all state that affects later commands, excluding derived indexes."""
     found = blake2b(digest_size=16)
     for part in _parts(state):
         found.update(repr(part).encode())

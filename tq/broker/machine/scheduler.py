@@ -1,4 +1,4 @@
-"""Matching ready tasks to free slots, once at the end of every entry."""
+"""Leases ready tasks to free worker slots at the end of every entry."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ from tq.task import EXPIRED, IN_PROGRESS, lease_ms
 
 
 def assign_tasks(state: MachineState) -> None:
-    """Lease the best ready task to the next free session of each group, until one of the two runs out.
+    """Lease each group's best ready tasks to its free sessions until either runs out.
 
-    Between entries no group has both, so only those are looked at that gained one in this entry. Groups whose kinds
-    overlap take turns at going first, and sessions of one group take turns at every task, so work spreads over
-    idle workers.
+    Only groups that gained tasks or capacity in this entry can have both. To spread the work, the first group
+    rotates between entries and the sessions of a group are served round robin.
     """
     leased: dict[bytes, list[LiveTask]] = {}
     if state.undelivered:
@@ -28,7 +27,7 @@ def assign_tasks(state: MachineState) -> None:
 
 
 def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
-    """What a session held without knowing, and holds still at the end of the entry."""
+    """Redeliver leases that never reached their worker and that the session still holds."""
     for session_id, task_ids in state.undelivered.items():
         session = state.sessions.get(session_id)
         heads = [state.live_tasks[task_id] for task_id in task_ids if session and task_id in session.held]
@@ -53,7 +52,10 @@ def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None
 def _serve(
     state: MachineState, group: ConsumerGroup, leased: dict[bytes, list[LiveTask]], overdue_max: int
 ) -> int:
-    """Serve one group; how many tasks were found expired instead. Above overdue_max the next entry goes on."""
+    """Lease tasks to one group and return how many were found expired.
+
+    After `overdue_max` expired tasks, the rest is left to the next entry.
+    """
     overdue = 0
     place = _spread(state.index, group.occupied.bit_length()) - 1
     while group.ready and group.free:
@@ -96,13 +98,13 @@ def _lease(state: MachineState, head: LiveTask, session: Session) -> None:
 
 
 def _is_overdue(state: MachineState, head: LiveTask) -> bool:
-    """Whether it expired before its first start and no tick has come by yet."""
+    """Whether the task expired before its first attempt and no tick has handled it yet."""
     assert head.extras is not None
     return 0 < head.extras.expires_at_ms <= state.clock_ms and head.attempts == 0
 
 
 def _spread(index: int, count: int) -> int:
-    """Where to start in this entry, 0 to count - 1: every place as often, in no rhythm that a workload could fall into."""
+    """Hash the log index into range(count), so that periodic workloads do not favour one position."""
     return (index * 0x9E3779B1 >> 15) % count
 
 

@@ -1,9 +1,8 @@
-"""Workers' sessions: who serves what, with how many slots, holding which tasks.
+"""Worker sessions, and groups of sessions that serve the same queues and task types.
 
-Sessions that serve the same queues and types form a group, so that matching looks only at groups that have both a
-free slot and a ready task, however many idle workers or empty kinds there are. Everything that decides who is
-handed what follows from the rows of the sessions and the log index, so that a node that restarts, and reads its
-sessions back in another order than they came, leases to the same ones as the nodes that did not.
+Grouping lets the scheduler skip idle workers and empty queues. The choice of session depends only on stored
+rows and the log index, so a restarted node, which loads sessions in a different order, grants the same leases
+as its peers.
 """
 
 from __future__ import annotations
@@ -15,14 +14,17 @@ if TYPE_CHECKING:
     from tq.broker.machine.ready_queue import ReadyQueue
 
 RANKS_SPARE = 64
-"""Entries a group keeps beyond two for each ready kind before it drops the dead ones."""
+"""Slack in a group's heap, beyond two entries per ready kind, before it is rebuilt."""
 
 
 class ConsumerGroup:
-    """members: sessions by their place. taken, free: a bit per place that has a session, that has a free slot.
+    """Sessions with the same queues and task types.
 
-    slots: sum of those of the members. ready: kinds with something to take. ranks: a heap of (rank, kind number) with an entry
-    at or below the true rank of each ready kind; what is found out of date at the top is put right there.
+    members: sessions by position.
+    occupied, free: bit masks of the positions that have a session, and that can take a lease.
+    slots: the members' total capacity.
+    ready: the non-empty, unpaused kinds.
+    ranks: a heap of (rank, kind number) with a lower bound for each ready kind, corrected lazily.
     """
 
     __slots__ = (
@@ -42,7 +44,7 @@ class ConsumerGroup:
     def __init__(
         self, queues: tuple[str, ...], task_types: tuple[str, ...], woken: list[ConsumerGroup]
     ) -> None:
-        """woken: where the group puts itself down when it may have become able to lease."""
+        """woken: the scheduler's work list, which the group joins when it may be able to lease."""
         self.queues = frozenset(queues)
         self.task_types = frozenset(task_types)
         self.key = (tuple(sorted(queues)), tuple(sorted(task_types)))
@@ -61,7 +63,6 @@ class ConsumerGroup:
     # ------------------------------------------------------------ sessions
 
     def first_unused_position(self) -> int:
-        """The lowest place without a session."""
         return (~self.occupied & (self.occupied + 1)).bit_length() - 1
 
     def join(self, session: Session, place: int) -> None:
@@ -78,7 +79,7 @@ class ConsumerGroup:
         self.slots -= session.slots
 
     def next_free(self, after: int) -> Session:
-        """The session with a free slot that stands next after a place, round and round. There must be one."""
+        """Return the next free session after a position, wrapping around. One must exist."""
         above = self.free >> (after + 1)
         if above:
             return self.members[after + (above & -above).bit_length()]
@@ -92,7 +93,7 @@ class ConsumerGroup:
     # ------------------------------------------------------------ kinds
 
     def mark_ready(self, kind: ReadyQueue, rank: int) -> None:
-        """The kind has something to take, its best at this rank."""
+        """Record that the kind has ready tasks, the best with this rank."""
         self.ready[kind.number] = kind
         heappush(self.ranks, (rank, kind.number))
         if len(self.ranks) > 2 * len(self.ready) + RANKS_SPARE:
@@ -104,7 +105,7 @@ class ConsumerGroup:
         self.ready.pop(kind.number, None)
 
     def best(self) -> ReadyQueue:
-        """The ready kind with the task of the highest priority, the earliest of them. There must be one."""
+        """Return the ready kind with the highest-priority, oldest task. One must exist."""
         ready = self.ready
         if len(ready) == 1:
             return next(iter(ready.values()))
@@ -122,13 +123,13 @@ class ConsumerGroup:
 
 
 class Session:
-    """One start of one worker process.
+    """One run of a worker process.
 
-    place: its number in its group. held: task id -> token of its leases.
-    zombies: (task id, token) of attempts that were taken from it, cancelled or out of time, and that it has not yet
-        settled: their slots are not free before it says so.
-    credit: leases beyond the capacity that a claim asked for.
-    is_draining: it is handed nothing more, whatever it registers or claims.
+    position: its number within its group.
+    held: task id -> token, for its leases.
+    revoked: (task id, token) of cancelled or timed-out attempts. Each uses a slot until settled.
+    credit: leases beyond the capacity, requested by a claim.
+    is_draining: it gets no more leases, even after registering again.
     """
 
     __slots__ = (
@@ -166,11 +167,11 @@ class Session:
 
     @property
     def slots(self) -> int:
-        """What it adds to what its group can run."""
+        """The capacity that it contributes to its group."""
         return 0 if self.is_draining else self.capacity
 
     def has_free_slot(self) -> bool:
-        """Whether a slot of its capacity is free."""
+        """Whether it is below capacity, ignoring credit."""
         return self.capacity > len(self.held) + len(self.revoked)
 
     def can_lease(self) -> bool:
@@ -179,7 +180,7 @@ class Session:
         return self.credit > 0 or self.capacity > len(self.held) + len(self.revoked)
 
     def update_availability(self) -> None:
-        """Tell the group whether there is room after capacity, credit, held or zombies changed."""
+        """Update the group's free mask. Call after capacity, credit, held or revoked changes."""
         group = self.group
         if self.can_lease():
             group.free |= 1 << self.position

@@ -1,11 +1,9 @@
-"""The machine's state, and the few moves every command is made of.
+"""The machine's state, and the primitive operations that handlers are built from.
 
-Rules of this package:
-- Nothing here reads a clock, draws a number, iterates over a set or depends on hash order. Dicts are iterated in
-  the order of insertion, which the log fixes.
-- A task changes state only through `State.move`, which keeps counts right and marks the head as touched.
-- What a command wants written is collected while an entry is applied and emitted once at its end, so a task that
-  is submitted, leased and settled in one entry costs the writes of its last state only.
+Rules for this package:
+- No clocks, randomness, set iteration or dependence on hash order.
+- Tasks change state through `MachineState.transition`, which maintains counts and tracks the change.
+- Rows are emitted at the end of an entry, so only a task's final state in that entry is written.
 """
 
 from __future__ import annotations
@@ -39,18 +37,17 @@ from tq.task import (
 )
 
 POLICIES_MAX = 10_000
-"""Distinct terms remembered for sharing; past it the memory of them is dropped, the terms in use live on."""
+"""Size of the policy cache. It is cleared when full; policies in use are unaffected."""
 KINDS_MAX = 100_000
-"""Distinct (queue, task type) pairs: each is kept for good, so names made from data must not fill the memory."""
+"""Limit on (queue, task type) pairs. They are never freed, so generated names could exhaust memory."""
 METER_MINUTES = 61
-"""Whole minutes kept for the counts of the last hour, and the current one."""
+"""One hour of per-minute counts, plus the current minute."""
 
 INDEX_CLASS: dict[int, int] = {
     SCHEDULED: ord("s"),
     BLOCKED: ord("b"),
     PENDING: ord("p"),
-    # Running tasks are filed with the pending ones: they are few, known from memory, and a lease then costs no
-    # index write.
+    # Running tasks share the pending class, so a lease needs no index write. They are listed from memory.
     IN_PROGRESS: ord("p"),
     RETRYING: ord("r"),
     COMPLETED: ord("c"),
@@ -58,28 +55,28 @@ INDEX_CLASS: dict[int, int] = {
     CANCELLED: ord("x"),
     EXPIRED: ord("e"),
 }
-"""state -> the class its index row stands under."""
+"""Task state -> the first byte of its index key."""
 
 
 class Archive(Protocol):
-    """The ended tasks, as the store holds them after the entry before this one."""
+    """The finished tasks, as of the previous entry."""
 
     def get(self, task_id: bytes) -> EndedRecord | None: ...
 
     def known(self, task_ids: Sequence[bytes]) -> Collection[bytes]:
-        """Those of task_ids that `get` may find; for a batch of new ids one look-up that finds none."""
+        """Return the ids that `get` may find, using one batched look-up."""
         ...
 
 
 class UniqueKeyOwner(NamedTuple):
-    """The key is taken while the task lives and until until_ms (0: only while it lives)."""
+    """The key is held while the task is live, and at least until until_ms (0 for no TTL)."""
 
     task_id: bytes
     until_ms: int
 
 
 class MinuteCounts(NamedTuple):
-    """What ended in one minute. run_ms: sum over the completed, lease to settle."""
+    """Tasks finished in one minute. run_ms is the total lease-to-settle time of the completed ones."""
 
     completed: int = 0
     failed: int = 0
@@ -98,7 +95,8 @@ class MachineState:
         self.clock_ms = 0
         self.sequence = 0
         self.version = BASE_VERSION
-        # Tasks above it stand in the order in which they were created; one that was imported may be older.
+        # Above this seq, tasks are in order of creation time. Imported tasks may be older than their seq
+        # suggests.
         self.imported_seq = 0
         self.live_tasks: dict[bytes, LiveTask] = {}
         self.kinds: dict[tuple[str, str], ReadyQueue] = {}
@@ -107,9 +105,9 @@ class MachineState:
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
         self.unique: dict[str, UniqueKeyOwner] = {}
         self.pauses: dict[str, Pause] = {}
-        # task id -> the blocked tasks that wait for it, by their own ids.
+        # Task id -> the tasks blocked on it, by id.
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
-        # Groups that may have become able to lease since the last checkout.
+        # Groups that may have become able to lease since the scheduler last ran.
         self.woken: list[ConsumerGroup] = []
         self.timers = TimerHeap()
         self.deadlines = LeaseDeadlines()
@@ -127,7 +125,7 @@ class MachineState:
     # ------------------------------------------------------------ one entry
 
     def begin_entry(self, index: int, now_ms: int) -> None:
-        """Start an entry: time moves forward only, and what it will say is empty."""
+        """Advance log time, which never decreases, and reset the per-entry output."""
         self.index = index
         self.clock_ms = max(self.clock_ms, now_ms)
         self.writes: list[tuple[Table, object, RowValue]] = []
@@ -142,7 +140,7 @@ class MachineState:
         self.leased: list[tuple[ReadyQueue, int]] = []
         self.attempts: list[tuple[LiveTask, Attempt]] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
-        # What the archive said in this entry: a thousand tasks may depend on the same thousand.
+        # Many tasks in one entry may depend on the same finished tasks.
         self.archive_cache: dict[bytes, EndedRecord | None] = {}
         self.deleted: dict[bytes, None] = {}
         self.changed_counts: dict[int, ReadyQueue] = {}
@@ -156,10 +154,10 @@ class MachineState:
     def write(self, table: Table, key: object, record: RowValue) -> None:
         self.writes.append((table, key, record))
 
-    # ------------------------------------------------------------ kinds and terms
+    # ------------------------------------------------------------ kinds and policies
 
     def new_kind(self, queue: str, task_type: str) -> ReadyQueue:
-        """A kind for the first task of it."""
+        """Create and persist a kind."""
         kind = self.add_kind(len(self.kinds) + 1, queue, task_type)
         self.write(Table.KIND, kind.number, (queue, task_type))
         return kind
@@ -182,10 +180,10 @@ class MachineState:
             terms = self._terms[key] = TaskPolicy(kind, priority, timeout_ms, max_retries, retry)
         return terms
 
-    # ------------------------------------------------------------ moves
+    # ------------------------------------------------------------ task operations
 
     def add_task(self, head: LiveTask) -> None:
-        """Count a head that has just come to life; its state is set already."""
+        """Add a task whose initial state is already set."""
         self.live_tasks[head.task_id] = head
         terms = head.policy
         state = head.state
@@ -197,7 +195,7 @@ class MachineState:
             terms.kind.append(head, terms.priority)
 
     def transition(self, head: LiveTask, state: int) -> None:
-        """Change a head's state; the queues of ready tasks are the caller's business."""
+        """Change a task's state. The caller updates the ready queue."""
         counts = head.policy.kind.counts
         totals = self.totals
         old = head.state
@@ -212,7 +210,7 @@ class MachineState:
         self.touched[head.seq] = head
 
     def make_ready(self, head: LiveTask) -> None:
-        """A task that waited for time or for others now waits for a worker only, behind those who do already."""
+        """Make a scheduled, retrying or blocked task pending, at the back of its priority."""
         head.due_ms = 0
         head.order = self.next_sequence()
         self.transition(head, PENDING)
@@ -256,7 +254,7 @@ class MachineState:
         return head
 
     def release(self, head: LiveTask) -> Lease:
-        """Take the lease off a running task; what becomes of the task is the caller's business."""
+        """Remove a running task's lease. The caller sets its next state."""
         hold = head.lease
         assert hold is not None, f"task {head.task_id.hex()} is running without a lease"
         head.lease = None
@@ -265,7 +263,7 @@ class MachineState:
         return hold
 
     def revoke(self, head: LiveTask, reason: str) -> Lease:
-        """Take the lease off a task whose worker does not know yet: its slot stays taken until it settles."""
+        """Remove a lease and notify the worker. The slot stays in use until the worker settles."""
         hold = self.release(head)
         session = self.sessions[hold.session_id]
         session.revoked[head.task_id, hold.token] = None
@@ -274,7 +272,7 @@ class MachineState:
         return hold
 
     def find_ended(self, task_id: bytes) -> EndedRecord | None:
-        """An ended task, whether this entry ended it or an earlier one."""
+        """Look up a task that finished in this entry or an earlier one."""
         record = self.ended_records.get(task_id)
         if record is not None or task_id in self.deleted:
             return record
@@ -284,7 +282,7 @@ class MachineState:
 
     @property
     def waiting(self) -> int:
-        """Tasks that wait for anything."""
+        """The number of live tasks that are not running."""
         totals = self.totals
         return totals[PENDING] + totals[SCHEDULED] + totals[BLOCKED] + totals[RETRYING]
 

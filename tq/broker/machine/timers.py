@@ -1,11 +1,10 @@
-"""What falls due when: two clocks, one for waits, one for leases.
+"""Timers and lease deadlines.
 
-Waits (schedules, retries, expiries, unique keys) are many, far away and rarely called off: a heap whose dead
-entries are recognised when they surface, and swept when they outnumber the rest. Leases are few, start and end all the
-time and hardly ever fall due: a wheel of one-second slots, from which an entry is removed exactly.
+Timers (schedules, retries, expiries, unique keys) are numerous and rarely cancelled, so they use a heap with
+lazy deletion. Leases change constantly and rarely expire, so they use one-second slots with exact removal.
 
-What is due comes out in an order that follows from the entries themselves and not from the history of the heap or
-the slots: a tick stops after so many, and every node must stop at the same one.
+Due items come out in an order independent of insertion history: a tick stops at a limit, and every node must
+stop at the same item.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ if TYPE_CHECKING:
 
 DUE, EXPIRY, UNIQUE = 0, 1, 2
 Timer: TypeAlias = "tuple[int, int, int, LiveTask | str]"
-"""(when_ms, seq of the task or 0 for a unique key, DUE | EXPIRY | UNIQUE, the head or the unique key)"""
+"""(when_ms, task seq or 0 for a unique key, DUE | EXPIRY | UNIQUE, the task or the unique key)"""
 
 SLOT_MS = 1_000
 SWEEP_MIN = 10_000
-"""Fewer dead waits than this are not worth a sweep."""
+"""Fewer stale timers than this are not worth a sweep."""
 SECONDS_SPARE = 1_000
-"""Slots that came and went leave their second in the heap; so many before it is made anew."""
+"""Slack for emptied slots in the heap of seconds before it is rebuilt."""
 
 
 class TimerHeap:
@@ -38,13 +37,13 @@ class TimerHeap:
         heappush(self.heap, (when_ms, seq, what, subject))
 
     def load(self, waits: list[Timer]) -> None:
-        """Replace everything; a broker that starts with a million schedules does not push them one by one."""
+        """Replace all timers in linear time."""
         self.heap = waits
         heapify(self.heap)
         self._dead = 0
 
     def mark_stale(self) -> None:
-        """Some entry has just lost its meaning. Counting one that is gone already only sweeps a little early."""
+        """Count one timer as stale. Overcounting only causes an earlier sweep."""
         self._dead += 1
         if self._dead > SWEEP_MIN and 2 * self._dead > len(self.heap):
             self.load([wait for wait in self.heap if is_live(wait)])
@@ -67,13 +66,13 @@ class TimerHeap:
 
 
 def is_live(wait: Timer) -> bool:
-    """Whether an entry still means something; what it was set for may have ended or moved since."""
+    """Whether a timer still applies. Its task may have finished or been rescheduled."""
     when_ms, _, what, subject = wait
     if isinstance(subject, str):
         return True
     if what == DUE:
         return subject.due_ms == when_ms and subject.state in (SCHEDULED, RETRYING)
-    # Expiry ends what was never started; a task that ran once is past it.
+    # Only a task that has never started can expire.
     return subject.attempts == 0 and subject.state < COMPLETED
 
 
@@ -105,13 +104,13 @@ class LeaseDeadlines:
             del self._slots[second]
 
     def next_ms(self) -> int | None:
-        """The end of the first slot that holds any: by then every deadline in it has passed."""
+        """Return the end of the earliest non-empty slot, when all its deadlines have passed."""
         while self._seconds and self._seconds[0] not in self._slots:
             heappop(self._seconds)
         return (self._seconds[0] + 1) * SLOT_MS if self._seconds else None
 
     def due(self, now_ms: int, limit: int) -> list[LiveTask]:
-        """Up to limit heads whose slot has passed by now_ms, by slot and seq; they stay until removed."""
+        """Return up to `limit` tasks from elapsed slots, ordered by slot and seq, without removing them."""
         found: list[LiveTask] = []
         for second in sorted(second for second in self._slots if (second + 1) * SLOT_MS <= now_ms):
             found.extend(sorted(self._slots[second].values(), key=_seq))

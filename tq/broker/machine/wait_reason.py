@@ -1,4 +1,4 @@
-"""May it run now, and if not, why: one sentence for every live task."""
+"""Explains in one sentence why a live task is waiting, or where it is running."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEPENDENCIES_SHOWN_MAX = 3
 
 
 def wait_reason(state: MachineState, head: LiveTask) -> str:
-    """For all pending tasks of one kind it is the same."""
+    """Return the explanation. All pending tasks of one kind have the same one."""
     if head.state == PENDING:
         return _why_pending(state, head)
     if head.state == SCHEDULED:
@@ -63,5 +63,5 @@ def _counted(count: int, noun: str) -> str:
 
 
 def _moment(ms: int) -> str:
-    """Not how long it is until then: whoever reads this may do so later, and no entry need have moved the clock since."""
+    """Format an absolute time. A relative one would be wrong, since log time stops when the log is idle."""
     return f"{_EPOCH + timedelta(milliseconds=ms):%Y-%m-%d %H:%M:%S} UTC"

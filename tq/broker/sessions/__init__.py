@@ -1,1 +1,1 @@
-"""The sessions package."""
+"""Connection state of workers and waiting clients, shared by both backends."""

@@ -1,7 +1,7 @@
-"""Leader only: which worker is connected where, when it last beat, and when it is given up.
+"""Tracks worker connections and heartbeats on the leader, and detects lost workers.
 
-Heartbeats never enter the log. What does is their absence: a session whose worker fell silent for two beats, or
-disconnected and did not come back within the grace, is closed by a command, and its tasks go back.
+Heartbeats are not logged. A worker is lost when it misses two, or stays disconnected beyond the grace period.
+The backend then closes its session and requeues its tasks.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from tq.messages import Heartbeat, Push
 
 MISSED_HEARTBEATS_MAX = 2
 HEARTBEAT_SLACK_MS = 1_000
-"""A beat may be so late on the way without counting as missed."""
+"""Allowance for a heartbeat's network delay."""
 
 
 class WorkerPresence:
-    """One session's worker. gone_ms: monotonic time of its disconnect, None while it is connected.
+    """The connection state of one session.
 
-    moving_bytes: its peer's when it was last found silent.
+    disconnected_ms: monotonic time of the disconnect, or None while connected.
+    moving_bytes: the peer's transfer counter when its heartbeats were last overdue.
     """
 
     __slots__ = (
@@ -51,12 +52,12 @@ class WorkerPresence:
 
     @property
     def has_connected(self) -> bool:
-        """Whether its worker was ever here; otherwise the session is from before a restart."""
+        """False for a session inherited from before a restart or election whose worker has not returned."""
         return bool(self.heartbeat_ms)
 
 
 class WorkerRegistry:
-    """Keyed by session id; a peer attends to at most one session."""
+    """Maps sessions to peers. A peer has at most one session."""
 
     def __init__(self, clock: Clock, *, grace_ms: int) -> None:
         """grace_ms: how long a session outlives its worker's connection."""
@@ -66,18 +67,18 @@ class WorkerRegistry:
         self._session_of: dict[Peer, bytes] = {}
 
     def expect(self, session_id: bytes) -> None:
-        """A session from before a restart: its worker has the grace to come back."""
+        """Start the grace period of an inherited session."""
         self._present[session_id] = WorkerPresence(None, 0, self._clock.monotonic_ms(), self._clock.now_ms())
 
     def clear(self) -> list[Peer]:
-        """This node leads no more: who is connected is the next leader's to know. Gives those who are."""
+        """Drop all sessions on stepping down, and return the connected peers."""
         peers = list(self._session_of)
         self._present.clear()
         self._session_of.clear()
         return peers
 
     def attach(self, session_id: bytes, peer: Peer, heartbeat_ms: int) -> None:
-        """The worker of this session is at this peer from now on."""
+        """Bind the session to this peer, replacing any earlier binding of either."""
         self.release(peer)
         before = self._present.get(session_id)
         if before is not None and before.peer is not None:
@@ -89,7 +90,7 @@ class WorkerRegistry:
         self._session_of[peer] = session_id
 
     def release(self, peer: Peer) -> None:
-        """The peer is gone: its session's grace begins."""
+        """Start the grace period of a disconnected peer's session."""
         session_id = self._session_of.pop(peer, None)
         if session_id is not None:
             presence = self._present[session_id]
@@ -97,13 +98,13 @@ class WorkerRegistry:
             presence.disconnected_ms = self._clock.monotonic_ms()
 
     def cancel_close(self, session_id: bytes) -> None:
-        """The session could not be closed; if its worker is still lost, `lost` tells it again."""
+        """Record that the session was not closed, so that `take_lost` can return it again."""
         presence = self._present.get(session_id)
         if presence is not None:
             presence.is_closing = False
 
     def remove(self, session_id: bytes) -> None:
-        """The session is closed."""
+        """Drop a closed session."""
         presence = self._present.pop(session_id, None)
         if presence is not None and presence.peer is not None:
             self._session_of.pop(presence.peer, None)
@@ -112,7 +113,6 @@ class WorkerRegistry:
         return self._session_of.get(peer)
 
     def peer_of(self, session_id: bytes) -> Peer | None:
-        """Where the session's worker is connected, if it is."""
         presence = self._present.get(session_id)
         return presence.peer if presence is not None else None
 
@@ -120,15 +120,15 @@ class WorkerRegistry:
         return self._present.get(session_id)
 
     def push(self, session_id: bytes, push: Push) -> None:
-        """Send to the session's worker; one that is away lists what it holds when it comes back."""
+        """Push to the session's worker if connected. Otherwise it catches up when it registers again."""
         presence = self._present.get(session_id)
         if presence is not None and presence.peer is not None:
             presence.peer.push(push)
 
     def record_heartbeat(self, session_id: bytes, beat: Heartbeat, held: Container[bytes]) -> None:
-        """Take note of a heartbeat of a worker that is here.
+        """Record a connected worker's heartbeat.
 
-        held: the tasks of its session. Only of these it is remembered what was told, in this beat or an earlier one.
+        held: the session's leased tasks. Progress is kept only for these.
         """
         presence = self._present[session_id]
         presence.heartbeat = beat
@@ -145,16 +145,16 @@ class WorkerRegistry:
         return len(self._session_of)
 
     def extend_deadlines(self, ms: int) -> None:
-        """So long nobody could be heard: it counts neither as silence nor as absence."""
+        """Discount a broker stall of `ms` from every heartbeat timeout and grace period."""
         now_ms = self._clock.monotonic_ms()
         for presence in self._present.values():
-            # Some have been heard since, or have gone.
+            # Capped, because a heartbeat or disconnect may have been recorded since the stall.
             presence.last_seen_ms = min(presence.last_seen_ms + ms, now_ms)
             if presence.disconnected_ms is not None:
                 presence.disconnected_ms = min(presence.disconnected_ms + ms, now_ms)
 
     def take_lost(self) -> list[bytes]:
-        """Sessions whose workers are silent or gone for too long, each told once: they are to be closed."""
+        """Return the sessions that have timed out, each only once. The caller closes them."""
         now_ms = self._clock.monotonic_ms()
         found = []
         for session_id, presence in self._present.items():
@@ -175,18 +175,16 @@ class WorkerRegistry:
         moved = moving_bytes(presence.peer)
         if moved == presence.moving_bytes:
             return True
-        # Over a slow line its beats wait behind a large result, or are not read before it has read its tasks.
+        # A large transfer is making progress, and on a slow link heartbeats queue behind it.
         presence.moving_bytes, presence.last_seen_ms = moved, now_ms
         return False
 
 
 def not_registered_error() -> LeaseLost:
-    """What a peer without a session is told."""
     return LeaseLost(
         "this connection has not registered as a worker, or its session was closed; register again"
     )
 
 
 def stepped_down_error() -> NotLeader:
-    """What peers are told whose session this node kept while it led, or was about to."""
     return NotLeader("this node leads no more; go to the one that does", retry_after_ms=100)

@@ -1,4 +1,4 @@
-"""Who waits for which task to end."""
+"""Tracks the clients that are waiting for tasks to finish."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ WaitCallback: TypeAlias = Callable[[], None]
 
 
 class Waiters:
-    """Peers that watch (told by push, for as long as they are connected) and single calls (told once)."""
+    """Watching peers, which get a push, and one-shot callbacks, by task id."""
 
     def __init__(self) -> None:
         self._peers: dict[bytes, dict[Peer, None]] = {}
@@ -24,7 +24,10 @@ class Waiters:
         self._watched.setdefault(peer, {})[task_id] = None
 
     def add_callback(self, task_id: bytes, tell: WaitCallback) -> Callable[[], None]:
-        """Have tell called once when the task has ended; it may live again by then. The answer takes it back. Each call brings a tell of its own."""
+        """Register a callback for when the task finishes, and return a function that cancels it.
+
+        Each registration needs a distinct callback. The task may have been retried by the time it runs.
+        """
         self._calls.setdefault(task_id, {})[tell] = None
 
         def take_back() -> None:
@@ -40,14 +43,14 @@ class Waiters:
         return task_id in self._peers or task_id in self._calls
 
     def awaited(self, limit: int) -> list[bytes]:
-        """Up to `limit` tasks that somebody waits for."""
+        """Return up to `limit` ids that have a waiter."""
         return list(islice(chain(self._peers, self._calls), limit))
 
     def any(self) -> bool:
         return bool(self._peers or self._calls)
 
     def take(self, task_id: bytes) -> tuple[list[Peer], list[WaitCallback]]:
-        """Everybody who waits for this task; they wait no more."""
+        """Remove and return the task's watchers and callbacks."""
         peers = list(self._peers.pop(task_id, ()))
         for peer in peers:
             watched = self._watched[peer]
@@ -57,11 +60,10 @@ class Waiters:
         return peers, list(self._calls.pop(task_id, ()))
 
     def peers(self) -> list[Peer]:
-        """Everybody who watches."""
         return list(self._watched)
 
     def release(self, peer: Peer) -> None:
-        """The peer is gone."""
+        """Drop all watches of a disconnected peer."""
         for task_id in self._watched.pop(peer, ()):
             peers = self._peers[task_id]
             del peers[peer]

@@ -1,1 +1,1 @@
-"""The admin package."""
+"""Operator requests: bulk changes, retention and backups."""

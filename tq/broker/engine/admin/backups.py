@@ -1,7 +1,7 @@
-"""Consistent copies of a running broker's store, each in a directory of its own.
+"""Online backups of the store, made one at a time in request order.
 
-One is made at a time, in the order they were asked for. Only the copying is done on the disk thread, where it takes
-milliseconds; hashing reads every byte and has a thread of its own, for commits wait behind whatever the disk thread does.
+Only the checkpoint, which takes milliseconds, runs on the disk thread. Hashing reads every byte, so it has
+its own thread and does not delay commits.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class BackupRunner:
         checkpoint: Callable[[str, Callable[[int | Exception], None]], None],
         version: Callable[[], int],
     ) -> None:
-        """checkpoint(directory, done): copy the store; done gets the entry the copy ends with."""
+        """checkpoint(directory, done): copies the store and passes the copy's applied index to `done`.
+        version: returns the cluster version. It is the manifest's format, so older releases refuse the
+        backup.
+        """
         self._loop = loop
         self._checkpoint = checkpoint
         self._version = version
@@ -48,18 +51,17 @@ class BackupRunner:
         return {Backup: lambda peer, request, answer: self.begin(request.directory, answer)}
 
     def begin(self, directory: str, answer: Answer) -> None:
-        """Copy the store into a directory that does not exist yet and list every file with its hash.
+        """Copy the store to a new directory, with a manifest of file hashes.
 
-        The copy is made of hard links where the file system allows it, so it takes little time and space; hashing
-        also finds damage. The manifest is written last, and without it nothing is left. Whoever asked may go
-        away meanwhile: it is made all the same.
+        Files are hard-linked where possible. The manifest is written last, and a failed backup is removed.
+        The backup continues if the client disconnects.
         """
         task = self._loop.create_task(self._answer(directory, answer))
         self._under_way.add(task)
         task.add_done_callback(self._under_way.discard)
 
     async def close(self) -> None:
-        """Give up those under way and return when all are answered. Needs the disk thread."""
+        """Abort backups in progress and wait for their replies. The disk thread must still be running."""
         self._is_closed = True
         if self._under_way:
             await asyncio.wait(self._under_way)
@@ -72,7 +74,7 @@ class BackupRunner:
                 reply = await self._back_up(directory)
         except TqError as error:
             reply = error
-        except Exception as error:  # noqa: BLE001  handed to the one who asked
+        except Exception as error:  # noqa: BLE001  returned to the client
             reply = TqError(str(error))
         answer(reply)
 
@@ -89,7 +91,7 @@ class BackupRunner:
             raise
 
     def _describe(self, target: Path, index: int, version: int) -> BackedUp:
-        """On the thread: hash what was copied and write the manifest."""
+        """Hash the copy and write the manifest. Runs on the backup thread."""
         files = []
         size = 0
         for path in sorted((target / STORE).rglob("*")):

@@ -1,7 +1,7 @@
-"""Many tasks at once, step by step: cancelled, retried, forgotten.
+"""Bulk cancel, retry and delete.
 
-A step finds up to a thousand tasks, proposes one command for each and counts what came of them. Its cursor goes by
-where tasks stand in the order of submission, so a walk ends, whatever moves meanwhile and whatever could not be changed.
+Each request selects up to 1,000 tasks, proposes their commands and counts the results. The cursor follows
+submission order, so iteration ends even if tasks change state or are skipped.
 """
 
 from __future__ import annotations
@@ -76,13 +76,13 @@ class BulkOperations:
             if not task_ids:
                 answer(Changed(0, 0, next_cursor))
                 return
-            # Found by their state, some may have been retried and completed since.
+            # Tasks selected by state may have been retried and completed since.
             state = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
             self._proposer.add(DeleteTasks(tuple(task_ids), state), forgotten, tasks=len(task_ids))
 
         self._choose(peer, request, ENDED_STATES, change, answer)
 
-    # ------------------------------------------------------------ which
+    # ------------------------------------------------------------ selecting tasks
 
     def _choose(
         self,
@@ -92,7 +92,7 @@ class BulkOperations:
         change: Callable[[Sequence[bytes], int], None],
         answer: Answer,
     ) -> None:
-        """Find this step's tasks and give them to `change`, with the cursor of the next step."""
+        """Select this request's tasks and pass them to `change` with the next cursor."""
         if request.task_ids:
             change(request.task_ids, 0)
             return
@@ -131,7 +131,7 @@ class BulkOperations:
         )
 
     def _telling(self, request: RetryMany | ForgetMany, answer: Answer) -> Answer:
-        """The answer, once the groups know of it: whoever looks at them next sees what was done."""
+        """Wrap the callback so that the cached dead-letter groups are updated before the reply."""
         if not request.fingerprint:
             return answer
 
@@ -142,10 +142,10 @@ class BulkOperations:
 
         return told
 
-    # ------------------------------------------------------------ what
+    # ------------------------------------------------------------ proposing
 
     def _propose(self, commands: Sequence[Command], next_cursor: int, answer: Answer) -> None:
-        """One command for each task; what its status does not allow is skipped, what fails otherwise is the answer."""
+        """Propose the commands. Rejected ones count as skipped; any other error becomes the reply."""
         left, done, skipped = len(commands), 0, 0
         failure: TqError | None = None
 

@@ -1,4 +1,4 @@
-"""What operators look at beside single tasks, and what they do to queues and to many tasks: from verb to answer."""
+"""Handles operator requests: statistics, dead letters, bulk changes, imports and pausing."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class AdminHandlers:
         now_ms: Callable[[], int],
         durability: str,
     ) -> None:
-        """now_ms: by the entries' clock."""
+        """now_ms: the entry clock."""
         self._store = store
         self._state = state
         self._roster = roster
@@ -67,7 +67,7 @@ class AdminHandlers:
         self._trends = TimeSeries(state, tallies, now_ms)
         self._failures = RecentFailures()
         self.sample = self._trends.sample
-        """To be called about once a second."""
+        """Call about once a second."""
 
     def handlers(self) -> HandlerTable:
         return {
@@ -86,12 +86,12 @@ class AdminHandlers:
         }
 
     def finish_replay(self) -> None:
-        """The log is replayed, and the tallies count from here on."""
+        """Start reporting. Call after `TaskCounters.finish_replay`."""
         self._failures.load(self._store, self._state)
         self._trends.finish_replay()
 
     def on_applied(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
-        """An entry was applied. notable: ended heads, the dead letters among them."""
+        """notable: finished tasks, including all dead letters."""
         if notable or outcome.attempts:
             self._failures.record(outcome, notable, self._state.clock_ms)
 
@@ -105,7 +105,7 @@ class AdminHandlers:
         )
 
     def latest(self) -> Series:
-        """The minute that runs now, alone."""
+        """Return the series for the current minute only."""
         return self._trends.series(1)
 
     def _import(self, peer: Peer, request: Import, answer: Answer) -> None:

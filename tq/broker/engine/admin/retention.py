@@ -1,21 +1,17 @@
-"""Forgetting tasks: by hand (Purge) and by age (retention). Found in the store, forgotten by a command.
+"""Deletes old tasks, on request (`Purge`) and by retention.
 
-The machine cannot look for tasks by age, it has no ended ones in memory. So the leader looks, step by step
-(`old_tasks`), and proposes the ids; the machine passes over those that are no longer what they were: a task that was
-waiting, or a dead letter, may have completed since.
+Finished tasks are not in memory, so the leader scans the store in short steps and proposes their ids. The
+machine skips any that have changed state since.
 
-Finding tasks that nothing has touched for long, in steps that are short on the disk thread.
+The index is in submission order, not finish order. To avoid rescanning, the scanner remembers the earliest
+update time of each span it has read and skips the span until that is old enough.
 
-The index is in the order of submission, not in that in which tasks ended. So what was read is remembered, span by span,
-with the time at which the first task of the span was touched: until that is long enough ago nothing in it can be old.
-
-Rules of the file:
-- What is remembered stays true. Whatever comes into a span later, as a task does that ends or is retried, was touched
-  later than the span was read. New tasks, imported ones too, stand behind all spans.
-- Behind the spans stand tasks in the order in which they were created, so a search ends at the first that is too young.
-  Imported ones break that order: up to the last of them (`State.imported_seq`) everything is read, once.
-- It is remembered in memory only, and by each node for itself. Whoever starts, or leads for the first time, reads anew.
-- Spans belong to the disk thread. A search belongs to it during a step, and to the loop between steps.
+- That time remains a lower bound: a task that enters a span later was updated later, and new or imported
+  tasks come after all spans.
+- Past the spans, tasks are in creation order, so a search stops at the first that is too recent. Imports
+  break this order, so everything up to `MachineState.imported_seq` is read once.
+- Spans are in memory only. A restarted node or first-time leader scans again.
+- The disk thread owns the spans. It owns a search during a step; the loop owns it between steps.
 """
 
 from __future__ import annotations
@@ -40,22 +36,23 @@ from tq.messages import Purge, Purged, Reply
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
 
 STEP_ROWS = 200
-"""Read at once: a few milliseconds."""
+"""Rows per job on the disk thread: a few milliseconds."""
 BUCKET_ROWS = 5
-"""To find the place in a bucket takes as long as to read so many rows."""
+"""The cost of seeking to a bucket, in rows."""
 SEARCHED_ROWS_MAX = 20_000
-"""Read for one search. Whoever asked is answered then, and the next search goes on behind what this one has read."""
+"""Rows per search. At the limit the client gets a reply, and the next search continues from there."""
 SPAN_MS = 60_000
-"""Spans whose first tasks were touched so close together are one: the same look reads them again."""
+"""Adjacent spans with update times this close are merged, since the same pass would reread both."""
 
 
 class AgeSearch:
-    """For up to `limit` tasks of a state that nothing has touched since before_ms.
+    """A search for up to `limit` tasks in one state that were last updated by before_ms.
 
-    buckets: those still to be searched, the last one first. above: how far the search has come in it.
-    found: their ids; more than limit when there are more.
-    now_ms, imported_seq: the machine's when the next step is given to the disk thread; whatever the store does not show
-    by then is touched at now_ms or later.
+    buckets: those remaining, searched from the last.
+    above: the seq reached in the current bucket.
+    found: the matching ids, which may exceed `limit`.
+    now_ms, imported_seq: the machine's values when the step was queued. Any update that the step cannot see
+    happens at now_ms or later.
     """
 
     __slots__ = (
@@ -81,7 +78,7 @@ class AgeSearch:
 
     @property
     def has_more(self) -> bool:
-        """Whether it has found or read enough before it was through."""
+        """Whether the search reached a limit before the end."""
         return len(self.found) > self.limit or (bool(self.buckets) and self.read_rows >= SEARCHED_ROWS_MAX)
 
     @property
@@ -90,7 +87,7 @@ class AgeSearch:
 
 
 class _Span(NamedTuple):
-    """Rows of a bucket, from behind the span before up to last_seq. touched_ms: none of them was touched earlier."""
+    """A bucket's rows after the previous span, up to last_seq. None was last updated before touched_ms."""
 
     last_seq: int
     rows: int
@@ -104,19 +101,19 @@ class OldTaskScanner:
         self._spans: dict[Bucket, list[_Span]] = {}
 
     def step(self, search: AgeSearch) -> None:
-        """Go on with a search for about STEP_ROWS rows. On the disk thread."""
+        """Advance a search by about STEP_ROWS rows. Runs on the disk thread."""
         room = STEP_ROWS
         while room > 0 and not search.is_done:
             room -= BUCKET_ROWS + self._go_on(search, room)
 
     def _go_on(self, search: AgeSearch, rows_max: int) -> int:
-        """Read in the next span that may hold old tasks, or behind all spans; how many rows that were."""
+        """Scan the next span that may hold old tasks, or past the last span. Return the number of rows read."""
         bucket = search.buckets[-1]
         spans = self._spans.setdefault(bucket, [])
         at = bisect_right(spans, search.above, key=_last_seq)
         while at < len(spans) and spans[at].touched_ms > search.before_ms:
             at += 1
-        # Not from where the search stands: another one may have joined spans since, and a span is read from its beginning.
+        # Start at the span's beginning, not the search's position: another search may have merged spans.
         start = spans[at - 1].last_seq if at else 0
         end = spans[at].last_seq if at < len(spans) else SEQ_MAX
         rows = bucket_rows(self._store, *bucket, end + 1, above=start, oldest_first=True)
@@ -134,7 +131,7 @@ class OldTaskScanner:
         return read.rows
 
     def _read(self, search: AgeSearch, rows: Iterable[tuple[int, bytes]], start: int) -> tuple[_Span, bool]:
-        """(what was read, whether it ended at a task behind which all are too young)"""
+        """Return the span read, and whether all later tasks are too recent."""
         last_seq, count, first_ms = start, 0, search.now_ms
         for seq, task_id in rows:
             times = self._times(task_id, search.state)
@@ -149,7 +146,7 @@ class OldTaskScanner:
         return _Span(last_seq, count, first_ms), False
 
     def _times(self, task_id: bytes, state: int) -> tuple[int, int] | None:
-        """When it was created and last touched; None when it is in this state no more."""
+        """Return (created_ms, updated_ms), or None if the task has left this state."""
         if state < COMPLETED:
             head = self._heads.get(task_id)
             return None if head is None or head.state != state else (head.created_ms, head.updated_ms)
@@ -161,7 +158,7 @@ class OldTaskScanner:
 
 
 def _remember(spans: list[_Span], at: int, span: _Span) -> None:
-    """Put in what was read: all of the span that stood there, or its beginning."""
+    """Record a scanned span, which covers all or the start of the one at this position."""
     if at < len(spans) and spans[at].last_seq == span.last_seq:
         del spans[at]
     if at:
@@ -180,12 +177,12 @@ def _last_seq(span: _Span) -> int:
 
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
-"""Forgotten by one command: some 10 ms of the loop with their cancels. What arrives meanwhile has its turn before the next."""
+"""Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
 PAUSE_SECONDS = 0.01
-"""Between two steps of a look by age, which nobody waits for: commits have the disk thread for most of the time."""
+"""The pause between retention steps, which leaves the disk thread mostly free for commits."""
 
 CallLater = Callable[[float, Callable[[], None]], object]
-"""(seconds, what to do then)"""
+"""(delay in seconds, callback)"""
 
 
 class Purger:
@@ -226,7 +223,7 @@ class Purger:
         self._go_on(self._search(request), answer, rest_s=0)
 
     def enforce_retention(self) -> None:
-        """Forget what is past its retention, a chunk of each state. To be called every minute or so."""
+        """Delete tasks past their retention, in chunks. Call about once a minute."""
         if self._is_retiring:
             return
         self._is_retiring = True
@@ -257,7 +254,7 @@ class Purger:
         return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
 
     def _go_on(self, search: AgeSearch, answer: Answer, *, rest_s: float) -> None:
-        """Search on, step by step, and forget what was found. rest_s: between two steps."""
+        """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         if search.is_done:
             self._forget(search.state, search.found[: search.limit], search.has_more, answer)
             return
@@ -274,7 +271,7 @@ class Purger:
         self._reads.call(lambda: self._old_tasks.step(search), stepped)
 
     def _forget(self, state: int, task_ids: list[bytes], more: bool, answer: Answer) -> None:
-        """Forget these, a portion after the other; cancelled first when they wait."""
+        """Delete tasks in chunks, cancelling waiting ones first."""
         is_waiting = state < COMPLETED
         if is_waiting:
             task_ids = self._newest_first(task_ids)
@@ -289,7 +286,7 @@ class Purger:
                 if isinstance(reply, Purged):
                     go_on(start + DELETE_CHUNK_TASKS, purged + reply.purged)
                 else:
-                    # What was done is said; whoever goes on with the rest is told why it fails.
+                    # Report the partial progress; the client's next request gets the error.
                     answer(Purged(purged, True) if purged else reply)
 
             if is_waiting:
@@ -301,7 +298,7 @@ class Purger:
         go_on(0, 0)
 
     def _newest_first(self, task_ids: list[bytes]) -> list[bytes]:
-        """Those that live still. A task is newer than those it depends on, and would be a dead letter once they are cancelled."""
+        """Order live tasks so that dependents are cancelled before their dependencies can dead-letter them."""
         heads = [head for task_id in task_ids if (head := self._state.live_tasks.get(task_id)) is not None]
         heads.sort(key=lambda head: head.seq, reverse=True)
         return [head.task_id for head in heads]

@@ -1,1 +1,1 @@
-"""The queries package."""
+"""Reads of tasks and dead letters, which bypass the log."""

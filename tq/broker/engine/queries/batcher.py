@@ -1,9 +1,9 @@
-"""Reads of the store, gathered: while one batch of them runs on the disk thread, the next one fills.
+"""Batches store reads on the disk thread and shares it fairly between clients.
 
-The disk thread runs jobs in order, so a read sees every write batch given before it, and one batch at a time keeps
-questions from standing in front of the next commit. Whoever asks waits for his own questions: each batch takes one of
-every asker in turn, and ends when its time is up, so that a peer that sends ten thousand at once delays himself only.
-Nothing is read for a peer that has not taken its answers: a question is a few bytes, and its answer may be 20 MB.
+The disk thread runs jobs in order, so a read sees all earlier writes. Only one time-limited batch is queued
+at once, which bounds the delay to commits. Batches are filled round robin, so a client that floods the broker
+delays only itself. A client with unread replies is skipped, since one small request can produce a 20 MB
+reply.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from tq.errors import BrokerUnavailable, TqError
 READS_MAX = 200
 """Reads in one batch."""
 BATCH_NS_MAX = 4_000_000
-"""A batch begins no further read after so long: what a commit waits behind it, but for one read."""
+"""A batch starts no more reads after this long. A commit waits at most this plus one read."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
-"""The same in results and payloads. Up to three batches are read before it shows that their asker does not take them."""
+"""Result and payload bytes per batch. Up to three batches are read before backpressure shows."""
 POLL_SECONDS = 0.005
-"""When to look again whether askers have taken their answers."""
+"""The interval for checking whether skipped clients have caught up."""
 CLOSE_NS_MAX = 500_000_000
-"""How long a broker that stops goes on reading: it has 10 s for everything, and ten thousand may wait for each connection."""
+"""How long reads continue at shutdown, which has 10 s in total and may find thousands queued."""
 STOPPING = "the broker is stopping; ask again"
 
 Result = TypeVar("Result")
@@ -41,25 +41,24 @@ class _Read(NamedTuple):
 
 class ReadBatcher:
     def __init__(self, disk: DiskThread, before: Callable[[], None], elapsed_ns: Callable[[], int]) -> None:
-        """before: called before a batch of reads: gives the disk thread what they must see. elapsed_ns: a clock that
-        never goes back."""
+        """before: flushes the writes that the next batch must see. elapsed_ns: a monotonic clock."""
         self._disk = disk
         self._before = before
         self._elapsed_ns = elapsed_ns
-        # Askers in the order of their turns.
+        # In round-robin order.
         self._waiting: dict[object, deque[_Read]] = {}
         self._is_reading = False
         self._look: TimerHandle | None = None
-        # The disk thread's alone.
+        # Used only on the disk thread.
         self._batch_bytes = 0
-        # None: open. Else the time from which no further batch begins.
+        # Once closing, the time after which no batch starts.
         self._end_ns: int | None = None
         self._idle: Future[None] | None = None
 
     async def close(self) -> None:
-        """Take no more questions, and return once those taken are answered: nothing is asked of the disk thread after.
+        """Stop accepting reads and wait until none is left on the disk thread.
 
-        Whatever is asked from now on gets BrokerUnavailable, and what has not been read within CLOSE_NS_MAX.
+        New reads, and those not started within CLOSE_NS_MAX, fail with BrokerUnavailable.
         """
         self._end_ns = self._elapsed_ns() + CLOSE_NS_MAX
         if self._is_reading:
@@ -71,9 +70,9 @@ class ReadBatcher:
     def call(
         self, job: Callable[[], Result], done: Callable[[Result | Exception], None], asker: object = None
     ) -> None:
-        """Run job on the disk thread and done, with its result or what it raised, on the loop.
+        """Run `job` on the disk thread, then pass its result or exception to `done` on the loop.
 
-        asker: whose question it is; None is the broker itself.
+        requester: the peer, or None for the broker's own reads.
         """
         if self._end_ns is not None:
             done(BrokerUnavailable(STOPPING))
@@ -88,11 +87,11 @@ class ReadBatcher:
             self._begin()
 
     def drop(self, asker: object) -> None:
-        """The asker is gone: what it waits for is not read; done gets BrokerUnavailable."""
+        """Fail a disconnected requester's queued reads with BrokerUnavailable."""
         self._refuse(asker, "the connection that asked is gone")
 
     def count_bytes(self, read_bytes: int) -> None:
-        """On the disk thread, by a job: its answer holds so much."""
+        """Charge bytes to the current batch. Called by jobs on the disk thread."""
         self._batch_bytes += read_bytes
 
     def _refuse_all(self) -> None:
@@ -119,7 +118,7 @@ class ReadBatcher:
             self._begin()
 
     def _take(self) -> list[_Read]:
-        """Up to READS_MAX, one of each asker in turn."""
+        """Take up to READS_MAX reads, round robin."""
         batch: list[_Read] = []
         held_up: dict[object, deque[_Read]] = {}
         while self._waiting and len(batch) < READS_MAX:
@@ -135,7 +134,7 @@ class ReadBatcher:
         return batch
 
     def _run(self, batch: list[_Read]) -> list[Any]:
-        """On the disk thread: the results of those that there was time for, at least one."""
+        """Run reads on the disk thread until the batch's budget is spent, but at least one."""
         end_ns = self._elapsed_ns() + BATCH_NS_MAX
         results: list[Any] = []
         self._batch_bytes = 0
@@ -158,7 +157,7 @@ class ReadBatcher:
             self._idle.set_result(None)
 
     def _put_back(self, reads: list[_Read]) -> None:
-        """They are the next of their askers, and their askers are the next."""
+        """Return reads that did not run to the front of the queue."""
         later, self._waiting = self._waiting, {}
         for read in reads:
             self._waiting.setdefault(read.asker, deque()).append(read)
@@ -167,12 +166,12 @@ class ReadBatcher:
 
 
 def as_error(error: Exception) -> TqError:
-    """What the one who asked is told of what a read raised."""
+    """Convert a read's exception to an error reply."""
     return error if isinstance(error, TqError) else TqError(str(error))
 
 
 def _attempt(job: Callable[[], Any]) -> Any:
     try:
         return job()
-    except Exception as error:  # noqa: BLE001  handed to the one who asked
+    except Exception as error:  # noqa: BLE001  returned to the requester
         return error

@@ -1,18 +1,10 @@
-"""Dead letters by what went wrong: grouped, and found by group. Nothing is kept per group: rows are read when somebody asks.
+"""Groups dead letters by error and lists the tasks of a group, by scanning on demand.
 
-Dead letters as rows, each with the fingerprint of what went wrong; read in steps that are short on the disk thread.
-
-Groups of dead letters, made when somebody asks: of the newest at once, of all of them in the background.
-
-Rules of the file:
-- Whoever asks first is answered from the newest QUICK_ROWS, in some 100 milliseconds. Where there are more, a survey of
-  all begins in the background, one at a time, that leaves the disk thread alone for most of the time; once it is
-  through, its groups are the answer.
-- An answer is kept for twenty times as long as the work for it took, so that however many look, and however many dead
-  letters there are, looking costs a twentieth of the time at most. A survey's answer is told until the next one is through.
-- How many there are is told as of now, and a group that was retried or deleted shrinks at once. What leaves while a
-  survey is under way is taken off its answer: it may not have been counted yet, so the answer may say too few, and is
-  good for no longer than until somebody asks.
+- The first reply covers the newest QUICK_ROWS. If there are more, a throttled full scan starts in the
+  background, one at a time, and its result is served until the next one finishes.
+- A reply is cached for CACHE_TTL_FACTOR times its cost, which bounds the load from any number of clients.
+- The total is always current, and a group shrinks as soon as it is retried or deleted. Removals during a full
+  scan are subtracted from its result. That may undercount, so the next request starts a new scan.
 """
 
 from __future__ import annotations
@@ -39,10 +31,10 @@ from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters
 from tq.task import DEAD_LETTER
 
 STEP_ROWS = 400
-"""Read at once: a few milliseconds."""
+"""Rows per job on the disk thread: a few milliseconds."""
 ERROR_CHARS_MAX = 300
 REASONS_MAX = 10_000
-"""Different reasons whose fingerprint is remembered."""
+"""Size of the fingerprint cache."""
 
 _LAST_TIME = "; the last time: "
 _VARYING = re.compile(
@@ -50,7 +42,7 @@ _VARYING = re.compile(
     r"|[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
     r"|0[xX][0-9a-fA-F]+|\b[0-9a-fA-F]*[0-9][0-9a-fA-F]{5,}\b|[0-9]+(?:[.,:][0-9]+)*"
 )
-"""What differs between two errors that are the same: quoted words, ids, addresses, numbers."""
+"""The variable parts of an error message: quoted strings, ids, addresses and numbers."""
 
 
 class DeadLetterRow(NamedTuple):
@@ -71,7 +63,7 @@ class DeadLetterScanner:
         self._fingerprints: dict[tuple[int, str], tuple[str, str]] = {}
 
     def kinds(self, task_type: str, queue: str) -> tuple[list[int], int]:
-        """(numbers of the kinds that have any, how many they have)"""
+        """Return the numbers of the matching kinds that have dead letters, and their total count."""
         kinds = [
             kind
             for kind in self._state.kinds.values()
@@ -88,9 +80,9 @@ class DeadLetterScanner:
         done: Callable[[list[DeadLetterRow] | TqError], None],
         peer: Peer | None,
     ) -> None:
-        """Give `done` the next STEP_ROWS rows below the cursor (0 = the newest), fewer at the end only.
+        """Pass `done` the next STEP_ROWS rows below the cursor (0 for the newest); fewer means the end.
 
-        peer: who asks; None = the broker itself, which nothing takes the question back from.
+        peer: the requester, or None for a background read that no disconnect cancels.
         """
 
         def read(rows: list[DeadLetterRow] | Exception) -> None:
@@ -107,7 +99,7 @@ class DeadLetterScanner:
         take: Callable[[list[DeadLetterRow] | TqError], bool],
         peer: Peer | None,
     ) -> None:
-        """Give `take` the rows below the cursor, step by step, as long as it wants more."""
+        """Pass batches of rows below the cursor to `take` until it returns False."""
 
         def stepped(rows: list[DeadLetterRow] | TqError) -> None:
             if take(rows) and isinstance(rows, list):
@@ -116,7 +108,7 @@ class DeadLetterScanner:
         self.step(kinds, cursor, stepped, peer)
 
     def _read(self, kinds: Sequence[int], below: int) -> list[DeadLetterRow]:
-        """On the disk thread."""
+        """Runs on the disk thread."""
         state_class = INDEX_CLASS[DEAD_LETTER]
         counts = {kind: self._state.kinds_by_number[kind].counts[DEAD_LETTER] for kind in kinds}
         buckets = [((state_class, kind), count) for kind, count in counts.items()]
@@ -125,7 +117,7 @@ class DeadLetterScanner:
         values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
         rows = []
         for (seq, task_id), value in zip(index, values, strict=True):
-            # Index and record are written together, so what one of them has the other has.
+            # The index row and the record are written atomically.
             assert value is not None, f"an index row without a record: task number {seq}"
             record = unpack_ended(value)
             told = self._fingerprint(record.kind, record.reason)
@@ -133,7 +125,7 @@ class DeadLetterScanner:
         return rows
 
     def _fingerprint(self, kind: int, reason: str) -> tuple[str, str]:
-        """(fingerprint, the error in a line)"""
+        """Return (fingerprint, one-line error)."""
         known = self._fingerprints.get((kind, reason))
         if known is None:
             if len(self._fingerprints) >= REASONS_MAX:
@@ -144,27 +136,27 @@ class DeadLetterScanner:
 
 
 def fingerprint_of(kind: int, error: str) -> str:
-    """16 hexadecimal digits, the same for errors of a kind that differ only in numbers, ids and quoted words."""
+    """Return 16 hex digits, equal for a kind's errors that differ only in their variable parts."""
     text = f"{kind} {_VARYING.sub('#', error)}"
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
 QUICK_ROWS = 10_000
-"""Looked at before the first answer: the newest."""
+"""Rows scanned for the first reply."""
 FULL_SCAN_ROWS_MAX = 5_000_000
-"""Looked at in the background; a bound, and no limit that is meant to be met."""
+"""A safety limit on the background scan."""
 DISTINCT_MAX = 10_000
-"""Groups told apart in one question; what says something new after that is counted as looked at only."""
+"""Groups tracked per scan. Rows of further groups only count as scanned."""
 GROUPS_SHOWN_MAX = 200
 CACHE_TTL_FACTOR = 20
 CACHE_ENTRIES_MAX = 100
-"""Different questions whose answers are kept."""
+"""Distinct requests whose replies are cached."""
 PAUSE_FACTOR = 4
-"""A survey rests for so many times as long as its last step took: it has a fifth of the disk thread, and commits the rest."""
+"""A full scan pauses for this multiple of each step's duration, using a fifth of the disk thread."""
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.001, 0.2
 
 CallLater = Callable[[float, Callable[[], None]], object]
-"""(seconds, what to do then)"""
+"""(delay in seconds, callback)"""
 
 
 class _Group:
@@ -177,7 +169,7 @@ class _Group:
 
 
 class _Kept(NamedTuple):
-    """An answer. is_survey: of all there were, and good until there is a newer one."""
+    """A cached reply. That of a full scan is served even after it expires, until it is replaced."""
 
     reply: DeadLetters
     until_ms: int
@@ -192,7 +184,7 @@ class DeadLetterGrouper:
         elapsed_ms: Callable[[], int],
         later: CallLater,
     ) -> None:
-        """kinds: by number. elapsed_ms: a clock that never goes back."""
+        """kinds: by number. elapsed_ms: a monotonic clock."""
         self._rows = rows
         self._kinds = kinds
         self._elapsed_ms = elapsed_ms
@@ -202,7 +194,7 @@ class DeadLetterGrouper:
         self._survey: _Survey | None = None
 
     def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: Answer) -> None:
-        """Answer with the groups, or with what went wrong."""
+        """Reply from the cache or start a scan, which concurrent identical requests share."""
         kept = self._kept.get(request)
         is_fresh = kept is not None and self._elapsed_ms() < kept.until_ms
         if kept is not None and (is_fresh or kept.is_survey):
@@ -216,14 +208,14 @@ class DeadLetterGrouper:
             self._look(peer, request)
 
     def on_removed(self, fingerprint: str, tasks: int) -> None:
-        """So many of a group are dead letters no more."""
+        """Subtract retried or deleted tasks from their group."""
         for request, kept in self._kept.items():
             self._kept[request] = kept._replace(reply=_less(kept.reply, fingerprint, tasks))
         if self._survey is not None:
             self._survey.left[fingerprint] += tasks
 
     def _look(self, peer: Peer, request: GroupDeadLetters) -> None:
-        """Group the newest, and tell all who asked meanwhile."""
+        """Group the newest rows and reply to every waiting request."""
         began_ms = self._elapsed_ms()
         kinds, total = self._rows.kinds(request.task_type, request.queue)
         found = _Found()
@@ -255,7 +247,7 @@ class DeadLetterGrouper:
         self._kept[request] = _Kept(reply, self._elapsed_ms() + CACHE_TTL_FACTOR * took_ms, is_survey)
 
     def _as_of_now(self, request: GroupDeadLetters, reply: DeadLetters) -> DeadLetters:
-        """What has come since was not looked at; what has gone was, as far as that can be known."""
+        """Update a cached reply's total. Tasks added since count as not scanned."""
         total = self._rows.kinds(request.task_type, request.queue)[1]
         if total == reply.total:
             return reply
@@ -263,24 +255,24 @@ class DeadLetterGrouper:
             return DeadLetters((), 0, 0)
         return reply._replace(total=total, scanned=min(reply.scanned, total))
 
-    # ------------------------------------------------------------ all of them
+    # ------------------------------------------------------------ full scan
 
     def _begin_survey(self, request: GroupDeadLetters) -> None:
         if self._survey is None:
             kinds = self._rows.kinds(request.task_type, request.queue)[0]
-            if kinds:  # all may be gone since the survey whose answer is told
+            if kinds:  # every dead letter may have been removed since the last scan
                 self._survey = _Survey(request, kinds, self._elapsed_ms())
                 self._go_on(self._survey)
 
     def _go_on(self, survey: _Survey) -> None:
-        """One step of a survey: kind by kind, so that a step reads in one place."""
+        """Run one step, within a single kind so that it reads one key range."""
         survey.step_ms = self._elapsed_ms()
         self._rows.step(survey.kinds[-1:], survey.cursor, lambda rows: self._surveyed(survey, rows), None)
 
     def _surveyed(self, survey: _Survey, rows: list[DeadLetterRow] | TqError) -> None:
         took_ms = self._elapsed_ms() - survey.step_ms
         if isinstance(rows, TqError):
-            self._survey = None  # the broker stops, or its disk is gone; whoever asks next is told
+            self._survey = None  # shutdown or disk failure; the next request reports it
             return
         survey.work_ms += took_ms
         survey.take(rows)
@@ -297,9 +289,10 @@ class DeadLetterGrouper:
 
 
 class _Survey:
-    """A walk over all dead letters of some kinds.
+    """The progress of a full scan.
 
-    kinds: what is left of them; the last one is read. left: fingerprint -> how many left since it began.
+    kinds: those remaining; the last is being read.
+    removed: fingerprint -> tasks removed since the scan began.
     """
 
     def __init__(self, request: GroupDeadLetters, kinds: list[int], now_ms: int) -> None:
@@ -321,7 +314,7 @@ class _Survey:
 
 
 class _Found:
-    """What was looked at so far."""
+    """Accumulates scanned rows into groups."""
 
     def __init__(self) -> None:
         self._groups: dict[str, _Group] = {}
@@ -341,7 +334,7 @@ class _Found:
             group.last_ms = max(group.last_ms, row.ended_ms)
 
     def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
-        """total: how many there are; some may have come or gone while they were looked at."""
+        """total: the number of dead letters, which may have changed during the scan."""
         groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
         shown = tuple(_shown(group, kinds[group.row.kind]) for group in groups)
         return DeadLetters(shown, max(total, self.scanned), self.scanned)
@@ -362,7 +355,7 @@ def _shown(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
 
 
 def _less(reply: DeadLetters, fingerprint: str, tasks: int) -> DeadLetters:
-    """The answer without so many of a group, and without the group when none is left."""
+    """Subtract tasks from a group, dropping the group if it becomes empty."""
     groups = (
         group._replace(tasks=group.tasks - tasks) if group.fingerprint == fingerprint else group
         for group in reply.groups
@@ -371,10 +364,10 @@ def _less(reply: DeadLetters, fingerprint: str, tasks: int) -> DeadLetters:
 
 
 SEARCHED_ROWS_MAX = 20_000
-"""Looked at for one page; when they are through it may be short, and its cursor goes on."""
+"""Rows scanned per page. At the limit, a short page is returned with a cursor."""
 
 GroupPage = tuple[list[tuple[int, bytes]], int, int]
-"""([(seq, task id)], next cursor or 0, how many the group has)"""
+"""([(seq, task id)], next cursor or 0, size of the group)"""
 
 
 class DeadLetterReader:
@@ -386,12 +379,12 @@ class DeadLetterReader:
         elapsed_ms: Callable[[], int],
         later: CallLater,
     ) -> None:
-        """elapsed_ms: a clock that never goes back."""
+        """elapsed_ms: a monotonic clock."""
         self._rows = DeadLetterScanner(store, reads, state)
         self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, later)
         self.groups: Callable[[Peer, GroupDeadLetters, Answer], None] = self._groups.get_groups
         self.on_removed: Callable[[str, int], None] = self._groups.on_removed
-        """To be told of how many of a group, by its fingerprint, were retried or forgotten."""
+        """Call with a fingerprint and the number of its tasks that were retried or deleted."""
 
     def page(
         self,
@@ -403,7 +396,7 @@ class DeadLetterReader:
         cursor: int,
         done: Callable[[GroupPage | TqError], None],
     ) -> None:
-        """The next of a group's tasks, newest first. A page may be short though its cursor goes on."""
+        """Find the next page of a group, newest first. A short page is not necessarily the last."""
 
         def counted(reply: object) -> None:
             if isinstance(reply, TqError):
@@ -411,7 +404,7 @@ class DeadLetterReader:
                 return
             assert isinstance(reply, DeadLetters), "groups are answered with groups"
             group = next((one for one in reply.groups if one.fingerprint == fingerprint), None)
-            # A group is of one type and queue: where they are known, the dead letters of no other are looked at.
+            # A group has one type and queue, which narrows the scan.
             within = chosen if group is None else GroupDeadLetters(group.task_type, group.queue)
             total = 0 if group is None else group.tasks
             self._search(peer, within, fingerprint, limit=limit, cursor=cursor, total=total, done=done)

@@ -1,17 +1,10 @@
-"""Pages of tasks, newest or oldest first, read from the index: the cost is that of the page, not of what is stored.
+"""Reads pages of tasks from the index, at a cost that depends on the page and not on the store's size.
 
-The index has one row per task under (state class, kind, seq). A page is a merge, by seq, of the buckets that can match,
-and the machine's counts say which have any. A cursor is the seq of the last task shown, so a page starts where the
-last one ended whatever has moved in between.
+The index has one row per task, keyed by (state class, kind, seq). A page merges the non-empty matching
+buckets by seq. The cursor is the last seq returned, so it stays valid when tasks change state.
 
-Rows that were deleted stay in the way until RocksDB has cleaned up, and it steps over them ten times slower
-backwards than forwards. Behind the last waiting task of a busy queue lie a hundred thousand. So what a page of the
-newest may come to the end of is read forwards, whole, and turned round.
-
-How much results and past attempts may make of a page of tasks: a thousand of 10 MB would stop the broker for seconds.
-
-What has no room is left out of the page, not the task: pages stay as long as they were asked to be, and the task itself
-tells all.
+A busy queue leaves many tombstones, and RocksDB skips them about ten times slower in reverse. A bucket that a
+newest-first page may exhaust is therefore read forwards and reversed in memory.
 """
 
 from __future__ import annotations
@@ -34,16 +27,18 @@ SEQ_MAX = 2**63
 OFFSET_MAX = 100_000
 STATES = tuple(INDEX_CLASS)
 REVERSED_ROWS_MAX = 5_000
-"""Read forwards for one page of the newest: some milliseconds."""
+"""Rows per page that may be read forwards and reversed: a few milliseconds."""
 
 Bucket: TypeAlias = tuple[int, int]
 """(state class, kind number): a part of the index"""
 
 
 class PagePlan(NamedTuple):
-    """buckets: those that hold any match, each with how many. total: how many match.
+    """The buckets that a page must read.
 
-    found: for running tasks, which memory knows: (seq, task id), in order; buckets is empty then.
+    buckets: those with matches, each with its count.
+    total: the number of matching tasks.
+    found: sorted (seq, task id) of running tasks, which come from memory instead of buckets.
     """
 
     buckets: tuple[tuple[Bucket, int], ...]
@@ -52,9 +47,9 @@ class PagePlan(NamedTuple):
 
 
 def plan_list(state: MachineState, request: ListTasks, states: tuple[int, ...] = STATES) -> PagePlan:
-    """Which parts of the index a page needs. On the loop.
+    """Choose the buckets for a page. Runs on the loop.
 
-    states: what a request for every state is about.
+    states: the states to list if the request names none.
     """
     kinds = [
         kind
@@ -105,7 +100,7 @@ def read_page(
         )
         rows = merge(*scans, reverse=not request.oldest_first)
     if request.state == PENDING:
-        # Running tasks are filed with the pending ones; a look at the head tells them apart.
+        # Running tasks share the pending index class, so filter them out.
         heads = state.live_tasks
         rows = (row for row in rows if (head := heads.get(row[1])) is not None and head.state == PENDING)
     page = list(islice(rows, request.offset, request.offset + request.limit + 1))
@@ -117,14 +112,15 @@ def read_page(
 def scan_newest_first(
     store: Store, state: MachineState, buckets: Iterable[tuple[Bucket, int]], below: int, *, wanted: int
 ) -> list[Iterator[tuple[int, bytes]]]:
-    """(seq, task id) of each bucket with seq < below, newest first.
+    """Return one iterator per bucket over (seq, task id) with seq < below, newest first.
 
-    buckets: each with how many rows of it can match, about. wanted: rows that are taken of all together, at most.
+    buckets: each with its approximate number of matches.
+    wanted: the most rows that the caller takes from all of them together.
     """
     scans = []
     room = REVERSED_ROWS_MAX
     ordered = sorted(buckets, key=_count)
-    # Then every bucket is read to its end, however much stands there.
+    # In this case every bucket is exhausted, whatever its size.
     shows_all = sum(map(_count, ordered)) <= wanted
     for bucket, count in ordered:
         is_turned = count <= wanted and ((rows := _rows_in(state, bucket)) <= room or shows_all)
@@ -138,7 +134,7 @@ def _turned_rows(store: Store, state_class: int, kind: int, below: int) -> Itera
 
 
 def _rows_in(state: MachineState, bucket: Bucket) -> int:
-    """Those included that do not match: running tasks are filed with the pending ones."""
+    """Count all rows in the bucket; the pending class includes running tasks."""
     state_class, kind = bucket
     counts = state.kinds_by_number[kind].counts
     return sum([counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
@@ -151,21 +147,25 @@ def _count(bucket: tuple[Bucket, int]) -> int:
 def bucket_rows(
     store: Store, state_class: int, kind: int, below: int, *, above: int = 0, oldest_first: bool = False
 ) -> Iterator[tuple[int, bytes]]:
-    """(seq, task id) of one class and kind with above < seq < below, newest first unless told otherwise."""
+    """Yield a bucket's (seq, task id) with above < seq < below, newest first by default."""
     start, stop = keys.index_key(state_class, kind, above + 1), keys.index_key(state_class, kind, below)
     for key, task_id in store.scan(Table.INDEX, start, stop, reverse=not oldest_first):
         yield keys.index_of(key)[2], task_id
 
 
 SHOWN_BYTES_MAX = 2 * 1024 * 1024
-"""Of results and errors in one page. gRPC's clients take 4 MiB in one message, and the rest of a thousand tasks is less than
-half of that."""
+"""Bytes of results and errors per page. gRPC clients accept 4 MiB, and the other fields of 1,000 tasks need
+less than half of that.
+"""
 READ_BYTES_MAX = 32 * 1024 * 1024
-"""What may be read for it: what turns out too long to be shown was read to know its length."""
+"""Bytes read per page, including results that then turn out not to fit."""
 
 
 class PageBudget:
-    """The room of one page."""
+    """Limits the results and attempt histories in a page, which could otherwise stall the broker.
+
+    A task that exceeds the budget is still listed, without those fields. `GetTask` returns them.
+    """
 
     def __init__(self) -> None:
         self._shown_left = SHOWN_BYTES_MAX
@@ -173,11 +173,11 @@ class PageBudget:
 
     @property
     def may_read(self) -> bool:
-        """Whether another result may be read; without it its length is not known either."""
+        """Whether another result may be read. If not, its size is not reported either."""
         return self._read_left > 0
 
     def fit(self, view: TaskView) -> TaskView:
-        """The next task of the page, without what has no room: its result, its attempts, and the end of a long error."""
+        """Charge the view to the budget, or drop its result and attempts and truncate its error."""
         size = variable_size(view)
         self._read_left -= size
         if size <= self._shown_left:
@@ -187,5 +187,5 @@ class PageBudget:
 
 
 def variable_size(view: TaskView) -> int:
-    """Of what may be long in it, about."""
+    """Return the approximate size of the view's result and errors."""
     return len(view.result or b"") + sum(len(attempt.error) for attempt in view.attempts)

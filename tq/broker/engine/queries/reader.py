@@ -1,7 +1,7 @@
-"""Questions about tasks, answered from memory and store without touching the log.
+"""Handles task reads from memory and the store, without using the log.
 
-What lives is looked up on the loop; rows are read on the disk thread, behind every batch written before, so an
-answer shows at least everything that was acknowledged before the question.
+Live tasks are read on the loop. Rows are read on the disk thread after all earlier writes, so a reply
+reflects everything acknowledged before the request.
 """
 
 from __future__ import annotations
@@ -82,11 +82,11 @@ class TaskReader:
         )
 
     def end_waits(self) -> None:
-        """Answer everybody who waits with the task as it is; for a broker that stops."""
+        """Complete all long polls with the task's current state, at shutdown."""
         self._waits.end_all()
 
     def release(self, peer: Peer) -> None:
-        """The peer is gone."""
+        """Drop a disconnected peer's long polls and unsent results."""
         self._waits.release(peer)
         self._endings.release(peer)
 
@@ -104,7 +104,7 @@ class TaskReader:
         self._reads.call(job, read, peer)
 
     def _progress(self, head: LiveTask) -> tuple[int, str] | None:
-        """The latest that the handler of a running task told."""
+        """Return the progress last reported by a running task."""
         if head.lease is None:
             return None
         presence = self._roster.presence(head.lease.session_id)
@@ -126,7 +126,7 @@ class TaskReader:
             answer(Watching())
 
     def notify_waiters(self, outcome: ApplyResult) -> None:
-        """Tell those who wait for tasks this entry ended. Its rows are on their way to the disk, and read behind."""
+        """Notify the waiters of tasks that this entry finished. The read is queued after the entry's writes."""
         awaited = {head.task_id: head for head in outcome.ended if self._waiters.is_awaited(head.task_id)}
         if not awaited:
             return
@@ -153,7 +153,7 @@ class TaskReader:
             if view is None and head.state > COMPLETED and task_id not in self._state.live_tasks:
                 view = purged_view(head)
             if view is None:
-                # Ended and brought back, or its result forgotten, before it could be read: wait on, or hear nothing.
+                # The task was retried or deleted before the read. If it was retried, keep watching.
                 for peer in peers:
                     if task_id in self._state.live_tasks:
                         self._waiters.watch(peer, task_id)
@@ -212,7 +212,7 @@ class TaskReader:
             if (head := heads.get(task_id)) is not None
         }
         if len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
-            # All that there is to say is in memory.
+            # Nothing is needed from the store.
             answer(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
             return
 

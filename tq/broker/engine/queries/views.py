@@ -1,4 +1,4 @@
-"""Tasks as they may be seen from outside: what memory knows of a live one, what the store knows of all."""
+"""Builds the `TaskView` that clients see, from memory and the store."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, NO_COUNTERS, PENDING, Attempt
 
 
 def live_view(machine: Machine, head: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
-    """What memory knows; `complete` adds what the store knows. On the loop only."""
+    """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
     return _view(head, machine.wait_reason(head), progress)
 
 
 def purged_view(head: LiveTask) -> TaskView:
-    """What is left to tell of a task that ended without a result, and whose rows are gone."""
+    """Build a view of a task that ended without a result and whose rows are already deleted."""
     reason = "it was purged"
     return _view(head, reason, None)._replace(error=reason, ended_ms=head.updated_ms)
 
 
 class PageViews:
-    """`live_view` for the tasks of one page: why they wait is worked out once for all pending ones of a kind."""
+    """Builds live views for one page, computing the pending reason once per kind."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -46,7 +46,7 @@ class PageViews:
 
 def _view(head: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
     terms, counters = head.policy, head.counters
-    # By place: to pass so many names takes as long as all the rest, and pages are made of these.
+    # Positional, because keyword arguments would double the cost per listed task.
     view = TaskView(
         head.task_id,
         terms.kind.task_type,
@@ -68,7 +68,7 @@ def _view(head: LiveTask, reason: str, progress: tuple[int, str] | None) -> Task
 
 
 def _with_more(view: TaskView, head: LiveTask, progress: tuple[int, str] | None) -> TaskView:
-    """What few waiting tasks have, and what running ones do."""
+    """Add the task's extras and lease."""
     hold, extras = head.lease, head.extras
     if extras is not None:
         view = view._replace(
@@ -89,21 +89,21 @@ def _with_more(view: TaskView, head: LiveTask, progress: tuple[int, str] | None)
 
 
 def has_past_attempts(view: TaskView) -> bool:
-    """Whether the store knows of attempts of this live task that have ended."""
+    """Whether the store has finished attempts for this live task."""
     return view.counters is not NO_COUNTERS
 
 
 class ViewReader:
-    """Reads rows and makes views of them. On the disk thread, so that it sees every batch written before."""
+    """Builds views from stored rows. Runs on the disk thread, so it sees all earlier writes."""
 
     def __init__(self, store: Store, kinds: dict[int, ReadyQueue], *, count: Callable[[int], None]) -> None:
-        """count: told the length of every result and payload that is read."""
+        """count: receives the size of every result and payload read."""
         self._count = count
         self._store = store
         self._kinds = kinds
 
     def complete(self, view: TaskView, seq: int, *, whole: bool, with_payload: bool = False) -> TaskView:
-        """Add past attempts and the last error to a live task's view; with whole, metadata and payload size too."""
+        """Add past attempts and the last error to a live view; with `whole`, also metadata and payload size."""
         if has_past_attempts(view):
             past = self._attempts(seq)
             error = past[-1].error if past else ""
@@ -113,7 +113,7 @@ class ViewReader:
     def ended(
         self, task_id: bytes, *, whole: bool, with_payload: bool = False, with_result: bool = True
     ) -> TaskView | None:
-        """An ended task, with its result unless told otherwise; None when there is none of this id."""
+        """Return the view of a finished task, or None if there is none with this id."""
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
@@ -142,7 +142,7 @@ class ViewReader:
 
 
 def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tuple[Attempt, ...]) -> TaskView:
-    """A view of what has ended, result not filled in. past: its attempts but the completing one."""
+    """Build a finished task's view, without its result. past: its unsuccessful attempts."""
     counters = record.counters or NO_COUNTERS
     extras = record.extras or ((), 0, "", 0, False)
     completed = record.state == COMPLETED
@@ -170,7 +170,7 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
         schedule_at_ms=extras[3],
         timeout_ms=record.timeout_ms,
         max_retries=record.max_retries,
-        # No retry followed a fatal error, nor the failure that was one too many.
+        # Neither a fatal error nor the failure that exhausted max_retries was retried.
         retry_count=min(counters.errors + counters.timeouts - is_fatal, record.max_retries),
         worker_id=record.worker_id,
         error=error if error or completed else record.reason,

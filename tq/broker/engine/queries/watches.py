@@ -1,10 +1,7 @@
-"""Questions that stay open until their task ends: `GetTask` with `wait_ms`.
+"""Serves clients that wait for results: `GetTask` long polls, and `Watch` of already finished tasks.
 
-What a peer that watches is told of tasks that had ended before it asked: with their results, which may be gigabytes.
-
-One read takes a portion, because commits wait behind it on the disk thread, and the loop encodes it at once. The first
-goes into the answer, which names all unknown tasks; the others follow as pushes, one at a time for each peer, and only
-while it reads.
+Watched results can total gigabytes, so they are read and sent in chunks. The reply carries the first chunk
+and all unknown ids. The rest follows as pushes, one at a time per peer, subject to backpressure.
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ class LongPolls:
         living: Container[bytes],
         look: Callable[[Peer, GetTask, Answer], None],
     ) -> None:
-        """living: the tasks that have not ended. look: answers with the task as it is."""
+        """live_ids: the unfinished tasks. reply_now: replies with a task's current state."""
         self._loop = loop
         self._waiters = waiters
         self._living = living
@@ -55,27 +52,27 @@ class LongPolls:
         self._open: dict[Peer, dict[object, _Wait]] = {}
 
     def add(self, peer: Peer, request: GetTask, answer: Answer) -> None:
-        """Answer when the task ends or the time is up, whichever is first."""
+        """Reply when the task finishes or `wait_ms` elapses."""
         key = object()
         take_back = self._waiters.add_callback(request.task_id, partial(self._told, peer, key))
         timer = self._loop.call_later(request.wait_ms / 1000, self._end, peer, key)
         self._open.setdefault(peer, {})[key] = _Wait(request, answer, timer, take_back)
 
     def end_all(self) -> None:
-        """Answer everybody with the task as it is."""
+        """Reply to every poll with its task's current state."""
         for peer in list(self._open):
             for wait in self._open.pop(peer).values():
                 wait.close()
                 self._look(peer, wait.request, wait.answer)
 
     def release(self, peer: Peer) -> None:
-        """The peer is gone, and nothing is looked up for it."""
+        """Fail a disconnected peer's polls without reading their tasks."""
         for wait in self._open.pop(peer, {}).values():
             wait.close()
             wait.answer(BrokerUnavailable("the connection that asked is gone"))
 
     def _told(self, peer: Peer, key: object) -> None:
-        """The task has ended. If it was retried before that was told, the wait goes on."""
+        """Complete the poll, unless the task was retried before this notification."""
         wait = self._open.get(peer, {}).get(key)
         if wait is not None and wait.request.task_id in self._living:
             take_back = self._waiters.add_callback(wait.request.task_id, partial(self._told, peer, key))
@@ -87,7 +84,7 @@ class LongPolls:
         waits = self._open.get(peer, {})
         wait = waits.pop(key, None)
         if wait is None:
-            # Over already: the end of the task was still on its way from the disk then.
+            # The poll ended while the finished task was being read.
             return
         if not waits:
             del self._open[peer]
@@ -96,15 +93,16 @@ class LongPolls:
 
 
 CHUNK_BYTES = 2 * 1024 * 1024
-"""Of results and errors in one read, but for the last result: some milliseconds of the disk thread, and of the loop."""
+"""Bytes of results and errors per chunk, which the last result may exceed: a few milliseconds of work."""
 CHUNK_TASKS = 500
-"""The same for small ones."""
 POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
-"""When to look again whether a peer has read what it was sent; each time twice as long after the last."""
+"""Exponential backoff for checking whether a slow peer has caught up."""
 
 
 class _Found(NamedTuple):
-    """views: the first tasks, with None for those that have no row. later: not read yet. missing: of these, without a row."""
+    """views: the first chunk, with None for ids not in the store.
+    later, missing: the remaining ids that are, and are not, in the store.
+    """
 
     views: dict[bytes, TaskView | None]
     later: Sequence[bytes] = ()
@@ -127,11 +125,11 @@ class FinishedTaskSender:
         self._views = views
         self._state = state
         self._waiters = waiters
-        # What each peer is still to be told, in order. An entry stays until the peer is gone: that is how it is known.
+        # Unsent task ids per peer, in order. A missing entry means that the peer has disconnected.
         self._owed: dict[Peer, dict[bytes, None]] = {}
 
     def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: Answer) -> None:
-        """Answer a Watch. task_ids: those of its tasks that do not live."""
+        """task_ids: the watched ids that are not live."""
         self._owed.setdefault(peer, {})
 
         def found(result: _Found | Exception) -> None:
@@ -146,10 +144,10 @@ class FinishedTaskSender:
         self._reads.call(lambda: self._first(task_ids), found, peer)
 
     def release(self, peer: Peer) -> None:
-        """The peer is gone."""
+        """Drop the unsent results of a disconnected peer."""
         self._owed.pop(peer, None)
 
-    # ------------------------------------------------------------ the rest, a portion at a time
+    # ------------------------------------------------------------ later chunks
 
     def _owe(self, peer: Peer, task_ids: dict[bytes, None]) -> None:
         owed = self._owed.get(peer)
@@ -161,7 +159,7 @@ class FinishedTaskSender:
             self._loop.call_soon(self._go_on, peer)
 
     def _go_on(self, peer: Peer, look_again_s: float = POLL_SECONDS) -> None:
-        """Called a turn of the loop after a push: only then is it known whether the peer takes it."""
+        """Read the next chunk. Runs one loop iteration after a push, when backpressure is visible."""
         owed = self._owed.get(peer)
         if not owed:
             return
@@ -174,23 +172,23 @@ class FinishedTaskSender:
     def _tell(self, peer: Peer, result: dict[bytes, TaskView | None] | Exception) -> None:
         owed = self._owed.get(peer)
         if owed is None or isinstance(result, BrokerUnavailable):
-            return  # The peer is gone, or the broker is about to be.
+            return  # the peer disconnected, or the broker is stopping
         if isinstance(result, Exception):
             owed.clear()
             peer.dismiss(as_error(result))
             return
         for task_id in result:
             owed.pop(task_id, None)
-        # Of one that was forgotten since the answer there is nothing to tell.
+        # Tasks deleted since the reply are skipped.
         self._unknown(peer, [task_id for task_id, view in result.items() if view is None])
         if ended := tuple(view for view in result.values() if view is not None):
             peer.push(TaskEnded(ended))
         if owed:
-            # Nothing else: who finds it empty takes it that nobody goes on.
+            # Only when non-empty: `_enqueue` takes an empty map to mean that no send is scheduled.
             self._loop.call_soon(self._go_on, peer)
 
     def _unknown(self, peer: Peer, missing: Sequence[bytes]) -> list[bytes]:
-        """Those that no task has. One that was brought back while the store was read is watched like any that lives."""
+        """Return the ids that no task has. A task that was retried during the read is watched instead."""
         unknown = []
         for task_id in missing:
             if task_id in self._state.live_tasks:
@@ -212,7 +210,7 @@ class FinishedTaskSender:
         return _Found(views, later, missing)
 
     def _portion(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView | None]:
-        """The first of these, as many as one read may take."""
+        """Read the first tasks, up to the chunk limits."""
         views: dict[bytes, TaskView | None] = {}
         room = CHUNK_BYTES
         for task_id in islice(task_ids, CHUNK_TASKS):

@@ -1,1 +1,1 @@
-"""The reporting package."""
+"""Metrics, statistics, events, health and log lines."""

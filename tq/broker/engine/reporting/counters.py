@@ -1,7 +1,7 @@
-"""What the engine counts, entry by entry, for metrics: plain integers, shared by all kinds of one label.
+"""Task counters and histograms for metrics.
 
-Per entry nothing is built and nothing looked up but a kind's number; what can be derived from the machine's own counts
-(how many were submitted, how many wait) is derived when somebody asks.
+Applying an entry only increments integers. Values that follow from the machine's own counts, such as
+submitted and pending tasks, are derived on demand.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STA
 
 SUBMITTED = "submitted"
 SLOW_MS = 10_000
-"""A task that ran longer is worth a warning."""
+"""Tasks that run longer are logged as slow."""
 _LIVE = slice(1, COMPLETED)
 
 
 class _OfKind:
-    """Counts of one kind. ended: by state; failed: attempts a retry followed. runs: shared by all of a label."""
+    """ended: tasks per final state. failed: attempts that were retried. runs: shared per metric label."""
 
     __slots__ = ("ended", "failed", "label", "runs")
 
@@ -38,7 +38,7 @@ class _OfKind:
 
 
 class CounterTotals(NamedTuple):
-    """Sums over everything since the start. submitted: tasks brought back count again. waits, runs: histograms' counts."""
+    """Totals since start. A manual retry counts as submitted; waits and runs are histogram buckets."""
 
     submitted: int
     completed: int
@@ -62,7 +62,7 @@ class TaskCounters:
         self._lived_before: dict[int, int] = {}
 
     def finish_replay(self) -> None:
-        """Count from here on: what was restored or replayed happened before this process."""
+        """Reset the counters, so that restored and replayed tasks are not counted."""
         self._begin()
         for kind in self._state.kinds.values():
             live = sum(kind.counts[_LIVE])
@@ -70,7 +70,7 @@ class TaskCounters:
             self._lived_before[kind.number] = live
 
     def record(self, outcome: ApplyResult) -> list[LiveTask]:
-        """Count what one entry did. Returns the ended tasks worth a line in the log: dead letters, and the slow."""
+        """Count an entry, and return its dead-lettered and slow tasks for logging."""
         if outcome.leased:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
@@ -80,7 +80,7 @@ class TaskCounters:
             of_kind.failed += head.state == RETRYING
         return notable
 
-    # What one entry touches is mostly of one kind and one age: what was found for the last task is kept for the next.
+    # An entry's tasks mostly share a kind and a duration, so these loops cache the last look-up.
 
     def _count_waits(self, leased: list[tuple[ReadyQueue, int]]) -> None:
         last: ReadyQueue | None = None
@@ -104,7 +104,7 @@ class TaskCounters:
                 last, of_kind = kind, self._of_kind(kind)
                 runs = of_kind.runs
             of_kind.ended[end] += 1
-            # Of an attempt that completed its task the record tells; the others are in `attempts`.
+            # Successful attempts are timed from the record; the others are in `attempts`.
             if end == COMPLETED:
                 record = archived.get(head.task_id)
                 if record is None:
@@ -121,7 +121,7 @@ class TaskCounters:
         return notable
 
     def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> Measures:
-        """Everything, in time that grows with the kinds and not with the tasks. now_ms: by the entries' clock."""
+        """Collect all metrics, in time proportional to the number of kinds. now_ms: the entry clock."""
         pending: Counter[str] = Counter()
         oldest: dict[str, int] = {}
         live: Counter[str] = Counter()
@@ -146,7 +146,7 @@ class TaskCounters:
         )
 
     def total(self) -> CounterTotals:
-        """In time that grows with the kinds."""
+        """Sum the counters of all kinds."""
         ended, failed = [0] * (max(ENDED_STATES) + 1), 0
         for of_kind in self._by_kind.values():
             failed += of_kind.failed
@@ -162,7 +162,7 @@ class TaskCounters:
         )
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
-        """queue -> (tasks that came, that ended) since the start; in time that grows with the kinds."""
+        """Return queue -> (submitted, finished) since start."""
         found: dict[str, tuple[int, int]] = {}
         for kind in self._state.kinds.values():
             of_kind = self._by_kind.get(kind.number)
@@ -173,11 +173,11 @@ class TaskCounters:
         return found
 
     def _came(self, live: Counter[str]) -> dict[tuple[str, str], int]:
-        """Submitted is what lives or has ended since, less what lived at the start."""
+        """Count by (status, label). Submitted = live + finished - live at start."""
         came: Counter[tuple[str, str]] = Counter()
         for label, count in live.items():
             came[SUBMITTED, label] = count - self._live_before[label]
-            # An alert on an increase sees none in a series that begins with its first end.
+            # Export zeros, because Prometheus's increase() misses the first sample of a series.
             for state in (RETRYING, *ENDED_STATES):
                 came[STATUS_OF_STATE[state], label] = 0
         for of_kind in self._by_kind.values():

@@ -1,4 +1,4 @@
-"""The attempts that failed last, kept for whoever looks: a hundred of this process, begun with the newest dead letters."""
+"""An in-memory list of the most recent failed attempts, seeded at start from the newest dead letters."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tq.messages import Failure, Failures
 from tq.task import DEAD_LETTER, Cause
 
 NO_ATTEMPT = -1
-"""The cause of a task that failed because another one did."""
+"""The cause reported for a task whose dependency failed."""
 LINE_CHARS_MAX = 500
 
 _WANTED = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
-"""Attempts that ended so because somebody wanted it: no failures."""
+"""Intentional outcomes, which are not failures."""
 
 
 class RecentFailures:
@@ -32,7 +32,7 @@ class RecentFailures:
         self._kept: deque[Failure] = deque(maxlen=FAILURES_MAX)
 
     def record(self, outcome: ApplyResult, notable: Iterable[LiveTask], now_ms: int) -> None:
-        """Take note of what one entry saw fail. notable: ended heads, the dead letters among them."""
+        """Record an entry's failures. notable: finished tasks, including all dead letters."""
         attempted = {head.seq for head, _ in outcome.attempts}
         for head, attempt in outcome.attempts[-FAILURES_MAX:]:
             if attempt.cause not in _WANTED:
@@ -57,7 +57,7 @@ class RecentFailures:
         return Failures(tuple(islice(reversed(self._kept), limit)))
 
     def load(self, store: Store, state: MachineState) -> None:
-        """Fill in what failed before this start, as far as it is dead letter now. Reads a hundred rows."""
+        """Seed the list with up to FAILURES_MAX stored dead letters."""
         state_class = INDEX_CLASS[DEAD_LETTER]
         scans = [
             store.scan(Table.INDEX, *keys.index_range(state_class, kind.number), reverse=True)
@@ -84,7 +84,7 @@ class RecentFailures:
     def _add(
         self, task_id: bytes, kind: ReadyQueue, task_state: int, told: tuple[int, str, int, str, int]
     ) -> None:
-        """told: (attempt's number, worker id, cause, error, when)"""
+        """details: (attempt number, worker id, cause, error, timestamp)"""
         number, worker_id, cause, error, at_ms = told
         self._kept.append(
             Failure(
@@ -102,6 +102,6 @@ class RecentFailures:
 
 
 def summary_line(text: str) -> str:
-    """The line of an error that says what it was: the first one, of a bare traceback the last."""
+    """Return an error's first line, or a bare traceback's last line, truncated."""
     lines = text.strip().splitlines() or [""]
     return lines[-1 if lines[0].startswith("Traceback") else 0][:LINE_CHARS_MAX]

@@ -1,4 +1,4 @@
-"""What a broker says of itself: how it is, and what it is in its cluster. By itself it is all there is."""
+"""Handles health checks, and cluster requests sent to a standalone broker."""
 
 from __future__ import annotations
 

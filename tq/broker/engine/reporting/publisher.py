@@ -1,4 +1,4 @@
-"""What happened, as events for the feed. Nothing is built while nobody listens: that costs one question an entry."""
+"""Publishes task, worker and statistics events. No event is built unless it has a subscriber."""
 
 from __future__ import annotations
 
@@ -23,12 +23,11 @@ REGISTERED, DISCONNECTED, CAPACITY, DRAINING, GONE, LOST = (
     "gone",
     "lost",
 )
-"""What a worker_update says has changed: it came (back); its connection went and its grace began; it offers another
-number of slots, or none; it said goodbye; it was given up."""
+"""The `change` values of a worker_update. GONE is a clean shutdown; LOST is a session that timed out."""
 
 
 class EventPublisher:
-    """Speaks for the engine. Events carry the entries' time."""
+    """Events are stamped with log time."""
 
     def __init__(
         self,
@@ -38,14 +37,14 @@ class EventPublisher:
         *,
         log_worker: Callable[[Session, str], None],
     ) -> None:
-        """log_worker: writes a line about a worker and its change."""
+        """log_worker: logs a session's change."""
         self._log_worker = log_worker
         self._feed = feed
         self._state = state
         self._roster = roster
 
     def publish_task_updates(self, outcome: ApplyResult) -> None:
-        """Tell of every task this entry changed, its last status each. To be called after the entry, before the next."""
+        """Publish the final status of each changed task. Call before the next entry is applied."""
         now_ms, feed = self._state.clock_ms, self._feed
         if feed.is_wanted(now_ms):
             feed.publish(now_ms, "task_update", self._task_updates(outcome, outcome.changed))
@@ -54,7 +53,7 @@ class EventPublisher:
             feed.publish(now_ms, "task_update", self._task_updates(outcome, heads))
 
     def publish_worker_update(self, session_id: bytes, change: str) -> None:
-        """Tell of a worker, the log too. One that is gone or lost is told of while its session still stands."""
+        """Log and publish a worker's change. For GONE and LOST, call before the session is closed."""
         now_ms = self._state.clock_ms
         session = self._state.sessions.get(session_id)
         if session is None:
@@ -82,10 +81,7 @@ class EventPublisher:
         return self._feed.is_followed
 
     def publish_stats(self, now_ms: int, stats: Stats, latest: Series) -> None:
-        """Tell the numbers of the whole; while nobody listens they are not even worked out.
-
-        latest: the minute that runs now, alone.
-        """
+        """Publish broker statistics. `latest` holds only the current minute."""
         fields = {**json_views.of_stats(stats), **json_views.of_latest(latest)}
         self._feed.publish(now_ms, "stats", (fields,))
 
@@ -95,7 +91,7 @@ class EventPublisher:
         for head in heads:
             hold = head.lease
             if hold is not None and head.state == IN_PROGRESS and hold.token != index:
-                continue  # its lease was extended: nothing that anybody sees
+                continue  # only its lease was extended
             attempt = failed.get(head.seq)
             worker_id, error = "", ""
             if hold is not None:

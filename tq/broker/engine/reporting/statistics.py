@@ -1,4 +1,4 @@
-"""Numbers about the whole, read from the machine's state in time that grows with the kinds, not with the tasks."""
+"""Builds broker, queue and worker statistics. The cost grows with the number of kinds, not of tasks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HOUR_MINUTES = 60
 
 
 TYPES_SHOWN_MAX = 100
-"""Task types of a queue that are told of."""
+"""Task types listed per queue."""
 _UNKNOWN = (-1, -1)
 
 
@@ -38,7 +38,7 @@ def build_stats(
     durability: str,
     rates: Mapping[str, tuple[int, int]] = {},  # noqa: B006  never written to
 ) -> Stats:
-    """now_ms: by the entries' clock. rates: queue -> (came, ended) in a minute."""
+    """now_ms: the entry clock. rates: queue -> (submitted, finished) per minute."""
     by_queue: dict[str, list[ReadyQueue]] = {}
     for kind in state.kinds.values():
         by_queue.setdefault(kind.queue, []).append(kind)
@@ -97,7 +97,7 @@ def _queue_stats(
 
 
 def build_queue_list(state: MachineState, stats: Stats) -> Queues:
-    """Each queue with its task types and who serves them."""
+    """List each queue with its task types and their worker counts."""
     types: dict[str, list[TypeStats]] = {}
     for kind in state.kinds.values():
         workers = sum(len(group.members) for group in kind.groups)
@@ -110,8 +110,8 @@ def build_queue_list(state: MachineState, stats: Stats) -> Queues:
 
 
 def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
-    """Since when the longest waiting of the next ones waits: each front is the oldest of its priority."""
-    # A hundred kinds with tasks of every priority have 25,600 fronts, and are asked each second: no call for each.
+    """Return the age of the oldest task at the front of any priority."""
+    # Avoid a call per priority: 100 kinds can have 25,600 of them, and this runs every second.
     since = [bucket[0].updated_ms for bucket in kind.buckets.values() if bucket]
     since += [heap[0][1].updated_ms for heap in kind.requeued.values()]
     return max(now_ms - min(since), 0) if since else 0

@@ -1,8 +1,7 @@
-"""The log lines about tasks and workers, written where leases are given. Successes cost nothing and write nothing.
+"""The leader's log lines about tasks and workers.
 
-Errors: a task that failed for good, a worker that was lost. Warnings: an attempt that is tried again, a task that ran
-long, a worker whose connection went. What a handler raised is not told: its text may hold what was in the payload. It
-is in the task, for those who may read tasks.
+Dead letters and lost workers are errors. Retries, slow tasks and disconnects are warnings. Exception text is
+never logged, because it may quote the payload; it is stored with the task.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from tq.telemetry.logs import LogThrottle, get_logger
 _log = get_logger("broker")
 
 _QUIET = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
-"""Somebody wanted it so."""
+"""Intentional outcomes, which are not logged."""
 _WORDS = {
     "registered": "has registered",
     "disconnected": "has disconnected; its tasks wait for it for the grace",
@@ -35,7 +34,7 @@ class TaskLogger:
         self._flood = LogThrottle(_log, clock.monotonic_ms())
 
     def log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
-        """notable: ended heads to tell of: dead letters, and what took long."""
+        """notable: the entry's dead-lettered and slow tasks."""
         last: dict[int, Attempt] = {}
         for head, attempt in outcome.attempts:
             if head.state == DEAD_LETTER:
@@ -49,7 +48,7 @@ class TaskLogger:
                 self._slow(head, outcome)
 
     def log_worker(self, session: Session, change: str) -> None:
-        """One of the changes a worker_update tells."""
+        """change: as in a worker_update event."""
         if change == CAPACITY:
             return
         event = f"worker_{change}"
@@ -67,7 +66,7 @@ class TaskLogger:
             (_log.warning if change == DISCONNECTED else _log.info)(event, text, **fields)
 
     def flush_suppressed(self) -> None:
-        """To be called about once a second."""
+        """Report how many lines were rate-limited. Call about once a second."""
         self._flood.tick(self._clock.monotonic_ms())
 
     def _retried(self, head: LiveTask, attempt: Attempt) -> None:

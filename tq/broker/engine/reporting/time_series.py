@@ -1,7 +1,7 @@
-"""How the last hour went: snapshots of counters that only rise, one a minute, and of each queue's every few seconds.
+"""The last hour's throughput and latency, from snapshots of `TaskCounters`.
 
-A number of a minute is the difference of two snapshots, so counting costs nothing beyond what `tallies` counts anyway.
-Snapshots are of this process; before its start only completed tasks are known, which the machine's meter keeps.
+Totals are sampled each minute and queues every few seconds; each value is the difference of two snapshots.
+For minutes before this process started, only completions are known, from the machine's meter.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from tq.broker.metrics.samples import TASK_BOUNDS_MS
 from tq.messages import Latency, Series
 
 WINDOW_MINUTES = 5
-"""Latencies are of the last so many minutes."""
+"""The window for latency percentiles."""
 SAMPLE_MS = 5_000
-"""Between two samples of the queues."""
+"""The interval between per-queue samples."""
 SAMPLES_MAX = MINUTE_MS // SAMPLE_MS + 1
 SAMPLED_MS_MIN = 2 * SAMPLE_MS
-"""From so much time between two samples a rate says something."""
+"""The shortest window for which a rate is reported."""
 KINDS_SAMPLED_MAX = 5_000
-"""With more pairs of queue and type, sampling would hold the loop for longer than it is worth."""
+"""With more kinds, per-queue sampling would block the loop too long and is skipped."""
 UNKNOWN = -1
 
 
@@ -39,12 +39,12 @@ class _Moment(NamedTuple):
 class _Sample(NamedTuple):
     at_ms: int
     queues: dict[str, tuple[int, int]]
-    """queue -> (came, ended) since the start"""
+    """queue -> (submitted, finished) since start"""
 
 
 class TimeSeries:
     def __init__(self, state: MachineState, tallies: TaskCounters, now_ms: Callable[[], int]) -> None:
-        """now_ms: by the entries' clock."""
+        """now_ms: the entry clock."""
         self._state = state
         self._tallies = tallies
         self._now_ms = now_ms
@@ -53,18 +53,18 @@ class TimeSeries:
         self._minute = 0
 
     def finish_replay(self) -> None:
-        """Count from here on. To be called after the tallies' own."""
+        """Take the first snapshot. Call after `TaskCounters.finish_replay`."""
         self._minute = self._now_ms() // MINUTE_MS
         self._moments = {self._minute - 1: self._moment()}
         self._samples.clear()
         self._sample(self._now_ms())
 
     def sample(self) -> None:
-        """To be called about once a second."""
+        """Take any snapshots that are due. Call about once a second."""
         now_ms = self._now_ms()
         minute = now_ms // MINUTE_MS
         if minute > self._minute:
-            # After a standstill of minutes the first of them gets all that was counted.
+            # After a stall of several minutes, the first of them gets all the counts.
             self._moments[self._minute] = self._moment()
             for missed in range(max(self._minute, minute - HOUR_MINUTES) + 1, minute):
                 self._moments[missed] = self._moments[self._minute]
@@ -74,7 +74,7 @@ class TimeSeries:
             self._sample(now_ms)
 
     def series(self, minutes: int = HOUR_MINUTES) -> Series:
-        """The last minutes, the one that runs now included."""
+        """Return the last `minutes` minutes, including the current one."""
         now_ms = self._now_ms()
         now, last = self._moment(), max(now_ms // MINUTE_MS, self._minute)
         first = last - minutes + 1
@@ -96,7 +96,7 @@ class TimeSeries:
         )
 
     def rates(self) -> dict[str, tuple[int, int]]:
-        """queue -> (tasks that came, that ended) in the last minute; of a shorter time after a start, scaled up."""
+        """Return queue -> (submitted, finished) per minute, extrapolated during the first minute."""
         oldest, latest = self._samples[0], self._samples[-1]
         passed_ms = latest.at_ms - oldest.at_ms
         if passed_ms < SAMPLED_MS_MIN:
@@ -137,10 +137,7 @@ class TimeSeries:
 
 
 def percentile(counts: Sequence[int], percent: int) -> int:
-    """The value, in the bounds' unit, that so many percent of what was counted do not exceed; UNKNOWN of nothing.
-
-    counts: as a histogram over TASK_BOUNDS_MS has them. Within a step values are taken to lie evenly.
-    """
+    """Interpolate a percentile in milliseconds from TASK_BOUNDS_MS buckets; UNKNOWN if they are empty."""
     rank = sum(counts) * percent / 100
     if not rank:
         return UNKNOWN
@@ -157,7 +154,7 @@ def _difference(before: Sequence[int], after: Sequence[int]) -> list[int]:
 
 
 def _step(before: int, after: int) -> int:
-    """Counters rise; but what is forgotten and retried within a moment may make one dip."""
+    """Clamp at zero, because deletes and retries can make a derived counter dip."""
     return max(after - before, 0)
 
 

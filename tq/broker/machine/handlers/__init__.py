@@ -1,1 +1,1 @@
-"""The handlers package."""
+"""Command handlers. Each module exports a HANDLERS table, which `machine` merges."""

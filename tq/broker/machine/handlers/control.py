@@ -1,4 +1,4 @@
-"""What operators and clients ask of tasks and queues: cancel, retry, forget, pause."""
+"""Commands that cancel, change, retry or delete tasks, pause queues and raise the cluster version."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tq.task import (
 
 
 def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
-    """End a live task. A running one ends at once; its worker is told to stop, and its slot stays taken till then."""
+    """Cancel a live task at once. If it is running, its slot stays in use until the worker settles it."""
     head = state.live_tasks.get(command.task_id)
     if head is None:
         return _not_live(state, command.task_id, "cancelled")
@@ -73,7 +73,7 @@ def _not_live(state: MachineState, task_id: bytes, done: str) -> TqError:
 
 
 def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
-    """Bring a dead-lettered or cancelled task back, its counters at zero, its history kept."""
+    """Requeue a dead-lettered or cancelled task, resetting its counters and keeping its history."""
     task_id = command.task_id
     head = state.live_tasks.get(task_id)
     if head is not None:
@@ -102,13 +102,13 @@ def _revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retrie
         if extras.unique_key and not _takes_key(state, task_id, extras.unique_key):
             return _key_is_taken(state, task_id, extras.unique_key)
         link_dependencies(state, head, extras)
-        # Asked for again by hand, it neither waits for its old schedule nor expires.
+        # A manual retry ignores the original schedule and expiry.
         extras.expires_at_ms, extras.schedule_at_ms = 0, 0
         if extras.missing:
             head.state = BLOCKED
     head.order = state.next_sequence()
     head.attempts = record.attempts
-    # Ended in this very entry, its live rows are still in the store under the class it had.
+    # If the task finished in this same entry, its old index row is still in the store.
     earlier = state.touched.get(record.seq)
     head.indexed_class = earlier.indexed_class if earlier is not None else 0
     _unfile(state, task_id, record)
@@ -118,7 +118,7 @@ def _revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retrie
 
 
 def _takes_key(state: MachineState, task_id: bytes, key: str) -> bool:
-    """Whether a task that comes back has its unique key: it still does, or the key is free and it takes it."""
+    """Keep or acquire the unique key for a retried task. Return False if another task owns it."""
     held = state.unique.get(key)
     if held is not None and held.task_id == task_id:
         return True
@@ -130,7 +130,6 @@ def _takes_key(state: MachineState, task_id: bytes, key: str) -> bool:
 
 
 def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatus:
-    """Two tasks with one key would run side by side, which is what the key is there to prevent."""
     held = state.unique[key]
     other = state.live_tasks.get(held.task_id)
     why = "has ended, and the key's time-to-live has not passed"
@@ -143,12 +142,12 @@ def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatu
 
 
 def _unfile(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
-    """Take an ended task out of the records of ended tasks."""
+    """Remove a finished task from the archive and its counts."""
     kind = state.kinds_by_number[record.kind]
     kind.counts[record.state] -= 1
     state.totals[record.state] -= 1
     state.changed_counts[record.kind] = kind
-    # Ended earlier in this entry, it has no rows yet, and deleting what is not there does no harm.
+    # A task that finished in this entry has no rows yet; deleting them is harmless.
     state.ended_records.pop(task_id, None)
     state.write(Table.ENDED, task_id, None)
     state.write(Table.INDEX, (INDEX_CLASS[record.state], record.kind, record.seq), None)
@@ -168,7 +167,7 @@ def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
             state.write(Table.UNIQUE, key, None)
         for table in (Table.PAYLOAD, Table.RESULT, Table.EXTRA):
             state.write(table, record.seq, None)
-        # The last attempt leaves no row when it completed the task, so one more may be left of those before.
+        # A successful last attempt writes no row and evicts none, so one extra old row may remain.
         for number in range(max(1, record.attempts - ATTEMPTS_SHOWN_MAX), record.attempts + 1):
             state.write(Table.ATTEMPT, (record.seq, number), None)
         purged += 1

@@ -1,4 +1,4 @@
-"""Workers coming and going: opening and closing sessions, capacity, claims."""
+"""Commands for worker sessions: open, close, resize, drain and claim."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from tq.task import Cause
 
 
 def open_session(state: MachineState, command: OpenSession) -> Registered:
-    """Begin a session or take it up again after a reconnect.
+    """Open a session, or resume it after a reconnect.
 
-    What the session holds and the worker does not list never arrived: it is delivered again, same token. What
-    the worker lists and the session does not hold is lost to it: it is told to stop.
+    Leases that the worker does not list are delivered again with the same token. Leases that it lists but no
+    longer owns are returned as lost, so that it stops those tasks.
     """
     session = _session_of(state, command)
     held, listed = session.held, frozenset(command.holds)
@@ -63,7 +63,7 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
 def get_or_create_group(
     state: MachineState, queues: tuple[str, ...], task_types: tuple[str, ...]
 ) -> ConsumerGroup:
-    """The group of all that serve exactly this, made now if this is its first session."""
+    """Return the group for exactly these queues and task types."""
     key = (frozenset(queues), frozenset(task_types))
     group = state.groups.get(key)
     if group is None:
@@ -76,7 +76,7 @@ def get_or_create_group(
 
 
 def _kinds_of(state: MachineState, group: ConsumerGroup) -> list[ReadyQueue]:
-    """The kinds a group serves, looked for on the shorter side: its own pairs or all kinds there are."""
+    """Return the kinds a group serves, scanning its own pairs or all kinds, whichever is fewer."""
     queues, task_types = group.key
     if len(queues) * len(task_types) > len(state.kinds):
         return [kind for kind in state.kinds.values() if group.serves(kind)]
@@ -94,7 +94,7 @@ def _leave(state: MachineState, session: Session) -> None:
 
 
 def close_session(state: MachineState, command: CloseSession) -> Done:
-    """End a session; what it holds goes back to where it stood."""
+    """Close a session and requeue its tasks at their original positions."""
     session = state.sessions.get(command.session_id)
     if session is None:
         return Done()
@@ -126,7 +126,7 @@ def change_capacity(state: MachineState, command: ChangeCapacity) -> Done | Leas
 
 
 def drain_sessions(state: MachineState, command: DrainSessions) -> Drained | WorkerNotFound:
-    """From here on these sessions only give back. Each is told now, and again whenever it registers."""
+    """Stop leasing to the matching sessions. Each is notified now and whenever it registers again."""
     found = [
         session
         for session_id, session in state.sessions.items()

@@ -1,4 +1,4 @@
-"""How an attempt ends, and what becomes of its task."""
+"""Commands that settle attempts and extend leases, and the retry rules."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCEL, SNOOZED, FATAL = (int
 
 
 def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
-    """End attempts. An item whose token is not the one the session holds changes nothing and says so."""
+    """Settle attempts. An item with a stale token leaves its task unchanged and gets SETTLED_LEASE_LOST."""
     session = state.sessions.get(command.session_id)
     if session is None:
         return Settled(bytes([SETTLED_LEASE_LOST]) * len(command.items))
@@ -38,7 +38,7 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
             continue
         codes.append(SETTLED_LEASE_LOST)
         if (item[0], item[1]) in session.revoked:
-            # The task was taken from it before; now its slot is free, too.
+            # The lease was revoked earlier; settling it frees the slot.
             del session.revoked[item[0], item[1]]
             state.changed_sessions[session.session_id] = session
     session.update_availability()
@@ -58,10 +58,10 @@ def _settle(state: MachineState, head: LiveTask, item: SettleItem) -> None:
 def resolve_attempt(
     state: MachineState, head: LiveTask, hold: Lease, *, cause: int, error: str, delay: int = -1
 ) -> None:
-    """Decide what becomes of a task whose attempt ended without a result; its lease is off already.
+    """Retry, requeue or finish a task after an unsuccessful attempt. Its lease is already released.
 
-    Only errors and timeouts spend max_retries. What takes workers down has a limit of its own, so that it is
-    neither lost after one crash nor handed from worker to worker for ever. Handing back costs nothing.
+    Only errors and timeouts count against max_retries. Crashes have their own limit, so a task survives one
+    crash but cannot keep killing workers. Releasing a task counts against neither.
     """
     record_attempt(state, head, hold, cause=cause, error=error)
     head.counters = increment_counter(head.counters, cause)
@@ -85,7 +85,7 @@ def resolve_attempt(
         )
     elif cause in (RELEASED, SNOOZED):
         if cause == SNOOZED and delay < 0:
-            # At once would be a loop between broker and worker as fast as both can turn.
+            # Without a delay, the broker and worker would spin on this task.
             delay = delay_ms(head.policy.retry_policy, head.counters.snoozes, head.task_id)
         if delay > 0:
             state.wait_until(head, SCHEDULED, state.clock_ms + delay)
@@ -112,7 +112,7 @@ def _hand_back(state: MachineState, head: LiveTask) -> None:
 
 
 def increment_counter(counters: Counters, cause: int) -> Counters:
-    """The counters after one more of this cause."""
+    """Return the counters with this cause's incremented."""
     field = _FIELD_OF_CAUSE.get(cause)
     if field is None:
         return counters
@@ -125,7 +125,7 @@ _FIELD_OF_CAUSE = {ERROR: 0, FATAL: 0, TIMEOUT: 1, CRASH: 2, LEASE_LOST: 3, RELE
 
 
 def error_summary(text: str) -> str:
-    """The line of an error that says what it was, shortened: the first one, of a bare traceback the last."""
+    """Return an error's first line, or a bare traceback's last line, truncated."""
     lines = text.strip().splitlines()
     if not lines:
         return "no text"

@@ -1,9 +1,6 @@
-"""Submitting: one or many, all or none, the same id or unique key twice is the task that exists.
+"""Commands that submit and import tasks.
 
-Tasks that ended elsewhere: they are filed as ended ones and were never alive here.
-
-What is done when a task ends is not done for them: nobody waits for them, nothing hangs on them, and the meter does not
-count them, for it tells what this broker's workers did.
+A batch is atomic. Submitting a known id or a held unique key returns the existing task.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ from tq.task import (
 )
 
 _PAYLOAD = Table.PAYLOAD
-"""Looked up once: a member of an Enum costs four times a global."""
+"""Cached because Enum member access is slow."""
 
 
 def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRequest:
@@ -54,7 +51,7 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
         if found is not None:
             existing.append(found[0])
             states.append(found[1])
-            # Its unique key stands for another task: what depends on it in this batch depends on that one.
+            # Deduplicated by unique key: redirect its dependents in this batch to the existing task.
             if found[0].task_id != spec.task_id:
                 aliases[spec.task_id] = found[0].task_id
             continue
@@ -66,12 +63,12 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
 
 
 def _refuse_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
-    """Why none of the batch can be taken: a dependency that does not exist and comes no earlier in it."""
+    """Return an error if a dependency neither exists nor comes earlier in the batch."""
     if not any(spec.dependencies for spec in tasks):
         return None
     earlier: dict[bytes, None] = {}
     for position, spec in enumerate(tasks):
-        # Sent again, it is the task that exists, even if what it depended on has been purged since.
+        # A resent task is accepted even if its dependencies have since been purged.
         if spec.dependencies and not exists(state, spec.task_id):
             for dependency in spec.dependencies:
                 if dependency not in earlier and not exists(state, dependency):
@@ -86,7 +83,7 @@ def _refuse_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> Ba
 def check_kind_limit(
     state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
 ) -> BadRequest | None:
-    """Why these cannot be taken: they would bring more pairs of queue and task type than there may be."""
+    """Return an error if these tasks would exceed KINDS_MAX."""
     if len(state.kinds) + len(tasks) <= KINDS_MAX:
         return None
     fresh = {
@@ -103,12 +100,12 @@ def check_kind_limit(
 
 
 def exists(state: MachineState, task_id: bytes) -> bool:
-    """Whether a task has this id, a live one or one that has ended."""
+    """Whether a live or finished task has this id."""
     return task_id in state.live_tasks or state.find_ended(task_id) is not None
 
 
 def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Existing, int] | None:
-    """The task that this spec is already, with its state."""
+    """Return the task that this spec duplicates, with its state."""
     found = _look_up(state, spec.task_id, position)
     if found is not None or not spec.unique_key:
         return found
@@ -129,7 +126,7 @@ def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existi
 
 
 def _add(state: MachineState, spec: TaskSpec) -> int:
-    # Taken apart at once: a look at a field by its name costs as much as all of this.
+    # Hot path: one unpacking is cheaper than reading the fields by name.
     (
         task_id, task_type, payload, queue, priority, schedule_at_ms, delay_ms, timeout_ms, max_retries, retry,
         dependencies, expires_at_ms, unique_key, _, metadata,
@@ -180,20 +177,20 @@ def _place_with_extras(state: MachineState, head: LiveTask, extras: TaskExtras, 
 
 
 def find_failed_dependency(state: MachineState, head: LiveTask, extras: TaskExtras) -> str:
-    """Why the task never can run: what it depends on has ended otherwise than completed. Empty when nothing has."""
+    """Describe a dependency that finished without completing, or return an empty string."""
     for dependency in extras.dependencies:
         if dependency in state.live_tasks:
             continue
         record = state.find_ended(dependency)
-        # A dependency that was purged since had ended, and what it ended as was acted on then. If its id was given
-        # to a new task, that one came later and is none of this task's business.
+        # A purged dependency was resolved when it finished. A higher seq means that its id was reused by an
+        # unrelated task.
         if record is not None and record.state != COMPLETED and record.seq < head.seq:
             return failed_dependency_reason(dependency, record.state)
     return ""
 
 
 def link_dependencies(state: MachineState, head: LiveTask, extras: TaskExtras) -> None:
-    """Hang the task on those of its dependencies that still live."""
+    """Register the task as a dependent of each dependency that is still live."""
     extras.missing = 0
     for dependency in dict.fromkeys(extras.dependencies):
         found = state.live_tasks.get(dependency)
@@ -206,7 +203,10 @@ _NO_REASON = "it had ended before it came here"
 
 
 def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequest:
-    """File those that are not known; the others stay as they are, whatever they are."""
+    """Archive tasks that finished in another system, leaving existing ids untouched.
+
+    They were never live here, so they have no watchers or dependents and the meter does not count them.
+    """
     refusal = check_kind_limit(state, command.tasks)
     if refusal is not None:
         return refusal
@@ -223,7 +223,7 @@ def _file(state: MachineState, task: EndedTask) -> None:
     seq = state.imported_seq = state.next_sequence()
     ended_ms = min(task.ended_ms or state.clock_ms, state.clock_ms)
     created_ms = min(task.created_ms or ended_ms, ended_ms)
-    # A completed one ran once more than it failed.
+    # A completed task also had one successful attempt.
     attempts = task.failures + (task.state == COMPLETED)
     state.ended_records[task.task_id] = EndedRecord(
         seq,
@@ -256,7 +256,7 @@ def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -
     if task.metadata:
         state.write(Table.EXTRA, seq, task.metadata)
     if task.failures and task.state != COMPLETED:
-        # Of those that failed only the last one is known, and of a completed task not even when that was.
+        # Only the last failure is known, and for a completed task not even its time.
         started_ms = min(task.started_ms or ended_ms, ended_ms)
         cause = int(Cause.ERROR)
         attempt = Attempt(task.failures, task.worker_id, 0, started_ms, ended_ms, cause, task.error)

@@ -1,4 +1,4 @@
-"""What time brings about: schedules, retries, expiries, deadlines, unique keys."""
+"""The Tick command: schedules, retries, expiries, lease deadlines and unique key TTLs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.task import EXPIRED, Cause
 
 
 def tick(state: MachineState, command: Tick) -> Done:
-    """Do what is due, at most TICK_TASKS_MAX of it; what is left is due still, and the next tick finds it."""
+    """Process up to TICK_TASKS_MAX due items, leaving the rest to the next tick."""
     overrun = state.deadlines.due(state.clock_ms, TICK_TASKS_MAX)
     for head in overrun:
         _overrun(state, head)
@@ -22,7 +22,7 @@ def tick(state: MachineState, command: Tick) -> Done:
     while left and (wait := state.timers.pop_due(state.clock_ms)) is not None:
         subject = wait[3]
         if isinstance(subject, str):
-            # A restored broker has no entry for a key that is no longer to be freed, or not yet: one must not count.
+            # Stale key timers must not count towards the limit, because a restored node does not have them.
             left -= _free_unique(state, subject, wait[0])
             continue
         left -= 1
@@ -43,7 +43,7 @@ def _free_unique(state: MachineState, key: str, until_ms: int) -> bool:
 
 
 def _overrun(state: MachineState, head: LiveTask) -> None:
-    """End an attempt past its deadline. The worker should have; it keeps the slot until it says what became of it."""
+    """Time out an attempt that its worker failed to stop. The slot stays in use until the worker settles."""
     hold = state.revoke(head, "timeout")
     text = f"still running {head.policy.timeout_ms / 1000:g} s after it started, and worker {hold.worker_id} did not end it"
     resolve_attempt(state, head, hold, cause=Cause.TIMEOUT, error=text)
