@@ -36,7 +36,7 @@ COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -158,6 +158,9 @@ sim: setup  ## simulate SEEDS (100) fault schedules, starting at seed FIRST (1);
 
 chaos: setup tracers  ## inject faults into NODES (3) real brokers for MINUTES (5) and verify what they acknowledged
 	@$(BIN)/python -m tests.faults.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)
+
+soak: setup  ## run three nodes under mixed load and kills for 30 minutes; check results, memory, disk and latency
+	@$(BIN)/python -m benchmarks.soak
 
 fuzz: setup  ## run each fuzz target for SECONDS (60)
 	@$(PIP_INSTALL) --editable '.[dev,fuzz]' </dev/null

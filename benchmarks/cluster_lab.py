@@ -22,9 +22,9 @@ WARM_UP = 300
 class ClusterLab:
     """A running cluster and its workers in a temporary directory."""
 
-    def __init__(self, directory: Path, network: AddressPlan) -> None:
+    def __init__(self, directory: Path, network: AddressPlan, env: dict[str, str]) -> None:
         self.directory = directory
-        self.brokers = Brokers(directory, network, NODES)
+        self.brokers = Brokers(directory, network, NODES, env=lambda _: env)
         self._workers: list[Process] = []
 
     def start(self) -> None:
@@ -60,7 +60,9 @@ class ClusterLab:
 
 
 @contextmanager
-def cluster_lab(network: AddressPlan | None = None) -> Iterator[ClusterLab]:
+def cluster_lab(
+    network: AddressPlan | None = None, *, env: dict[str, str] | None = None
+) -> Iterator[ClusterLab]:
     """Run a ClusterLab for the block. By default the nodes connect directly."""
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
@@ -68,7 +70,7 @@ def cluster_lab(network: AddressPlan | None = None) -> Iterator[ClusterLab]:
         if network is None:
             network = direct = Direct(NODES)
             stack.callback(direct.close)
-        running = ClusterLab(Path(directory), network)
+        running = ClusterLab(Path(directory), network, env or {})
         stack.callback(running.close)
         running.start()
         yield running

@@ -62,8 +62,8 @@ class Brokers:
         return self._network.address_of(name).client_address
 
     def raft_address(self, name: str) -> str:
-        seat = self._network.address_of(name)
-        return f"{seat.advertised_host}:{seat.raft_port}"
+        peer = self._network.address_of(name)
+        return f"{peer.advertised_host}:{peer.raft_port}"
 
     def home(self, name: str) -> Path:
         """The directory of the node's configuration and log."""
@@ -138,8 +138,8 @@ class Brokers:
 
     def _config(self, name: str) -> str:
         """Nodes advertise their planned addresses, so that all traffic crosses the test network."""
-        seats = {node: self._network.address_of(node) for node in self.names}
-        own = seats[name]
+        addresses = {node: self._network.address_of(node) for node in self.names}
+        own = addresses[name]
         config = {
             "broker": {"host": own.host, "port": own.tcp_port, "queue_depth_threshold": DEPTH_MAX},
             "persistence": {"data_dir": str(self._data_dir(name))},
@@ -149,8 +149,8 @@ class Brokers:
                 "bind": f"{own.host}:{own.raft_port}",
                 "advertise": f"{own.advertised_host}:{own.raft_port}",
                 "peers": {
-                    node: f"{seat.advertised_host}:{seat.raft_port}"
-                    for node, seat in seats.items()
+                    node: f"{peer.advertised_host}:{peer.raft_port}"
+                    for node, peer in addresses.items()
                     if node != name
                 },
                 "secret": SECRET,
