@@ -38,6 +38,20 @@ def pytest_collection_modifyitems(items):
         item.add_marker(pytest.mark.xdist_group(next(shared, item.path.stem)))
 
 
+def pytest_collection_finish():
+    """Exempt the imported suite from garbage collection, which every in-process broker runs at start-up."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _restore_gc_threshold():
+    """Undo the collector tuning of an in-process broker."""
+    threshold = gc.get_threshold()
+    yield
+    gc.set_threshold(*threshold)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish():
     # Python 3.11's parser fails if unfinished coroutines are collected while schemathesis imports here.

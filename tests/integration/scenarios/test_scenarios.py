@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -23,15 +22,6 @@ from tq.ids import new_id
 from tq.messages import Deliver, Register, Registered, Settle, Settled, SettleItem
 from tq.protocol.events import Welcomed
 from tq.task import Cause
-
-
-@pytest.fixture(autouse=True)
-def collector() -> Iterator[None]:
-    """Undo the node's garbage collector tuning."""
-    before = gc.get_threshold()
-    yield
-    gc.set_threshold(*before)
-    gc.unfreeze()
 
 
 @pytest.mark.parametrize("api", DRIVERS)
