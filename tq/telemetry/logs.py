@@ -18,7 +18,7 @@ import math
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, TextIO
 
@@ -66,26 +66,27 @@ class Logger:
 
     def debug(self, event: str, message: str = "", /, **fields: object) -> None:
         if _output.level <= 10:
-            self._write("debug", event, message, fields)
+            self.emit("debug", event, message, fields)
 
     def info(self, event: str, message: str = "", /, **fields: object) -> None:
         if _output.level <= 20:
-            self._write("info", event, message, fields)
+            self.emit("info", event, message, fields)
 
     def warning(self, event: str, message: str = "", /, **fields: object) -> None:
         if _output.level <= 30:
-            self._write("warning", event, message, fields)
+            self.emit("warning", event, message, fields)
 
     def error(self, event: str, message: str = "", /, **fields: object) -> None:
         """exc_info=True, or an exception, adds the traceback as the field `exception`."""
         if _output.level <= 40:
-            self._write("error", event, message, fields)
+            self.emit("error", event, message, fields)
 
     def critical(self, event: str, message: str = "", /, **fields: object) -> None:
         if _output.level <= 50:
-            self._write("critical", event, message, fields)
+            self.emit("critical", event, message, fields)
 
-    def _write(self, level: str, event: str, message: str, fields: Mapping[str, object]) -> None:
+    def emit(self, level: str, event: str, message: str, fields: Mapping[str, object]) -> None:
+        """Write a line regardless of the configured level."""
         line = {**self._fields, **fields}
         line.update(level=level, message=message or event, component=self._component)
         line.pop("event", None)
@@ -114,7 +115,9 @@ def configure(level: str, format: str, stream: TextIO | None = None, *, clock: C
         raise ValueError(f"log level {level!r} is not one of {', '.join(LEVELS)}")
     if format not in FORMATS:
         raise ValueError(f"log format {format!r} is not one of {', '.join(FORMATS)}")
-    _output.open(LEVELS[level], format, stream or sys.stdout, clock or SystemClock())
+    stream = stream or sys.stdout
+    # A worker wraps stdout to log what tasks print. Logging into that wrapper would recurse.
+    _output.open(LEVELS[level], format, getattr(stream, "unwrapped", stream), clock or SystemClock())
     _take_over_standard_logging(LEVELS[level])
 
 
@@ -169,8 +172,8 @@ class _LogOutput:
         import structlog
 
         def stamp(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-            line["timestamp"] = _iso_ms(clock.now_ms())
-            return line
+            # Nested until here, so that field names cannot clash with structlog's parameters.
+            return {**line["fields"], "event": line["event"], "timestamp": _iso_ms(clock.now_ms())}
 
         self._logger = structlog.wrap_logger(
             _Sink(stream),
@@ -189,7 +192,7 @@ class _LogOutput:
         if self._logger is None:
             self.open(self.level, "text", sys.stderr, SystemClock())
         assert self._logger is not None
-        self._logger._proxy_to_logger("msg", event, **line)
+        self._logger._proxy_to_logger("msg", event, fields=line)
 
 
 _output = _LogOutput()
@@ -281,7 +284,7 @@ def _text_value(value: object) -> str:
     )
 
 
-class _FromStandardLogging(logging.Handler):
+class StandardLogHandler(logging.Handler):
     """Writes standard `logging` records in tq's format."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -290,12 +293,16 @@ class _FromStandardLogging(logging.Handler):
             record.args = tuple(map(_withheld, record.args))
         try:
             message = record.getMessage()
-        except (TypeError, ValueError):
+        except (TypeError, ValueError, KeyError):
             message = str(record.msg)
-        logger = Logger(record.name, {})
-        write: dict[str, Callable[..., None]] = {"WARNING": logger.warning, "ERROR": logger.error}
-        fields = {"exc_info": record.exc_info} if record.exc_info else {}
-        write.get(record.levelname, logger.critical)("library_log", message, **fields)
+        fields = self.fields(record)
+        if record.exc_info:
+            fields["exc_info"] = record.exc_info
+        get_logger(record.name).emit(level_name(record.levelno), "library_log", message, fields)
+
+    def fields(self, record: logging.LogRecord) -> dict[str, object]:
+        """Return additional fields for the record's line."""
+        return {}
 
 
 def _withheld(value: object) -> object:
@@ -305,10 +312,10 @@ def _withheld(value: object) -> object:
 
 def _take_over_standard_logging(level: int) -> None:
     root = logging.getLogger()
-    for handler in [each for each in root.handlers if isinstance(each, _FromStandardLogging)]:
+    for handler in [each for each in root.handlers if isinstance(each, StandardLogHandler)]:
         root.removeHandler(handler)
     # Library records below WARNING are noise for operators.
-    root.addHandler(_FromStandardLogging(max(level, logging.WARNING)))
+    root.addHandler(StandardLogHandler(max(level, logging.WARNING)))
     logging.captureWarnings(True)
 
 

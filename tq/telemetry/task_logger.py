@@ -26,7 +26,7 @@ class TaskLogger(Logger):
         fields.pop("stacklevel", None)
         if isinstance(fields.get("extra"), Mapping):
             fields = {**fields.pop("extra"), **fields}
-        self._write(level_name(level), str(event), _format_message(str(event), args), fields)
+        self.emit(level_name(level), str(event), _format_message(str(event), args), fields)
 
     def debug(self, event: object, /, *args: object, **fields: object) -> None:
         self.log(LEVELS["debug"], event, *args, **fields)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import traceback
 from types import TracebackType
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from tq.app.serialization import checked_result, pack_result
 from tq.errors import TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
+from tq.worker import sentry
 
 # Plain ints, because they are compared for every task and enum lookups are slower.
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)
@@ -34,6 +36,7 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
     try:
         return AttemptResult(DONE, checked_result(value) if definition.is_raw else pack_result(value))
     except TqError as error:
+        sentry.report_exception(error)
         return AttemptResult(
             ERROR, error=truncate_error(f"{type(error).__name__}: {definition.name}: {error.text}")
         )
@@ -54,17 +57,39 @@ def result_from_exception(error: BaseException) -> AttemptResult:
     text = error_text(error)
     if isinstance(error, RetryLater):
         return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms)
+    sentry.report_exception(error)
     return AttemptResult(FATAL if isinstance(error, Fatal) else ERROR, error=text)
 
 
 def error_text(error: BaseException) -> str:
     """Format the error stored with a task: type and message first, then the handler's traceback."""
     try:
-        headline = traceback.format_exception_only(error)[-1].strip()
+        headline = _headline(error)
         frames = "".join(traceback.format_exception(type(error), error, _own_frames(error.__traceback__)))
     except Exception as broken:  # noqa: BLE001  the exception's __str__ may raise
         return f"{type(error).__name__} (its text cannot be shown: {type(broken).__name__})"
     return truncate_error(f"{headline}\n\n{frames}".rstrip())
+
+
+def _headline(error: BaseException) -> str:
+    """Return the type and message of the exception, or of a group's first member, without notes."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    summary = traceback.TracebackException(type(error), error, None, compact=True)
+    summary.__notes__ = None  # type: ignore[attr-defined, unused-ignore]
+    return list(summary.format_exception_only())[-1].strip()
+
+
+_TRACEBACK_LINE = re.compile(
+    r"^[ |+]*(?:Exception Group )?Traceback \(most recent call last\):$"
+    r'|^([ |]*)  File ".*", line \d+, in .*(?:\n\1    .*)?',
+    re.MULTILINE,
+)
+
+
+def traceback_frames(error: str) -> str:
+    """Return the frames of a stored error without the exception messages, which may quote the payload."""
+    return "\n".join(found[0] for found in _TRACEBACK_LINE.finditer(error))
 
 
 def truncate_error(text: str) -> str:

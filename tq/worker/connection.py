@@ -141,6 +141,13 @@ class BrokerConnection:
         if self._connection is not None:
             self._connection.request(SetCapacity(capacity)).add_done_callback(self._note_failure)
 
+    def check_session(self) -> None:
+        """Send a heartbeat now. If the session has moved to the lease keeper, this causes a reconnect."""
+        if (connection := self._connection) is not None:
+            deadline = asyncio.get_running_loop().time() + REGISTER_TIMEOUT_S
+            reply = self._listener.send_heartbeat(connection, deadline)
+            reply.add_done_callback(lambda done: self._on_heartbeat_reply(connection, done))
+
     async def caught_up(self) -> bool:
         """Whether every task that was ready for this worker at the time of the call has been delivered.
 

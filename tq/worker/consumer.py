@@ -17,6 +17,7 @@ from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.messages import Abort, Delivery, SettleItem
 from tq.telemetry.logs import LogThrottle, get_logger
+from tq.worker import sentry
 from tq.worker.attempt import (
     CANCELLED,
     CRASH,
@@ -28,6 +29,7 @@ from tq.worker.attempt import (
     TIMEOUT,
     AttemptResult,
     RunningAttempt,
+    traceback_frames,
 )
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.heartbeat import HeartbeatSender
@@ -57,9 +59,11 @@ class Consumer:
         on_idle: Callable[[], None],
         on_exhausted: Callable[[], None],
         worker_id: str,
+        log_error_text: bool = False,
     ) -> None:
         """`on_idle` is called whenever the last attempt ends, and `on_exhausted` at ABANDONED_MAX."""
         self._registry = registry
+        self._log_error_text = log_error_text
         self._loop = loop
         self._clock = clock
         self._results = results
@@ -226,7 +230,7 @@ class Consumer:
     def _report(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
         """Count and log a failed or slow attempt. The last attempt logs an error, earlier ones a warning.
 
-        The exception's message is omitted because it may quote the payload. It is stored with the task.
+        By default the exception's message is omitted, because it may quote the payload.
         """
         delivery, name = run.delivery, run.definition.name
         fields: dict[str, object] = {
@@ -244,6 +248,10 @@ class Consumer:
         self.dead_lettered += is_last
         self.retried += not is_last
         if self._throttle.allows("error" if is_last else "warning", "task_failed", name):
+            if result.cause in (TIMEOUT, CRASH):
+                sentry.report_failure(run.context, f"{name} {verb}")
+            if details := result.error if self._log_error_text else traceback_frames(result.error):
+                fields["exception"] = details
             found = _ERROR_TYPE.match(result.error) if result.cause in (ERROR, FATAL) else None
             what = f": {found[0]}" if found else ""
             (self._log.error if is_last else self._log.warning)(

@@ -12,7 +12,7 @@ class WorkerCounts(NamedTuple):
     unsettled: results that the broker has not acknowledged.
     connected: 1 while registered.
 
-    The last four fields count attempts by outcome.
+    `completed` to `requeued` count attempts by outcome. `periodic_errors` counts failed cron submissions.
     """
 
     slots: int
@@ -27,3 +27,4 @@ class WorkerCounts(NamedTuple):
     retried: int
     dead_lettered: int
     requeued: int
+    periodic_errors: int

@@ -92,7 +92,9 @@ class HeartbeatSender:
             return
         error = future.exception()
         if isinstance(error, LeaseLost):
-            self._on_lost(list(sent))
+            # The connection has no session, but the lease keeper may. Registering again shows what is lost.
+            if self._connection is not None:
+                self._connection.close()
         elif error is None:
             reply = future.result()
             assert isinstance(reply, Settled)

@@ -12,7 +12,9 @@ from tq.app.context import CURRENT, TaskContext
 from tq.app.middleware import wrap_async, wrap_sync
 from tq.app.serialization import unpack_arguments
 from tq.telemetry.tracing import run_span
+from tq.worker import sentry
 from tq.worker.attempt import AttemptResult, result_from_exception, result_from_value
+from tq.worker.output import flush_task_output
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -31,8 +33,9 @@ async def invoke_async(
     CURRENT.set(context)
     result: AttemptResult | None = None
     try:
-        with run_span(context.delivery) as ended:
+        with run_span(context.delivery) as ended, sentry.task_scope(context):
             result = await _run_async(app, definition, context, payload)
+            flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  a late stop, or an error in the tracer
         return result or result_from_exception(error)
@@ -59,8 +62,9 @@ def invoke_sync(app: App, definition: Definition, context: TaskContext, payload:
     CURRENT.set(context)
     result: AttemptResult | None = None
     try:
-        with run_span(context.delivery) as ended:
+        with run_span(context.delivery) as ended, sentry.task_scope(context):
             result = _run_sync(app, definition, context, payload)
+            flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  as above
         return result or result_from_exception(error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
+from pathlib import Path
 
 from tq.app.app import App
 from tq.errors import BadRequest
@@ -14,26 +15,44 @@ DEFAULT_ATTRIBUTE = "app"
 def load_app(path: str) -> App:
     """Import MODULE and return APP (default `app`), which is an App or a function that returns one.
 
+    MODULE may be a file such as `shop/jobs.py`, and `jobs.app` is read as `jobs:app` unless it is a module.
     Raises BadRequest for an invalid path. Exceptions from importing the module propagate with their
     traceback.
     """
     module_name, _, attributes = path.partition(":")
-    if not module_name:
+    if module_name.endswith(".py") and Path(module_name).is_file():
+        module_name = _module_of_file(Path(module_name))
+    if not module_name or module_name.startswith("."):
         raise BadRequest(f"{path!r} is not MODULE:APP, for example mypackage.tasks:app")
     try:
         found: object = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is None or not (module_name + ".").startswith(error.name + "."):
             raise  # the module exists, but one of its imports is missing
+        parent, _, last = module_name.rpartition(".")
+        if not attributes and hasattr(sys.modules.get(parent), last):
+            return load_app(f"{parent}:{last}")
         raise BadRequest(
             f"no module {error.name!r}; looked in {', '.join(p or '.' for p in sys.path[:5])}"
         ) from error
     for attribute in (attributes or DEFAULT_ATTRIBUTE).split("."):
         if not hasattr(found, attribute):
-            raise BadRequest(f"{path!r}: {module_name} has no {attribute!r}")
+            apps = [name for name, value in vars(sys.modules[module_name]).items() if type(value) is App]
+            hint = f"; did you mean {module_name}:{apps[0]}?" if apps else ""
+            raise BadRequest(f"{path!r}: {module_name} has no {attribute!r}{hint}")
         found = getattr(found, attribute)
     if callable(found) and not isinstance(found, App):
         found = found()
     if not isinstance(found, App):
         raise BadRequest(f"{path!r} is {type(found).__name__}, not a tq.App")
     return found
+
+
+def _module_of_file(file: Path) -> str:
+    """Make the file importable and return its module name, including any enclosing packages."""
+    file = file.resolve()
+    root = file.parent
+    while (root / "__init__.py").is_file() and root != root.parent:
+        root = root.parent
+    sys.path.insert(0, str(root))
+    return ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")

@@ -2,29 +2,44 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
+from typing import Protocol
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from tq.task import Cause
-from tq.worker.consumer import Consumer
+from tq.telemetry.logs import get_logger
+from tq.telemetry.metrics_server import MetricsServer
 from tq.worker.counts import WorkerCounts
 
 MS = 1_000
 """Milliseconds per second."""
 
 
+class AttemptTotals(Protocol):
+    ended: Counter[tuple[str, int]]
+    run_ms: Counter[str]
+
+
 class WorkerMetrics(Collector):
     """Collect only on the main loop. Label cardinality is bounded by the App's task types."""
 
-    def __init__(self, counts: Callable[[], WorkerCounts], consumer: Consumer) -> None:
+    def __init__(self, counts: Callable[[], WorkerCounts], totals: AttemptTotals) -> None:
         self._counts = counts
-        self._consumer = consumer
+        self._totals = totals
         self.registry = CollectorRegistry(auto_describe=False)
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
+
+    async def serve(self, host: str, port: int) -> MetricsServer:
+        """Start serving `/metrics`. Raises OSError."""
+        server = MetricsServer(self.registry)
+        _, port = await server.open(host, port)
+        get_logger("worker").info("metrics", f"metrics at http://{host}:{port}/metrics", port=port)
+        return server
 
     def describe(self) -> list[Metric]:
         """Return nothing, so that registration does not collect from a worker that has not started."""
@@ -38,13 +53,13 @@ class WorkerMetrics(Collector):
         ended = CounterMetricFamily(
             "tq_worker_tasks", "Finished attempts by type and cause.", labels=("task_type", "cause")
         )
-        for (task_type, cause), count in sorted(self._consumer.ended.items()):
+        for (task_type, cause), count in sorted(self._totals.ended.items()):
             ended.add_metric((task_type, Cause(cause).name.lower()), count)
         yield ended
         seconds = CounterMetricFamily(
             "tq_worker_task_seconds", "Total run time of attempts.", labels=("task_type",)
         )
-        for task_type, ms in sorted(self._consumer.run_ms.items()):
+        for task_type, ms in sorted(self._totals.run_ms.items()):
             seconds.add_metric((task_type,), ms / MS)
         yield seconds
 
@@ -59,3 +74,6 @@ def _of_counts(counts: WorkerCounts) -> Iterator[Metric]:
     yield gauge("tq_worker_running", "Running tasks.", counts.running)
     yield gauge("tq_worker_unsettled", "Results not yet acknowledged by the broker.", counts.unsettled)
     yield gauge("tq_worker_abandoned", "Abandoned handlers that still hold a thread.", counts.abandoned)
+    yield counter(
+        "tq_worker_periodic_errors", "Failed submissions of periodic tasks.", counts.periodic_errors
+    )

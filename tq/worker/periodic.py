@@ -65,6 +65,7 @@ class PeriodicSubmitter:
         self._connect = connect
         self._clock = clock
         self._checked_ms = 0
+        self.errors = 0
         self._last_error_code = ""
 
     async def run(self, rng: random.Random) -> None:
@@ -87,6 +88,7 @@ class PeriodicSubmitter:
                     tasks = [self._task(entry, due_ms) for entry, due_ms in missing]
                     await client.submit_tasks(tasks, call_timeout=RETRY_S)
             except TqError as error:
+                self.errors += 1
                 if error.code != self._last_error_code:
                     self._last_error_code = error.code
                     text = f"cannot submit periodic tasks: {error.text}"

@@ -38,6 +38,8 @@ class Requester(Protocol):
 
     def request(self, request: Request, deadline: float = ...) -> asyncio.Future[Reply]: ...
 
+    def close(self) -> None: ...
+
 
 class ResultSender:
     """Bounded by the worker's slots, because an unsettled task still holds its credit at the broker."""
@@ -157,8 +159,11 @@ class ResultSender:
     def _on_rejected(self, batch: list[SettleItem], error: TqError) -> None:
         """Resend a rejected batch item by item to isolate the bad one, whose result becomes an error."""
         if isinstance(error, LeaseLost):
-            for item in batch:
-                self._log_lost(item)
+            # The connection has no session, but the lease keeper may. Registering again shows what is lost.
+            self._waiting.extendleft(reversed(batch))
+            connection, self._connection = self._connection, None
+            if connection is not None:
+                connection.close()
         elif len(batch) > 1:
             self._send_singly = len(batch)
             self._waiting.extendleft(reversed(batch))

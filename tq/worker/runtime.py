@@ -12,8 +12,11 @@ import os
 import random
 import socket
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import psutil
 
 from tq import ids
 from tq.app.app import App
@@ -30,14 +33,19 @@ from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentit
 from tq.worker.consumer import ABANDONED_MAX, Consumer
 from tq.worker.counts import WorkerCounts
 from tq.worker.executors.base import Executor
+from tq.worker.executors.child_process import ChildCommand
 from tq.worker.executors.event_loop import AsyncExecutor
 from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.lease_keeper.launcher import run_lease_keeper
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.startup import StartupSettings
 
 if TYPE_CHECKING:
     from tq.telemetry.metrics_server import MetricsServer
+    from tq.worker.metrics import AttemptTotals
+    from tq.worker.periodic import PeriodicSubmitter
 
 log = get_logger("worker")
 
@@ -55,6 +63,7 @@ STOP_WAIT_S = 2.0
 """How long to wait for stopped handlers to finish or be abandoned. Either takes at most 0.7 s."""
 BURST_POLL_S = 0.1
 """How often a burst worker checks whether it is idle. Only an idle worker queries the broker."""
+MEMORY_POLL_S = 0.25
 METRICS_HOST = "0.0.0.0"
 """Prometheus usually runs on another host."""
 
@@ -67,6 +76,8 @@ class WorkerOptions:
     worker_id: defaults to the host name and process id.
     app_path: MODULE:APP, which child processes import. Required for tasks of kind `process`.
     metrics_port: None disables metrics, and 0 picks a free port.
+    max_tasks, max_memory: limits after which the worker exits to be replaced. Memory is RSS in bytes.
+    startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
     """
 
     concurrency: int = 4
@@ -78,6 +89,11 @@ class WorkerOptions:
     burst: bool = False
     app_path: str = ""
     metrics_port: int | None = None
+    metrics_host: str = METRICS_HOST
+    log_error_text: bool = False
+    max_tasks: int | None = None
+    max_memory: int | None = None
+    startup: StartupSettings | None = None
 
 
 class Worker:
@@ -115,10 +131,12 @@ class Worker:
             heartbeats=self._heartbeats,
             on_idle=self._on_idle,
             on_exhausted=self._on_exhausted,
+            log_error_text=options.log_error_text,
             worker_id=self._identity.worker_id,
         )
         self._executors = self._make_executors()
-        self._connection = BrokerConnection(self._identity, connect, options.concurrency, self, rng)
+        capacity = min(options.concurrency, options.max_tasks or options.concurrency)
+        self._connection = BrokerConnection(self._identity, connect, capacity, self, rng)
         self._drain_requested = asyncio.Event()
         self._stop_requested = asyncio.Event()
         self._idle = asyncio.Event()
@@ -126,6 +144,8 @@ class Worker:
         self._metrics: MetricsServer | None = None
         self._exit_code = EXIT_OK
         self._delivered = 0
+        self._periodic: PeriodicSubmitter | None = None
+        self._recycling = asyncio.Event()
 
     # Control
 
@@ -165,6 +185,15 @@ class Worker:
         self._stop_requested.set()
 
     @property
+    def is_recycling(self) -> bool:
+        """Whether the worker reached `max_tasks` or `max_memory` and should be replaced when it exits."""
+        return self._recycling.is_set()
+
+    @property
+    def totals(self) -> AttemptTotals:
+        return self._consumer
+
+    @property
     def counts(self) -> WorkerCounts:
         return WorkerCounts(
             slots=self._options.concurrency,
@@ -179,6 +208,7 @@ class Worker:
             retried=self._consumer.retried,
             dead_lettered=self._consumer.dead_lettered,
             requeued=self._consumer.ended_by(RELEASED),
+            periodic_errors=self._periodic.errors if self._periodic else 0,
         )
 
     # ConnectionListener
@@ -201,6 +231,8 @@ class Worker:
         self._idle.clear()
         self._settled.clear()
         self._consumer.deliver(deliveries)
+        if self._options.max_tasks and self._delivered >= self._options.max_tasks:
+            self._recycle(f"it received {self._delivered} tasks")
 
     def on_abort(self, push: Abort) -> None:
         self._consumer.abort(push)
@@ -221,7 +253,16 @@ class Worker:
             await executor.open()
         self._consumer.open(self._executors)
         async with asyncio.TaskGroup() as group:
+            if (startup := self._options.startup) is not None:
+                on_takeover = self._connection.check_session
+                group.create_task(
+                    run_lease_keeper(self._identity, self._connect_options, startup, on_takeover)
+                )
             group.create_task(self._connection.run())
+            if self._options.max_memory:
+                group.create_task(self._watch_memory(self._options.max_memory))
+            if self._options.max_memory or self._options.max_tasks:
+                group.create_task(self._exit_after_recycling())
             if self._options.burst:
                 group.create_task(self._watch_for_empty_queues())
             elif any(each.cron for each in self._app.definitions):
@@ -239,7 +280,32 @@ class Worker:
                 list(map(str, addresses)), api_key=api_key, tls=tls or False, name=self._identity.worker_id
             )
 
-        await PeriodicSubmitter(self._app.definitions, new_client, self._clock).run(self._rng)
+        self._periodic = PeriodicSubmitter(self._app.definitions, new_client, self._clock)
+        await self._periodic.run(self._rng)
+
+    def _recycle(self, reason: str) -> None:
+        if not self._recycling.is_set() and not self._drain_requested.is_set():
+            log.info("recycling", f"replacing this process: {reason}", worker_id=self._identity.worker_id)
+            self._recycling.set()
+            self._connection.set_capacity(0)
+
+    async def _exit_after_recycling(self) -> None:
+        """Wait for running tasks without a grace period, or a long task might be requeued forever."""
+        await self._recycling.wait()
+        await self._connection.caught_up()
+        await self._until_idle()
+        self.drain()
+
+    async def _watch_memory(self, limit_bytes: int) -> None:
+        pool = self._executors.get("process")
+        while not self._recycling.is_set():
+            await asyncio.sleep(MEMORY_POLL_S)
+            if not self._delivered:
+                continue  # a limit below the App's size at startup must not cause a restart loop
+            for pid in (os.getpid(), *(pool.pids if isinstance(pool, ProcessExecutor) else ())):
+                with suppress(psutil.Error):
+                    if pid and (rss := psutil.Process(pid).memory_info().rss) > limit_bytes:
+                        self._recycle(f"process {pid} uses {rss >> 20} MiB")
 
     def _make_executors(self) -> Mapping[str, Executor]:
         """Create the executors that the tasks need, and always the async one, which runs the hooks."""
@@ -255,7 +321,10 @@ class Worker:
                 )
             options = self._options
             executors["process"] = ProcessExecutor(
-                options.app_path, options.kind, options.concurrency, self._loop, finished
+                ChildCommand(options.app_path, options.kind, options.startup),
+                options.concurrency,
+                self._loop,
+                finished,
             )
         return executors
 
@@ -350,12 +419,10 @@ class Worker:
         if self._options.metrics_port is None:
             return
         # Deferred: prometheus_client takes 100 ms to import.
-        from tq.telemetry.metrics_server import MetricsServer
         from tq.worker.metrics import WorkerMetrics
 
-        self._metrics = MetricsServer(WorkerMetrics(lambda: self.counts, self._consumer).registry)
-        _, port = await self._metrics.open(METRICS_HOST, self._options.metrics_port)
-        log.info("metrics", f"metrics at http://{METRICS_HOST}:{port}/metrics", port=port)
+        metrics = WorkerMetrics(lambda: self.counts, self._consumer)
+        self._metrics = await metrics.serve(self._options.metrics_host, self._options.metrics_port)
 
     async def _close(self) -> None:
         if self._metrics is not None:

@@ -38,7 +38,7 @@ CONTRACT = {
 
 
 async def run_some(engine: Engine) -> list[bytes]:
-    """Create tasks: two completed (one retried), one dead-lettered, one cancelled, one running, two pending."""
+    """Set up two completed (one retried), one dead-lettered, one cancelled, one running, two pending."""
     ids = await engine.submit(spec(max_retries=1), spec(), spec(max_retries=0), spec())
     worker = await engine.worker(capacity=4)
     first, second, third, _ = await worker.delivered(4)
@@ -221,7 +221,7 @@ def test_commits_are_timed() -> None:
         await engine.submit(spec())
         found = values(families(exporter_of(engine)).values())
 
-        assert value(found, "tq_commit_seconds_count") == engine.log.last_index - before == 2
+        assert value(found, "tq_commit_seconds_count") - before == engine.log.last_index - before == 2
 
     with_engine(run)
 

@@ -78,9 +78,9 @@ def test_a_provider_named_by_the_environment_records_from_the_first_submit_on() 
     """The library creates this provider lazily, so tq must ask for it."""
     code = """
 import opentelemetry.trace as trace
-from tq.telemetry.tracing import submitting
+from tq.telemetry.tracing import submit_span
 from tq.task import TaskSpec
-with submitting((TaskSpec(b"0" * 16, "t"),)) as [sent]:
+with submit_span((TaskSpec(b"0" * 16, "t"),)) as [sent]:
     assert "traceparent" in sent.metadata
 assert type(trace.get_tracer_provider()).__module__.startswith("opentelemetry.sdk")
 """
@@ -294,10 +294,10 @@ def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
 def test_a_program_that_does_not_use_it_does_not_load_it() -> None:
     code = """
 import sys
-from tq.telemetry.tracing import is_tracing, running, submitting
+from tq.telemetry.tracing import is_tracing, run_span, submit_span
 from tq.task import TaskSpec
 task = TaskSpec(b"0" * 16, "t")
-with submitting((task,)) as sent, running(None) as ended:
+with submit_span((task,)) as sent, run_span(None) as ended:
     ended(0)
 assert sent == (task,)
 import tq.client.sync, tq.client.aio, tq.worker.runtime

@@ -116,8 +116,8 @@ def test_system_exit_in_a_spawned_asyncio_task_fails_only_its_handler() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ({1, 2}, "the result is set, which cannot travel"),
-        ({"a": [object()]}, "the result['a'][0] is object"),
+        ({1, 2}, "cannot serialize the result (set)"),
+        ({"a": [object()]}, "the result['a'][0] (object)"),
         (2**70, "integer of more than 64 bits"),
         (b"x" * (PAYLOAD_BYTES_MAX + 1), "more than 10485760"),
     ],
@@ -245,9 +245,10 @@ def test_worker_continues_after_its_session_is_closed() -> None:
         async with running_worker(returning(1)) as it:
             refusals = iter([LeaseLost("no such session")])
             it.broker.refuse = lambda request: next(refusals, None) if isinstance(request, Settle) else None
-            it.broker.submit("async", NO_ARGUMENTS)
+            it.broker.lost.add(it.broker.submit("async", NO_ARGUMENTS))
             await until(lambda: it.worker.counts.lost == 1)
             assert it.worker.counts.unsettled == 0
+            assert it.broker.registrations == 2
 
     run(scenario())
 

@@ -14,7 +14,7 @@ import threading
 from contextlib import suppress
 from contextvars import copy_context
 from queue import SimpleQueue
-from typing import cast
+from typing import Any, cast
 
 from tq.app.app import App
 from tq.app.context import TaskContext
@@ -26,6 +26,7 @@ from tq.worker.executors.pipe import ENDED, EXTEND, LENGTH_BYTES, PROGRESS, READ
 from tq.worker.invoke import invoke_async, invoke_sync, run_until_done
 from tq.worker.loading import load_app
 from tq.worker.signals import ignore_stop_signals, reset_signals_after_fork
+from tq.worker.startup import StartupSettings
 
 SHUT_DOWN_WAIT_S = 5.0
 
@@ -76,7 +77,7 @@ class Child:
         if definition.is_coroutine:
             attempt = invoke_async(self._app, definition, context, delivery.payload)
             return run_until_done(loop, loop.create_task(attempt, context=self._context.copy()))
-        return invoke_sync(self._app, definition, context, delivery.payload)
+        return copy_context().run(invoke_sync, self._app, definition, context, delivery.payload)
 
     def _send(self, *message: object) -> None:
         with self._sending:
@@ -95,14 +96,17 @@ class Child:
     def _read(self) -> None:
         with suppress(EOFError, OSError, ValueError):
             while True:
-                length = length_of(_read_exactly(self._pipe, LENGTH_BYTES))
-                self._deliveries.put(Delivery(*unpack(_read_exactly(self._pipe, length))))  # type: ignore[arg-type]
+                self._deliveries.put(Delivery(*_read_message(self._pipe)))
         # The worker closed the pipe or died. An idle child runs its shutdown hooks. A busy one has lost its
         # lease and exits immediately.
         if self._delivery is None:
             self._deliveries.put(None)
             self._has_ended.wait(SHUT_DOWN_WAIT_S)
         os._exit(0)
+
+
+def _read_message(pipe: socket.socket) -> list[Any]:
+    return unpack(_read_exactly(pipe, length_of(_read_exactly(pipe, LENGTH_BYTES))))
 
 
 def _read_exactly(pipe: socket.socket, count: int) -> bytearray:
@@ -124,8 +128,14 @@ def main() -> None:
     ignore_stop_signals()
     reset_signals_after_fork()
     pipe = socket.socket(fileno=int(fd))
-    sys.path.insert(0, os.getcwd())
-    Child(pipe, load_app(app_path), cast("Kind", kind)).serve()
+    if settings := _read_message(pipe):
+        startup = StartupSettings(*settings)
+        app = startup.load_app()
+        startup.share_connection(app)
+    else:
+        sys.path.insert(0, os.getcwd())
+        app = load_app(app_path)
+    Child(pipe, app, cast("Kind", kind)).serve()
 
 
 if __name__ == "__main__":

@@ -12,11 +12,12 @@ import signal
 import socket
 import sys
 from contextlib import suppress
-from typing import Protocol, cast
+from typing import NamedTuple, Protocol, cast
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.executors.pipe import ENDED, EXTEND, PROGRESS, READY, MessageBuffer, pack
+from tq.worker.startup import StartupSettings
 
 log = get_logger("worker")
 
@@ -25,6 +26,14 @@ START_WAIT_S = 30.0
 PIPE_CLOSE_WAIT_S = 0.2
 """How long to wait for EOF after the child exits. A descendant outside its process group may hold the pipe.
 """
+
+
+class ChildCommand(NamedTuple):
+    """What a child loads. `kind` is the worker's --kind. `startup` is None for an embedded worker."""
+
+    app_path: str
+    kind: str
+    startup: StartupSettings | None
 
 
 class ChildListener(Protocol):
@@ -46,7 +55,7 @@ class ChildProcess:
     """
 
     def __init__(
-        self, owner: ChildListener, loop: asyncio.AbstractEventLoop, command: tuple[str, str], directory: str
+        self, owner: ChildListener, loop: asyncio.AbstractEventLoop, command: ChildCommand, directory: str
     ) -> None:
         """Start the child in the background, in `directory`."""
         self.run: RunningAttempt | None = None
@@ -86,7 +95,7 @@ class ChildProcess:
         if self._pipe is not None:
             self._pipe.close()
 
-    async def _start(self, command: tuple[str, str], directory: str) -> None:
+    async def _start(self, command: ChildCommand, directory: str) -> None:
         try:
             ours, theirs = socket.socketpair()
         except OSError as error:
@@ -95,9 +104,15 @@ class ChildProcess:
         ours.setblocking(False)
         try:
             self._pipe, _ = await self._loop.create_unix_connection(lambda: _Pipe(self), sock=ours)
+            self._pipe.write(pack(command.startup or ()))
             self._process, _ = await self._loop.subprocess_exec(
                 lambda: _Process(self),
-                *(sys.executable, "-m", "tq.worker.executors.child", str(theirs.fileno()), *command),
+                sys.executable,
+                "-m",
+                "tq.worker.executors.child",
+                str(theirs.fileno()),
+                command.app_path,
+                command.kind,
                 stdin=None,
                 stdout=None,
                 stderr=None,

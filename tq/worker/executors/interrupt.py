@@ -31,11 +31,15 @@ class ThreadInterrupter:
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
         # The clock id is safe to query after the thread exits; the thread id is not.
-        self._clock_id = time.pthread_getcpuclockid(self._thread_id)
-        self._last_ns = time.clock_gettime_ns(self._clock_id)
+        get_clock_id = getattr(time, "pthread_getcpuclockid", None)
+        self._clock_id = get_clock_id(self._thread_id) if get_clock_id else None
+        self._last_ns = 0
+        self.has_run()
 
     def has_run(self) -> bool:
         """Whether the thread has used CPU time since the last call. False once it has exited."""
+        if self._clock_id is None:
+            return True  # macOS has no such clock; Stopped then stays pending while the thread is blocked
         try:
             now_ns = time.clock_gettime_ns(self._clock_id)
         except OSError:

@@ -1,6 +1,6 @@
 """Framing between the worker and a child process: a 4-byte big-endian length, then a msgpack array.
 
-The worker sends the fields of a Delivery. The child sends `[message type, *fields]`. Nothing is pickled.
+The worker sends its StartupSettings, then Deliveries. The child sends `[type, *fields]`. Nothing is pickled.
 """
 
 from __future__ import annotations

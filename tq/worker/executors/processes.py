@@ -15,7 +15,7 @@ from contextlib import suppress
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
-from tq.worker.executors.child_process import ChildProcess
+from tq.worker.executors.child_process import ChildCommand, ChildProcess
 
 log = get_logger("worker")
 
@@ -32,10 +32,9 @@ class ProcessExecutor:
     """A pool of at most `size` children. Attempts queue only while a child is starting."""
 
     def __init__(
-        self, app_path: str, kind: str, size: int, loop: asyncio.AbstractEventLoop, finished: FinishedCallback
+        self, command: ChildCommand, size: int, loop: asyncio.AbstractEventLoop, finished: FinishedCallback
     ) -> None:
-        """`kind` is the worker's --kind, which the child also applies."""
-        self._command = (app_path, kind)
+        self._command = command
         self._directory = os.getcwd()  # a thread handler may call chdir later
         self._size = size
         self._loop = loop
@@ -60,7 +59,9 @@ class ProcessExecutor:
         child = self._add_child()
         await child.started.wait()
         if not child.is_ready:
-            raise RuntimeError(f"the child process could not load {self._command[0]}; see its output above")
+            raise RuntimeError(
+                f"the child process could not load {self._command.app_path}; see its output above"
+            )
 
     def start(self, run: RunningAttempt) -> None:
         if self._idle:
@@ -84,12 +85,15 @@ class ProcessExecutor:
     async def close(self) -> None:
         self._is_closing = True
         children = list(self._children)
+        # Idle children get time to run their shutdown hooks and flush logs and error reports.
+        idle = list(self._idle)
+        for child in idle:
+            child.retire()
+        await _wait_for_exit(idle)
         for child in children:
-            child.kill()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_WAIT_S):
-                for child in children:
-                    await child.exited.wait()
+            if not child.exited.is_set():
+                child.kill()
+        await _wait_for_exit(children)
 
     # ChildListener
 
@@ -153,7 +157,7 @@ class ProcessExecutor:
 
     def _start_failed(self, how: str) -> None:
         self._start_failures += 1
-        log.error("child_failed", f"a child process {how} while loading {self._command[0]}")
+        log.error("child_failed", f"a child process {how} while loading {self._command.app_path}")
         if self._start_failures % START_FAILURES_MAX == 0:
             error = f"it did not run: the process for it {how}"
             while self._waiting:
@@ -161,3 +165,10 @@ class ProcessExecutor:
                     self._waiting.popleft(), AttemptResult(RELEASED, error=error, delay_ms=REQUEUE_DELAY_MS)
                 )
         self._loop.call_later(START_PAUSE_S, self._add_children)
+
+
+async def _wait_for_exit(children: list[ChildProcess]) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CLOSE_WAIT_S):
+            for child in children:
+                await child.exited.wait()

@@ -1,0 +1,41 @@
+"""Entry point of the lease keeper. Standard input is a socket: one line of JSON settings, then ticks."""
+
+from __future__ import annotations
+
+import json
+import socket
+from contextlib import suppress
+
+from tq.worker.lease_keeper.watch import WorkerWatch
+from tq.worker.signals import ignore_stop_signals
+
+LAZY_HEARTBEAT_MS_MIN = 5_000
+"""With shorter heartbeats there is no time to import the client after a stall has been detected."""
+
+
+def main() -> None:
+    ignore_stop_signals()
+    pipe = socket.socket(fileno=0)
+    with pipe.makefile("rb") as reader:
+        line = reader.readline()
+    if not line.endswith(b"\n"):
+        return
+    settings = json.loads(line)
+    heartbeat_ms = settings["identity"]["heartbeat_ms"]
+    watch = WorkerWatch(pipe, settings["identity"]["pid"], heartbeat_ms)
+    is_lazy = heartbeat_ms >= LAZY_HEARTBEAT_MS_MIN
+    if is_lazy:
+        watch.wait_for_stall()
+    from tq.worker.lease_keeper.takeover import SessionTakeover
+
+    takeover = SessionTakeover(watch, settings)
+    if is_lazy:
+        takeover.run()
+    while True:
+        watch.wait_for_stall()
+        takeover.run()
+
+
+if __name__ == "__main__":
+    with suppress(EOFError, ConnectionError):
+        main()

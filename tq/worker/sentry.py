@@ -1,0 +1,48 @@
+"""Reports task failures to Sentry if the application has called `sentry_sdk.init`. Never imports the SDK."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from tq.app.context import CURRENT, TaskContext
+
+_NO_SCOPE = nullcontext()
+
+
+def task_scope(context: TaskContext) -> AbstractContextManager[None]:
+    """Give the attempt its own Sentry scope, so that tags and breadcrumbs do not leak between tasks."""
+    sdk = _active_sdk()
+    return _NO_SCOPE if sdk is None else _task_scope(sdk, context)
+
+
+def report_exception(error: BaseException) -> None:
+    """Report the running attempt's exception, unless a stop request caused it."""
+    sdk, context = _active_sdk(), CURRENT.get(None)
+    if sdk is not None and context is not None and not context.cancelled:
+        sdk.capture_exception(error)
+
+
+def report_failure(context: TaskContext, message: str) -> None:
+    """Report a timeout or crash, which has no exception. Events are grouped by message."""
+    sdk = _active_sdk()
+    if sdk is not None:
+        with _task_scope(sdk, context):
+            sdk.capture_message(message, level="error", fingerprint=[message])
+
+
+def _active_sdk() -> Any:
+    sdk = sys.modules.get("sentry_sdk")
+    # The attribute is missing before SDK 2.0, and while another thread is still importing it.
+    return sdk if sdk is not None and hasattr(sdk, "isolation_scope") and sdk.is_initialized() else None
+
+
+@contextmanager
+def _task_scope(sdk: Any, context: TaskContext) -> Iterator[None]:
+    with sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        for name in ("task_id", "task_type", "queue", "attempt"):
+            scope.set_tag(f"tq.{name}", getattr(context, name))
+        yield

@@ -1,0 +1,54 @@
+"""Loads the application with the worker's logging and connection, in the worker and in its children."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tq.app.app import App, Dialing
+from tq.client.tls import client_context
+from tq.worker.loading import load_app
+from tq.worker.output import application_logging
+
+
+class StartupSettings(NamedTuple):
+    """The settings that children inherit. Sent over a pipe, to keep the API key out of `ps`."""
+
+    app_path: str
+    log_level: str
+    log_format: str
+    broker_addrs: Sequence[str]
+    api_key: str | None
+    tls: bool
+    tls_ca: str | None
+    tls_insecure: bool
+    tls_cert: str | None
+    tls_key: str | None
+
+    def load_app(self) -> App:
+        """Import the App from the working directory and set up logging. Call once per process."""
+        sys.path.insert(0, os.getcwd())
+        with application_logging(self.log_level, self.log_format):
+            return load_app(self.app_path)
+
+    def share_connection(self, app: App) -> Dialing:
+        """Resolve the worker's connection, with the App's as the fallback, and make the App use it.
+
+        Raises BadRequest for an invalid certificate.
+        """
+        own = app.dialing()
+        dialing = Dialing(
+            addresses=self.broker_addrs or own["addresses"],
+            api_key=self.api_key or own["api_key"],
+            tls=self.tls_context() or own["tls"],
+        )
+        app.adopt_worker_connection(dialing)
+        return dialing
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        if not (self.tls or self.tls_ca or self.tls_insecure or self.tls_cert):
+            return None
+        return client_context(self.tls_ca, insecure=self.tls_insecure, cert=self.tls_cert, key=self.tls_key)
