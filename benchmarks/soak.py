@@ -158,8 +158,10 @@ def main() -> int:
     parser.add_argument("--rate", type=int, default=200, help="tasks per second (default: %(default)s)")
     arguments = parser.parse_args()
     print("| verified tasks | memory (MB) | disk (MB) | submit p99 (ms) |\n|---|---|---|---|")
-    env = {"TQ_COMPLETED_TASK_RETENTION_DAYS": str(RETENTION_SECONDS / 86_400)}
-    with stop_on_signals(), cluster_lab(env=env) as cluster:
+    with (
+        stop_on_signals(),
+        cluster_lab(persistence={"completed_task_retention_days": RETENTION_SECONDS / 86_400}) as cluster,
+    ):
         soak = Soak(cluster, arguments.minutes * 60, arguments.rate)
         uvloop.run(soak.run())
     third = len(soak.samples) // 3

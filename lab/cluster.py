@@ -38,6 +38,7 @@ class Brokers:
         env: Callable[[str], dict[str, str]] = lambda _: {},
         command: Callable[[str], Sequence[str]] = lambda _: [program("tq-broker")],
         election_ms: int = 1000,
+        persistence: dict[str, object] | None = None,
     ) -> None:
         """`data_dir`, `env` and `command` map a node's name to its setting. No node is started."""
         self.names = tuple(names)
@@ -47,6 +48,7 @@ class Brokers:
         self._env = env
         self._command = command
         self._election_ms = election_ms
+        self._persistence = persistence or {}
         self._running: dict[str, Process] = {}
         self._paused: set[str] = set()
         self.roles = Roles({name: self.home(name) / "log" for name in names})
@@ -142,7 +144,7 @@ class Brokers:
         own = addresses[name]
         config = {
             "broker": {"host": own.host, "port": own.tcp_port, "queue_depth_threshold": DEPTH_MAX},
-            "persistence": {"data_dir": str(self._data_dir(name))},
+            "persistence": {"data_dir": str(self._data_dir(name)), **self._persistence},
             "raft": {
                 "enabled": True,
                 "node_id": name,
