@@ -67,11 +67,11 @@ class WriteBuffer:
         self._batches: deque[_Batch] = deque()
         self._is_open = False
         self._is_compactable = False
-        self._handed_over_seq = 0
+        self._flushed_seq = 0
 
     def begin(self, sequence: int) -> None:
         """Start buffering. The store is up to date, and `sequence` is the last number assigned."""
-        self._handed_over_seq = sequence
+        self._flushed_seq = sequence
 
     def add(self, outcome: ApplyResult) -> None:
         """Buffer the writes of an applied entry."""
@@ -98,9 +98,9 @@ class WriteBuffer:
         rows = self._batches[-1].rows
         if self._is_compactable:
             self._is_compactable = False
-            rows = _compacted(rows, self._handed_over_seq)
+            rows = _compacted(rows, self._flushed_seq)
         _, _, meta = rows[-1]
-        _, _, self._handed_over_seq = meta[:3]
+        _, _, self._flushed_seq = meta[:3]
         return rows
 
     def on_batch_written(self) -> None:
@@ -145,7 +145,7 @@ class WriteBuffer:
             values = self._store.get_many(Table.PAYLOAD, [keys.seq_key(seq) for seq in missing])
             for seq, value in zip(missing, values, strict=True):
                 if value is None:
-                    raise StoreDamaged(f"the payload of task number {seq} is gone; run `tq-admin verify`")
+                    raise StoreDamaged(f"the payload of task number {seq} is missing; run `tq-admin verify`")
                 found[seq] = value
         return found
 
@@ -156,7 +156,7 @@ class WriteBuffer:
         return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
 
 
-def _compacted(rows: list[Row], handed_over_seq: int) -> list[Row]:
+def _compacted(rows: list[Row], flushed_seq: int) -> list[Row]:
     """Keep the last write per key, and drop deletes of rows that never reached the store."""
     last: dict[tuple[Table, Any], Any] = {}
     for table, key, record in rows:
@@ -166,7 +166,7 @@ def _compacted(rows: list[Row], handed_over_seq: int) -> list[Row]:
         (table, key, record)
         for (table, key), record in last.items()
         if record is not None
-        or not ((table is live and key > handed_over_seq) or (table is index and key[2] > handed_over_seq))
+        or not ((table is live and key > flushed_seq) or (table is index and key[2] > flushed_seq))
     ]
 
 
@@ -190,7 +190,7 @@ class Applier:
         self._store = store
         self._disk = disk
         self._loop = loop
-        self._kept_since = 0.0
+        self._buffered_since = 0.0
         self._timer: TimerHandle | None = None
         self._on_synced = on_synced
         self._on_fatal = on_fatal
@@ -200,7 +200,7 @@ class Applier:
         self._is_syncing = False
         self._is_live = False
 
-    def recover(self, rest_s: float = 0.0) -> int:
+    def recover(self, pause_s: float = 0.0) -> int:
         """Rebuild the machine from the store and return its applied index.
 
         pause_s: sleep after each millisecond of work, for other nodes that share the CPUs.
@@ -208,10 +208,10 @@ class Applier:
         restore = self.machine.restore
         for table in RESTORE_ORDER:
             rows = self._store.scan(table)
-            while lap := list(islice(rows, RECOVERY_CHUNK_ROWS)):
-                for key, value in lap:
+            while chunk := list(islice(rows, RECOVERY_CHUNK_ROWS)):
+                for key, value in chunk:
                     restore(table, *unpack_row(table, key, value))
-                yield_cpu(rest_s)
+                yield_cpu(pause_s)
         self.machine.finish_restore()
         self._report_version()
         self._synced = self.machine.state.index
@@ -231,9 +231,9 @@ class Applier:
             self._store.write(pack_writes(outcome.writes))
             return outcome
         if not self.buffer.buffered_rows:
-            self._kept_since = self._loop.time()
+            self._buffered_since = self._loop.time()
             if self._timer is None:
-                self._timer = self._loop.call_later(FLUSH_DELAY_SECONDS_MAX, self._time_is_up)
+                self._timer = self._loop.call_later(FLUSH_DELAY_SECONDS_MAX, self._on_flush_timer)
         self.buffer.add(outcome)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
@@ -241,22 +241,20 @@ class Applier:
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         """Count the tasks whose id and unique key are both unused. May read the store."""
-        heads, unique = self.machine.state.live_tasks, self.machine.state.unique
-        fresh = [
-            spec.task_id for spec in tasks if spec.task_id not in heads and spec.unique_key not in unique
-        ]
+        live, unique = self.machine.state.live_tasks, self.machine.state.unique
+        fresh = [spec.task_id for spec in tasks if spec.task_id not in live and spec.unique_key not in unique]
         return len(fresh) - len(set(self.buffer.known(fresh)))
 
     def flush_if_due(self) -> None:
         """Flush an old or large buffer. Called after a proposal, while the loop waits for the fsync."""
         rows = self.buffer.buffered_rows
-        if rows >= FLUSH_ROWS or (rows and self._loop.time() - self._kept_since >= FLUSH_AGE_SECONDS):
+        if rows >= FLUSH_ROWS or (rows and self._loop.time() - self._buffered_since >= FLUSH_AGE_SECONDS):
             self.flush()
 
     def flush(self) -> None:
         """Queue the buffered rows on the disk thread. Jobs queued later see them in the store."""
         if self.buffer.buffered_rows:
-            self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._arrived)
+            self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._on_written)
 
     def stop(self) -> None:
         """Flush the remaining rows. No entry may be applied afterwards."""
@@ -264,11 +262,11 @@ class Applier:
             self._timer.cancel()
         self.flush()
 
-    def _time_is_up(self) -> None:
+    def _on_flush_timer(self) -> None:
         self._timer = None
         self.flush()
 
-    def _arrived(self, result: None | Exception) -> None:
+    def _on_written(self, result: None | Exception) -> None:
         if isinstance(result, Exception):
             self._on_fatal(result)
             return

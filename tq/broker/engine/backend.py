@@ -119,15 +119,15 @@ class NativeBackend:
             version=lambda: self._state.version,
             apply=self._applier.apply,
             proposed=self._applier.flush_if_due,
-            act=self._act,
+            act=self._on_applied,
             on_fatal=on_fatal,
             wait_ms=settings.wal_sync_interval_ms,
             elapsed_ns=clock.monotonic_ns,
         )
-        self._tallies = TaskCounters(self._state)
-        self._timekeeper = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
-        self._chores: list[TimerHandle] = []
-        self._is_stopped = self._is_started = self._leads = False
+        self._counters = TaskCounters(self._state)
+        self._ticker = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
+        self._periodic_jobs: list[TimerHandle] = []
+        self._is_stopped = self._is_started = self._is_leader = False
         status = cluster or Standalone(settings.node_id)
         self.standing = HealthReporter(settings.node_id, log, self._state, status, self._health)
         self.versions = VersionManager(self._state, self._proposer, limit=settings.max_cluster_version)
@@ -138,54 +138,54 @@ class NativeBackend:
 
     def _build_worker_components(self, feed: Feed) -> None:
         loop, clock, settings = self._loop, self._clock, self._settings
-        self._roster = WorkerRegistry(clock, grace_ms=settings.grace_ms)
+        self._registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         propose = partial(self._proposer.add, answer=ignore_reply)
-        self._deliveries = TaskDispatcher(loop, self._applier.buffer, self._roster, clock, propose=propose)
-        self._chronicle = TaskLogger(clock)
-        self._announcer = EventPublisher(
-            feed, self._state, self._roster, log_worker=self._chronicle.log_worker
+        self._dispatcher = TaskDispatcher(loop, self._applier.buffer, self._registry, clock, propose=propose)
+        self._task_log = TaskLogger(clock)
+        self._publisher = EventPublisher(
+            feed, self._state, self._registry, log_worker=self._task_log.log_worker
         )
         self._waiters = Waiters()
-        self._attendance = WorkerHandlers(
+        self._workers = WorkerHandlers(
             loop,
             self._proposer,
-            self._roster,
-            self._deliveries,
-            self._announcer,
+            self._registry,
+            self._dispatcher,
+            self._publisher,
             self._waiters,
             self._state,
-            leads=lambda: self._leads,
+            is_leader=lambda: self._is_leader,
             grace_ms=settings.grace_ms,
             settle_by_id_queue=settings.settle_by_id_queue,
         )
-        self._standstill = StallDetector(loop, self._roster, self._now_ms)
+        self._stall_detector = StallDetector(loop, self._registry, self._now_ms)
 
     def _build_query_components(self) -> None:
         loop, clock, settings, store = self._loop, self._clock, self._settings, self._store
         self._reads = reads = ReadBatcher(self._disk, self._applier.flush, clock.monotonic_ns)
-        self._operating = AdminHandlers(
+        self._admin = AdminHandlers(
             store,
             reads,
             self._state,
-            self._roster,
+            self._registry,
             self._proposer,
             clock,
             loop,
-            tallies=self._tallies,
+            counters=self._counters,
             now_ms=self._now_ms,
             durability=settings.durability,
         )
-        dead_letters = self._operating.dead_letters
+        dead_letters = self._admin.dead_letters
         self._reader = TaskReader(
-            loop, store, reads, self._applier.machine, self._waiters, self._roster, dead_letters
+            loop, store, reads, self._applier.machine, self._waiters, self._registry, dead_letters
         )
-        self._purges = Purger(
+        self._purger = Purger(
             store,
             reads,
             self._state,
             self._proposer,
             now_ms=self._now_ms,
-            later=loop.call_later,
+            call_later=loop.call_later,
             retention_ms=settings.retention_ms,
             dead_letter_retention_ms=settings.dead_letter_retention_ms,
         )
@@ -195,10 +195,10 @@ class NativeBackend:
         """Merge the request tables of all components."""
         return {
             **TaskHandlers(self._proposer).handlers(),
-            **self._attendance.handlers(),
+            **self._workers.handlers(),
             **self._reader.handlers(),
-            **self._operating.handlers(),
-            **self._purges.handlers(),
+            **self._admin.handlers(),
+            **self._purger.handlers(),
             **self._backups.handlers(),
             **self.standing.handlers(),
         }
@@ -215,9 +215,9 @@ class NativeBackend:
 
     def measures(self) -> Measures:
         """Collect metrics, in time proportional to the number of kinds."""
-        return self._tallies.measures(
+        return self._counters.measures(
             now_ms=self._now_ms(),
-            workers=self._roster.connected_count(),
+            workers=self._registry.connected_count(),
             commits=self._proposer.commits,
         )
 
@@ -233,32 +233,32 @@ class NativeBackend:
         applied = self._applier.recover(self._settings.recovery_pause_s)
         await self._log.start(applied, self._proposer.on_commit)
         self._applier.finish_replay()
-        self._tallies.finish_replay()
-        self._operating.finish_replay()
+        self._counters.finish_replay()
+        self._admin.finish_replay()
         self._is_started = True
         self.on_leadership_change(self._log.is_leader)
         self._every(SWEEP_SECONDS, self._sweep)
-        self._every(RETENTION_INTERVAL_SECONDS, self._retire)
+        self._every(RETENTION_INTERVAL_SECONDS, self._enforce_retention)
         self._every(SYNC_SECONDS, self._applier.sync)
-        self._every(STATS_SECONDS, self._operating.sample)
-        self._every(STATS_SECONDS, self._tell_stats)
-        self._every(STATS_SECONDS, self._chronicle.flush_suppressed)
+        self._every(STATS_SECONDS, self._admin.sample)
+        self._every(STATS_SECONDS, self._publish_stats)
+        self._every(STATS_SECONDS, self._task_log.flush_suppressed)
         if self._is_clustered:
             self._every(DIGEST_INTERVAL_MS / 1000, self.versions.digest_if_idle)
-        await self.versions.start(is_standalone=not self._is_clustered and self._leads)
+        await self.versions.start(is_standalone=not self._is_clustered and self._is_leader)
 
-    def on_leadership_change(self, leads: bool) -> None:
+    def on_leadership_change(self, is_leader: bool) -> None:
         """Take over or give up the worker sessions when this node is elected or steps down."""
-        if not self._is_started or self._is_stopped or leads == self._leads:
+        if not self._is_started or self._is_stopped or is_leader == self._is_leader:
             return
-        self._leads = leads
-        if not leads:
-            on_step_down(self._roster, self._deliveries, self._waiters)
+        self._is_leader = is_leader
+        if not is_leader:
+            on_step_down(self._registry, self._dispatcher, self._waiters)
             return
         self._entry_clock = EntryClock(self._clock, self._state.clock_ms)
-        self._standstill.reset()
-        on_elected(self._state, self._attendance, self._proposer, now_ms=self._now_ms())
-        self._timekeeper.reschedule()
+        self._stall_detector.reset()
+        on_elected(self._state, self._workers, self._proposer, now_ms=self._now_ms())
+        self._ticker.reschedule()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
         self._handlers.get(type(request), _unsupported)(peer, request, answer)
@@ -271,10 +271,10 @@ class NativeBackend:
             self._tick(partial(done.set_result, None))
             await done
             due_ms = self._applier.machine.next_due_ms()
-        self._purges.enforce_retention()
+        self._purger.enforce_retention()
 
     def disconnected(self, peer: Peer) -> None:
-        self._attendance.disconnected(peer)
+        self._workers.disconnected(peer)
         self._waiters.release(peer)
         self._reader.release(peer)
         self._reads.drop(peer)
@@ -283,10 +283,10 @@ class NativeBackend:
         if self._is_stopped:
             return
         self._is_stopped = True
-        self._timekeeper.stop()
-        for chore in self._chores:
-            chore.cancel()
-        self._deliveries.stop()
+        self._ticker.stop()
+        for job in self._periodic_jobs:
+            job.cancel()
+        self._dispatcher.stop()
         self._reader.end_waits()
         await self._backups.close()
         await self._proposer.drain()
@@ -302,64 +302,66 @@ class NativeBackend:
             is_leader=self._log.is_leader,
             leader="",
             # A follower can only count sessions, which includes briefly disconnected workers.
-            connected_workers=self._roster.connected_count() if self._leads else len(self._state.sessions),
+            connected_workers=self._registry.connected_count()
+            if self._is_leader
+            else len(self._state.sessions),
             pending_tasks=self._state.totals[PENDING],
             durability=self._settings.durability,
             takes_tasks=not self._is_stopped,
         )
 
-    def _tell_stats(self) -> None:
+    def _publish_stats(self) -> None:
         # Followers do not track workers; they relay the leader's statistics.
-        if self._leads and self._announcer.wants_stats:
-            self._announcer.publish_stats(self._now_ms(), self._operating.stats(), self._operating.latest())
+        if self._is_leader and self._publisher.wants_stats:
+            self._publisher.publish_stats(self._now_ms(), self._admin.stats(), self._admin.latest())
 
-    def _act(self, outcome: ApplyResult) -> None:
+    def _on_applied(self, outcome: ApplyResult) -> None:
         if outcome.effects:
-            self._deliveries.perform_effects(outcome)
+            self._dispatcher.perform_effects(outcome)
         if outcome.ended and self._waiters.any():
             self._reader.notify_waiters(outcome)
-        notable = self._tallies.record(outcome)
-        self._operating.on_applied(outcome, notable)
+        notable = self._counters.record(outcome)
+        self._admin.on_applied(outcome, notable)
         if (notable or outcome.attempts) and self._log.is_leader:
-            self._chronicle.log_tasks(outcome, notable)
-        self._announcer.publish_task_updates(outcome)
+            self._task_log.log_tasks(outcome, notable)
+        self._publisher.publish_task_updates(outcome)
         if self._is_clustered:
             self.versions.on_applied()
-        self._timekeeper.reschedule()
+        self._ticker.reschedule()
 
-    def _retire(self) -> None:
-        if self._leads:
-            self._purges.enforce_retention()
+    def _enforce_retention(self) -> None:
+        if self._is_leader:
+            self._purger.enforce_retention()
 
     def _next_due_ms(self) -> int | None:
         """Followers wait for the leader's ticks."""
-        return self._applier.machine.next_due_ms() if self._leads else None
+        return self._applier.machine.next_due_ms() if self._is_leader else None
 
     def _sweep(self) -> None:
-        if self._leads:
-            self._look_back()
-            self._attendance.close_lost_sessions()
+        if self._is_leader:
+            self._check_for_stall()
+            self._workers.close_lost_sessions()
 
     def _now_ms(self) -> int:
         return self._entry_clock.now_ms(may_jump=not self._state.totals[IN_PROGRESS])
 
-    def _look_back(self) -> None:
-        listened_ms = self._standstill.check()
-        if listened_ms is not None:
-            renew_leases(self._state, self._proposer, listened_ms)
+    def _check_for_stall(self) -> None:
+        stalled_at_ms = self._stall_detector.check()
+        if stalled_at_ms is not None:
+            renew_leases(self._state, self._proposer, stalled_at_ms)
 
     def _tick(self, done: Callable[[], None]) -> None:
-        self._look_back()
+        self._check_for_stall()
         self._proposer.add(Tick(), lambda _: done())
 
-    def _every(self, seconds: float, chore: Callable[[], None]) -> None:
-        slot = len(self._chores)
+    def _every(self, seconds: float, job: Callable[[], None]) -> None:
+        slot = len(self._periodic_jobs)
 
         def run() -> None:
-            self._chores[slot] = self._loop.call_later(seconds, run)
-            chore()
+            self._periodic_jobs[slot] = self._loop.call_later(seconds, run)
+            job()
 
-        self._chores.append(self._loop.call_later(seconds, run))
+        self._periodic_jobs.append(self._loop.call_later(seconds, run))
 
 
 def _unsupported(peer: Peer, request: Request, answer: Answer) -> None:

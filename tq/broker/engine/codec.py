@@ -54,23 +54,23 @@ def unpack_entry(data: bytes) -> tuple[int, list[Command]]:
     version, now_ms, rows = _unpack(data)
     if version != ENTRY_FORMAT:
         raise StoreDamaged(
-            f"a log entry has format {version}, and this release reads {ENTRY_FORMAT}; start the release that wrote it"
+            f"a log entry has format {version}, but this release reads {ENTRY_FORMAT}; upgrade this node"
         )
-    return now_ms, [_command_of(code, fields) for code, *fields in rows]
+    return now_ms, [_decode_command(code, fields) for code, *fields in rows]
 
 
-def _command_of(code: int, fields: list[Any]) -> Command:
+def _decode_command(code: int, fields: list[Any]) -> Command:
     kind = _CLASS_OF_CODE.get(code)
     if kind is None:
         raise StoreDamaged(
             f"a log entry holds command {code}, which this release does not know; upgrade this node"
         )
-    revive = _REVIVE.get(kind)
-    command: Command = kind(*fields) if revive is None else revive(fields)
+    decode = _DECODERS.get(kind)
+    command: Command = kind(*fields) if decode is None else decode(fields)
     return command
 
 
-def _revive_submit(fields: list[Any]) -> SubmitTasks:
+def _decode_submit(fields: list[Any]) -> SubmitTasks:
     return SubmitTasks(tuple(_decode_task_spec(task) for task in fields[0]))
 
 
@@ -82,7 +82,7 @@ def _decode_task_spec(row: list[Any]) -> TaskSpec:
     return TaskSpec(*row)
 
 
-def _revive_import(fields: list[Any]) -> ImportTasks:
+def _decode_import(fields: list[Any]) -> ImportTasks:
     return ImportTasks(tuple(_decode_imported_task(task) for task in fields[0]))
 
 
@@ -96,7 +96,7 @@ def _decode_raise_version(fields: list[Any]) -> RaiseVersion:
     return RaiseVersion(*fields)
 
 
-def _revive_open(fields: list[Any]) -> OpenSession:
+def _decode_open_session(fields: list[Any]) -> OpenSession:
     command = OpenSession(*fields)
     return command._replace(
         queues=tuple(command.queues),
@@ -105,22 +105,22 @@ def _revive_open(fields: list[Any]) -> OpenSession:
     )
 
 
-_REVIVE: dict[type[Command], Callable[[list[Any]], Command]] = {
-    SubmitTasks: _revive_submit,
-    OpenSession: _revive_open,
+_DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
+    SubmitTasks: _decode_submit,
+    OpenSession: _decode_open_session,
     SettleTasks: lambda fields: SettleTasks(fields[0], tuple(SettleItem(*item) for item in fields[1])),
     ExtendLeases: lambda fields: ExtendLeases(
         fields[0], tuple((item[0], item[1], item[2]) for item in fields[1])
     ),
     DeleteTasks: lambda fields: DeleteTasks(tuple(fields[0]), *fields[1:]),
-    ImportTasks: _revive_import,
+    ImportTasks: _decode_import,
     RaiseVersion: _decode_raise_version,
 }
 
 
 # ---------------------------------------------------------------- rows
 
-_KEY_OF: dict[Table, Callable[[Any], bytes]] = {
+_KEY_ENCODERS: dict[Table, Callable[[Any], bytes]] = {
     Table.META: keys.name_key,
     Table.LIVE: keys.seq_key,
     Table.ENDED: bytes,
@@ -136,7 +136,7 @@ _KEY_OF: dict[Table, Callable[[Any], bytes]] = {
     Table.METER: keys.minute_key,
     Table.COUNT: keys.kind_key,
 }
-_KEY_FROM: dict[Table, Callable[[bytes], Any]] = {
+_KEY_DECODERS: dict[Table, Callable[[bytes], Any]] = {
     Table.META: keys.name_of,
     Table.LIVE: keys.seq_of,
     Table.KIND: keys.kind_of,
@@ -150,7 +150,7 @@ _KEY_FROM: dict[Table, Callable[[bytes], Any]] = {
 
 def pack_writes(writes: Iterable[tuple[Table, object, RowValue]]) -> list[tuple[Table, bytes, bytes | None]]:
     """Encode the machine's writes for the store."""
-    key_of, pack = _KEY_OF, _pack
+    key_of, pack = _KEY_ENCODERS, _pack
     return [
         (table, key_of[table](key), record if record is None or type(record) is bytes else pack(record))
         for table, key, record in writes
@@ -159,7 +159,7 @@ def pack_writes(writes: Iterable[tuple[Table, object, RowValue]]) -> list[tuple[
 
 def unpack_row(table: Table, key: bytes, value: bytes) -> tuple[Any, Any]:
     """Decode a row for `Machine.restore`."""
-    return _KEY_FROM[table](key), _unpack(value)
+    return _KEY_DECODERS[table](key), _unpack(value)
 
 
 def unpack_ended(value: bytes) -> EndedRecord:

@@ -33,22 +33,22 @@ class TaskDispatcher:
     def __init__(
         self,
         loop: AbstractEventLoop,
-        written: WriteBuffer,
-        roster: WorkerRegistry,
+        buffer: WriteBuffer,
+        registry: WorkerRegistry,
         clock: Clock,
         *,
         propose: Callable[[Command], None],
     ) -> None:
         """propose: adds a command to the next entry and ignores its reply."""
         self._loop = loop
-        self._written = written
-        self._roster = roster
+        self._buffer = buffer
+        self._registry = registry
         self._clock = clock
         self._propose = propose
         self._claims: dict[bytes, tuple[Answer, TimerHandle | None]] = {}
         # Leased but unsent tasks per peer, in order, by (task id, token). A peer has an entry exactly while
         # `_send_next` is scheduled for it.
-        self._owed: dict[Peer, dict[tuple[bytes, int], LiveTask]] = {}
+        self._unsent: dict[Peer, dict[tuple[bytes, int], LiveTask]] = {}
         self._read_count = READ_MAX
         self._is_stopped = False
 
@@ -56,15 +56,15 @@ class TaskDispatcher:
         aborts: dict[bytes, list[tuple[bytes, int, str]]] = {}
         for effect in outcome.effects:
             if isinstance(effect, DeliverTasks):
-                self._hand_out(effect)
+                self._deliver(effect)
             elif isinstance(effect, RevokeLease):
-                if not (self._owed and self._call_off(effect)):
+                if not (self._unsent and self._settle_unsent(effect)):
                     item = (effect.task_id, effect.token, effect.reason)
                     aborts.setdefault(effect.session_id, []).append(item)
             else:
-                self._roster.push(effect.session_id, Drain("an operator drains this worker"))
+                self._registry.push(effect.session_id, Drain("drain requested by an operator"))
         for session_id, items in aborts.items():
-            self._roster.push(session_id, Abort(tuple(items)))
+            self._registry.push(session_id, Abort(tuple(items)))
 
     def open_claim(self, session_id: bytes, answer: Answer, wait_ms: int) -> None:
         """Reply with the session's next leases, or empty after wait_ms. An earlier claim gets an empty reply.
@@ -77,18 +77,18 @@ class TaskDispatcher:
 
     def take_unsent(self, peer: Peer, limit: int) -> list[Delivery]:
         """Take one chunk of at most `limit` unsent tasks, to reply to a claim."""
-        owed, session_id = self._owed.get(peer), self._roster.session_of(peer)
-        if owed is None or session_id is None or self._is_stopped:
+        unsent, session_id = self._unsent.get(peer), self._registry.session_of(peer)
+        if unsent is None or session_id is None or self._is_stopped:
             return []
-        heads = [head for (_, token), head in owed.items() if _is_held(head, session_id, token)][:limit]
-        tasks = self._portion(heads)
-        if tasks:
-            self._renew(session_id, heads[: len(tasks)])
-        for task in tasks:
-            del owed[task.task_id, task.token]
-        return tasks
+        tasks = [task for (_, token), task in unsent.items() if _is_held(task, session_id, token)][:limit]
+        deliveries = self._read_chunk(tasks)
+        if deliveries:
+            self._renew(session_id, tasks[: len(deliveries)])
+        for delivery in deliveries:
+            del unsent[delivery.task_id, delivery.token]
+        return deliveries
 
-    def end_claim(self, session_id: bytes, *tasks: Delivery) -> bool:
+    def end_claim(self, session_id: bytes, *deliveries: Delivery) -> bool:
         """Reply to the open claim with these tasks. Return False if there is none."""
         claim = self._claims.pop(session_id, None)
         if claim is None:
@@ -98,7 +98,7 @@ class TaskDispatcher:
             timer.cancel()
         # Withdraw the unused credit.
         self._propose(ClaimTasks(session_id, 0))
-        answer(Claimed(tasks))
+        answer(Claimed(deliveries))
         return True
 
     def end_own_claim(self, session_id: bytes, answer: Answer) -> None:
@@ -116,124 +116,124 @@ class TaskDispatcher:
         self._is_stopped = True
         self.end_claims()
 
-    def _hand_out(self, lease: DeliverTasks) -> None:
-        session_id, heads = lease
+    def _deliver(self, effect: DeliverTasks) -> None:
+        session_id, tasks = effect
         if session_id in self._claims:
-            tasks = self._portion(heads)
-            self.end_claim(session_id, *tasks)
-            heads = heads[len(tasks) :]
-            if not heads:
+            deliveries = self._read_chunk(tasks)
+            self.end_claim(session_id, *deliveries)
+            tasks = tasks[len(deliveries) :]
+            if not tasks:
                 return
-        peer = self._roster.peer_of(session_id)
+        peer = self._registry.peer_of(session_id)
         if peer is None:
             # The tasks are redelivered when the worker registers again.
             return
-        if peer not in self._owed and not is_behind(peer):
-            tasks = self._portion(heads)
-            peer.push(Deliver(tuple(tasks)))
-            if len(tasks) == len(heads):
+        if peer not in self._unsent and not is_behind(peer):
+            deliveries = self._read_chunk(tasks)
+            peer.push(Deliver(tuple(deliveries)))
+            if len(deliveries) == len(tasks):
                 return
-            heads = heads[len(tasks) :]
-        self._owe(peer, heads)
+            tasks = tasks[len(deliveries) :]
+        self._enqueue(peer, tasks)
 
     # ------------------------------------------------------------ unsent tasks
 
-    def _owe(self, peer: Peer, heads: Sequence[LiveTask]) -> None:
-        owed = self._owed.get(peer)
-        if owed is None:
-            owed = self._owed[peer] = {}
-            self._loop.call_soon(self._go_on, peer, self._clock.monotonic_ms())
-        for head in heads:
-            assert head.lease is not None, "a leased task has a hold"
-            owed[head.task_id, head.lease.token] = head
+    def _enqueue(self, peer: Peer, tasks: Sequence[LiveTask]) -> None:
+        unsent = self._unsent.get(peer)
+        if unsent is None:
+            unsent = self._unsent[peer] = {}
+            self._loop.call_soon(self._send_next, peer, self._clock.monotonic_ms())
+        for task in tasks:
+            assert task.lease is not None, "a running task has a lease"
+            unsent[task.task_id, task.lease.token] = task
 
-    def _call_off(self, revoke: RevokeLease) -> bool:
+    def _settle_unsent(self, revoke: RevokeLease) -> bool:
         """Settle a revoked lease that was never sent, since its worker cannot. Return whether it was unsent."""
-        peer = self._roster.peer_of(revoke.session_id)
-        owed = self._owed.get(peer) if peer is not None else None
-        if owed is None or owed.pop((revoke.task_id, revoke.token), None) is None:
+        peer = self._registry.peer_of(revoke.session_id)
+        unsent = self._unsent.get(peer) if peer is not None else None
+        if unsent is None or unsent.pop((revoke.task_id, revoke.token), None) is None:
             return False
         item = SettleItem(revoke.task_id, revoke.token, Cause.CANCELLED)
         self._propose(SettleTasks(revoke.session_id, (item,)))
         return True
 
-    def _go_on(self, peer: Peer, renewed_ms: int, look_again_s: float = POLL_SECONDS) -> None:
+    def _send_next(self, peer: Peer, renewed_ms: int, poll_s: float = POLL_SECONDS) -> None:
         """Send the next chunk. Runs one loop iteration after a push, when backpressure is visible.
 
         renewed_ms: the monotonic time at which the oldest unsent lease began or was renewed.
         """
-        owed, session_id = self._owed[peer], self._roster.session_of(peer)
+        unsent, session_id = self._unsent[peer], self._registry.session_of(peer)
         # Empty if the peer has disconnected or switched sessions.
-        heads = [head for (_, token), head in owed.items() if _is_held(head, session_id, token)]
-        if session_id is None or not heads or self._is_stopped:
-            del self._owed[peer]
+        tasks = [task for (_, token), task in unsent.items() if _is_held(task, session_id, token)]
+        if session_id is None or not tasks or self._is_stopped:
+            del self._unsent[peer]
             return
         now_ms, renew_ms, has_to_wait = self._clock.monotonic_ms(), RENEW_MS, is_behind(peer)
         if has_to_wait:
-            renew_ms = lease_ms(min([head.policy.timeout_ms for head in heads])) // 2
+            renew_ms = lease_ms(min([task.policy.timeout_ms for task in tasks])) // 2
         if now_ms - renewed_ms >= renew_ms:
             # Time spent unsent must not count as run time. The server disconnects a worker that never reads.
             renewed_ms = now_ms
-            self._renew(session_id, heads)
+            self._renew(session_id, tasks)
         if has_to_wait:
-            next_look_s = min(2 * look_again_s, POLL_SECONDS_MAX)
-            self._loop.call_later(look_again_s, self._go_on, peer, renewed_ms, next_look_s)
+            next_poll_s = min(2 * poll_s, POLL_SECONDS_MAX)
+            self._loop.call_later(poll_s, self._send_next, peer, renewed_ms, next_poll_s)
             return
-        tasks = self._portion(heads)
-        peer.push(Deliver(tuple(tasks)))
-        for task in tasks:
-            del owed[task.task_id, task.token]
-        self._loop.call_soon(self._go_on, peer, renewed_ms)
+        deliveries = self._read_chunk(tasks)
+        peer.push(Deliver(tuple(deliveries)))
+        for delivery in deliveries:
+            del unsent[delivery.task_id, delivery.token]
+        self._loop.call_soon(self._send_next, peer, renewed_ms)
 
-    def _renew(self, session_id: bytes, heads: Sequence[LiveTask]) -> None:
+    def _renew(self, session_id: bytes, tasks: Sequence[LiveTask]) -> None:
         items = [
-            (head.task_id, head.lease.token, lease_ms(head.policy.timeout_ms))
-            for head in heads
-            if head.lease is not None
+            (task.task_id, task.lease.token, lease_ms(task.policy.timeout_ms))
+            for task in tasks
+            if task.lease is not None
         ]
         self._propose(ExtendLeases(session_id, tuple(items)))
 
     # ------------------------------------------------------------ reading
 
-    def _portion(self, heads: Sequence[LiveTask]) -> list[Delivery]:
+    def _read_chunk(self, tasks: Sequence[LiveTask]) -> list[Delivery]:
         """Build deliveries for the first tasks, until their payloads reach CHUNK_BYTES.
 
         Sizes are unknown before reading, and payloads that do not fit are read again for the next chunk. The
         read size therefore adapts to how many fitted last time.
         """
-        made: list[Delivery] = []
-        room = CHUNK_BYTES
-        while len(made) < len(heads):
-            some = heads[len(made) : len(made) + self._read_count]
-            payloads = self._written.payloads([head.seq for head in some])
-            for head in some:
-                payload = payloads[head.seq]
-                made.append(self._delivery(head, payload))
-                room -= len(payload)
-                if room <= 0:
-                    self._read_count = min(len(made), READ_MAX)
-                    return made
+        chunk: list[Delivery] = []
+        budget = CHUNK_BYTES
+        while len(chunk) < len(tasks):
+            batch = tasks[len(chunk) : len(chunk) + self._read_count]
+            payloads = self._buffer.payloads([task.seq for task in batch])
+            for task in batch:
+                payload = payloads[task.seq]
+                chunk.append(self._delivery(task, payload))
+                budget -= len(payload)
+                if budget <= 0:
+                    self._read_count = min(len(chunk), READ_MAX)
+                    return chunk
             self._read_count = min(2 * self._read_count, READ_MAX)
-        return made
+        return chunk
 
-    def _delivery(self, head: LiveTask, payload: bytes) -> Delivery:
-        terms, hold, extras = head.policy, head.lease, head.extras
-        assert hold is not None, "a leased task has a hold"
+    def _delivery(self, task: LiveTask, payload: bytes) -> Delivery:
+        policy, lease, extras = task.policy, task.lease, task.extras
+        assert lease is not None, "a running task has a lease"
         return Delivery(
-            head.task_id,
-            hold.token,
-            terms.kind.task_type,
+            task.task_id,
+            lease.token,
+            policy.kind.task_type,
             payload,
-            head.attempts,
-            terms.timeout_ms,
-            terms.kind.queue,
-            terms.priority,
-            head.created_ms,
-            terms.max_retries,
-            self._written.metadata(head.seq) if extras is not None and extras.has_metadata else {},
+            task.attempts,
+            policy.timeout_ms,
+            policy.kind.queue,
+            policy.priority,
+            task.created_ms,
+            policy.max_retries,
+            self._buffer.metadata(task.seq) if extras is not None and extras.has_metadata else {},
         )
 
 
-def _is_held(head: LiveTask, session_id: bytes | None, token: int) -> bool:
-    hold = head.lease
-    return hold is not None and hold.session_id == session_id and hold.token == token
+def _is_held(task: LiveTask, session_id: bytes | None, token: int) -> bool:
+    lease = task.lease
+    return lease is not None and lease.session_id == session_id and lease.token == token

@@ -20,17 +20,17 @@ LEASES_MAX = 2_000
 """Leases in one command."""
 
 
-def on_elected(state: MachineState, attendance: WorkerHandlers, proposer: Proposer, *, now_ms: int) -> None:
+def on_elected(state: MachineState, workers: WorkerHandlers, proposer: Proposer, *, now_ms: int) -> None:
     """Renew the leases and start every session's grace period. now_ms: the entry clock."""
     if now_ms - state.clock_ms > RENEW_THRESHOLD_MS:
         renew_leases(state, proposer, state.clock_ms)
-    attendance.start_grace_periods()
+    workers.start_grace_periods()
 
 
-def on_step_down(roster: WorkerRegistry, deliveries: TaskDispatcher, waiters: Waiters) -> None:
+def on_step_down(registry: WorkerRegistry, dispatcher: TaskDispatcher, waiters: Waiters) -> None:
     """Dismiss workers and watchers so that they find the new leader; this node may be partitioned."""
-    peers = dict.fromkeys((*roster.clear(), *waiters.peers()))
-    deliveries.end_claims()
+    peers = dict.fromkeys((*registry.clear(), *waiters.peers()))
+    dispatcher.end_claims()
     for peer in peers:
         waiters.release(peer)
         peer.dismiss(stepped_down_error())
@@ -41,9 +41,9 @@ def renew_leases(state: MachineState, proposer: Proposer, then_ms: int) -> None:
     for session_id, session in state.sessions.items():
         items = []
         for task_id, token in session.held.items():
-            hold = state.live_tasks[task_id].lease
-            assert hold is not None, "a session holds what has a lease"
-            items.append((task_id, token, max(1, hold.deadline_ms - then_ms)))
+            lease = state.live_tasks[task_id].lease
+            assert lease is not None, "a session's tasks have leases"
+            items.append((task_id, token, max(1, lease.deadline_ms - then_ms)))
         for start in range(0, len(items), LEASES_MAX):
             part = tuple(items[start : start + LEASES_MAX])
             proposer.add(ExtendLeases(session_id, part), ignore_reply, tasks=len(part))

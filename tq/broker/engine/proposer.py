@@ -58,8 +58,8 @@ class Proposer:
     ) -> None:
         """Connect the proposer to the log and the applier.
 
-        on_proposed: called after an append starts, when the loop would otherwise wait.
-        on_applied: performs an entry's effects, after its replies.
+        proposed: called after an append starts, when the loop would otherwise wait.
+        act: performs an entry's effects, after its replies.
         wait_ms: how long an idle log waits for more commands.
         version: returns the current cluster version.
         elapsed_ns: a monotonic clock for `commits`.
@@ -69,8 +69,8 @@ class Proposer:
         self._stamp = stamp
         self._version = version
         self._apply = apply
-        self._proposed = proposed
-        self._act = act
+        self._on_proposed = proposed
+        self._on_applied = act
         self._on_fatal = on_fatal
         self._wait_ms = wait_ms
         self._waiting: deque[_Waiting] = deque()
@@ -97,7 +97,7 @@ class Proposer:
         tasks: int = 1,
         size: int = 0,
         new: int = 0,
-        is_patient: bool = False,
+        may_linger: bool = False,
     ) -> None:
         """Add a command to the next entry. `answer` receives the machine's reply or an error.
 
@@ -118,7 +118,7 @@ class Proposer:
             return
         self._waiting.append((command, answer, tasks, size, new))
         self.unapplied_tasks += new
-        self._is_urgent = self._is_urgent or not is_patient or len(self._waiting) >= LINGERING_COMMANDS_MAX
+        self._is_urgent = self._is_urgent or not may_linger or len(self._waiting) >= LINGERING_COMMANDS_MAX
         if self._in_flight is None and not self._is_due:
             self._schedule()
 
@@ -167,16 +167,16 @@ class Proposer:
         self._proposed_s = self._loop.time()
         self._proposed_ns = self._elapsed_ns()
         self._log.propose(data).add_done_callback(self._ended)
-        self._proposed()
+        self._on_proposed()
 
     def _gather(self) -> list[_Waiting]:
         """Take the next entry's commands, at least one."""
         waiting = self._waiting
         batch = [waiting.popleft()]
-        room, bytes_left = ENTRY_TASKS_MAX - batch[0][2], ENTRY_BYTES_MAX - batch[0][3]
-        while waiting and waiting[0][2] <= room and waiting[0][3] <= bytes_left:
+        budget, bytes_left = ENTRY_TASKS_MAX - batch[0][2], ENTRY_BYTES_MAX - batch[0][3]
+        while waiting and waiting[0][2] <= budget and waiting[0][3] <= bytes_left:
             batch.append(waiting.popleft())
-            room -= batch[-1][2]
+            budget -= batch[-1][2]
             bytes_left -= batch[-1][3]
         return batch
 
@@ -190,12 +190,12 @@ class Proposer:
                 # The proposal may also have timed out. Clear the callbacks so that they are not called twice.
                 self._in_flight = (data, now_ms, commands, [])
                 outcome = self._apply(index, now_ms, commands)
-                self._count_in()
+                self._clear_unapplied()
                 for answer, reply in zip(answers, outcome.replies, strict=True):
                     answer(reply)
             else:
                 outcome = self._apply(index, *unpack_entry(data))
-            self._act(outcome)
+            self._on_applied(outcome)
         except Exception as error:  # noqa: BLE001  a node that cannot apply an entry must stop
             self._on_fatal(error)
 
@@ -203,13 +203,13 @@ class Proposer:
         assert self._in_flight is not None, "an entry ended that was not in flight"
         answers = self._in_flight[3]
         self._in_flight = None
-        self._count_in()
+        self._clear_unapplied()
         error = future.exception() if not future.cancelled() else OutcomeUnknown()
         if error is not None:
             refusal = (
                 error
                 if isinstance(error, TqError)
-                else OutcomeUnknown(f"the entry's fate is unknown: {error}")
+                else OutcomeUnknown(f"the write may or may not have committed: {error}")
             )
             for answer in answers:
                 answer(refusal)
@@ -220,7 +220,7 @@ class Proposer:
         elif self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
 
-    def _count_in(self) -> None:
+    def _clear_unapplied(self) -> None:
         """Stop counting the in-flight entry's tasks, which have been applied or lost."""
         self.unapplied_tasks -= self._in_flight_new
         self._in_flight_new = 0

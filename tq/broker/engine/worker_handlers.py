@@ -67,25 +67,25 @@ class WorkerHandlers:
         self,
         loop: AbstractEventLoop,
         proposer: Proposer,
-        roster: WorkerRegistry,
-        deliveries: TaskDispatcher,
-        announcer: EventPublisher,
+        registry: WorkerRegistry,
+        dispatcher: TaskDispatcher,
+        publisher: EventPublisher,
         waiters: Waiters,
         state: MachineState,
         *,
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         grace_ms: int,
         settle_by_id_queue: str,
     ) -> None:
         """is_leader: whether this node is the leader, which alone tracks workers."""
         self._loop = loop
         self._proposer = proposer
-        self._roster = roster
-        self._deliveries = deliveries
-        self._announcer = announcer
+        self._registry = registry
+        self._dispatcher = dispatcher
+        self._publisher = publisher
         self._waiters = waiters
         self._state = state
-        self._leads = leads
+        self._is_leader = is_leader
         self._grace_ms = grace_ms
         self._settle_by_id_queue = settle_by_id_queue
         # Registrations in flight per session. They override an earlier decision to suspend or close it.
@@ -109,18 +109,18 @@ class WorkerHandlers:
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
         # An open claim may belong to the old connection; new leases must go to this one.
-        self._deliveries.end_claim(request.session_id)
+        self._dispatcher.end_claim(request.session_id)
 
         def registered(reply: Reply | TqError) -> None:
-            _count_off(self._registering, request.session_id)
+            _decrement(self._registering, request.session_id)
             is_gone = peer not in self._arriving
-            _count_off(self._arriving, peer)
-            if isinstance(reply, Registered) and not self._leads():
+            _decrement(self._arriving, peer)
+            if isinstance(reply, Registered) and not self._is_leader():
                 # The new leader committed the registration, so the worker must connect there.
                 reply = stepped_down_error()
             if isinstance(reply, Registered):
-                self._roster.attach(request.session_id, peer, request.heartbeat_ms)
-                self._announcer.publish_worker_update(request.session_id, REGISTERED)
+                self._registry.attach(request.session_id, peer, request.heartbeat_ms)
+                self._publisher.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)
                 if is_gone:
                     self.disconnected(peer)
@@ -143,7 +143,7 @@ class WorkerHandlers:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             session = self._state.sessions.get(session_id)
-            self._roster.record_heartbeat(session_id, request, session.held if session is not None else ())
+            self._registry.record_heartbeat(session_id, request, session.held if session is not None else ())
             answer(Done())
 
     def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
@@ -153,27 +153,31 @@ class WorkerHandlers:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             command = SettleTasks(session_id, request.items)
-            is_patient = not self._is_urgent(request.items)
+            may_linger = not self._is_urgent(request.items)
             size = sum([len(item.result) + len(item.error) for item in request.items])
-            self._proposer.add(command, answer, tasks=len(request.items), size=size, is_patient=is_patient)
+            self._proposer.add(command, answer, tasks=len(request.items), size=size, may_linger=may_linger)
 
     def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
         """Settle without a token, on behalf of the session that holds the lease.
 
         Allowed only in the configured queue and for claim-only sessions (capacity 0).
         """
-        head = self._state.live_tasks.get(item.task_id)
-        hold = head.lease if head is not None and head.policy.kind.queue == self._settle_by_id_queue else None
-        if hold is None or self._state.sessions[hold.session_id].capacity:
+        task = self._state.live_tasks.get(item.task_id)
+        lease = (
+            task.lease if task is not None and task.policy.kind.queue == self._settle_by_id_queue else None
+        )
+        if lease is None or self._state.sessions[lease.session_id].capacity:
             answer(Settled(bytes([SETTLED_LEASE_LOST])))
             return
 
         def settled(reply: Reply | TqError) -> None:
             if isinstance(reply, Settled):
-                self._roster.push(hold.session_id, Abort(((item.task_id, hold.token, "ended by its id"),)))
+                self._registry.push(
+                    lease.session_id, Abort(((item.task_id, lease.token, "ended by its id"),))
+                )
             answer(reply)
 
-        command = SettleTasks(hold.session_id, (item._replace(token=hold.token),))
+        command = SettleTasks(lease.session_id, (item._replace(token=lease.token),))
         self._proposer.add(command, settled, size=len(item.result) + len(item.error))
 
     def _is_urgent(self, items: Sequence[SettleItem]) -> bool:
@@ -195,7 +199,7 @@ class WorkerHandlers:
 
         def changed(reply: Reply | TqError) -> None:
             if not isinstance(reply, TqError):
-                self._announcer.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
+                self._publisher.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
             answer(reply)
 
         self._propose(ChangeCapacity(session_id, request.capacity), changed)
@@ -204,7 +208,7 @@ class WorkerHandlers:
         def drained(reply: Reply | TqError) -> None:
             if isinstance(reply, Drained):
                 for session_id in reply.session_ids:
-                    self._announcer.publish_worker_update(session_id, DRAINING)
+                    self._publisher.publish_worker_update(session_id, DRAINING)
             answer(reply)
 
         self._propose(DrainSessions(request.worker), drained)
@@ -213,47 +217,47 @@ class WorkerHandlers:
         session_id = self._session_of(peer, answer)
         if session_id is None:
             return
-        owed = self._deliveries.take_unsent(peer, request.limit)
-        if owed:
+        unsent = self._dispatcher.take_unsent(peer, request.limit)
+        if unsent:
             # Send earlier leases first, to preserve their order.
-            answer(Claimed(tuple(owed)))
+            answer(Claimed(tuple(unsent)))
             return
-        self._deliveries.open_claim(session_id, answer, request.wait_ms)
+        self._dispatcher.open_claim(session_id, answer, request.wait_ms)
 
         def credited(reply: Reply | TqError) -> None:
             # This entry's leases are dispatched after its replies, so defer the empty reply.
             if isinstance(reply, TqError) or not request.wait_ms:
-                self._loop.call_soon(self._deliveries.end_own_claim, session_id, answer)
+                self._loop.call_soon(self._dispatcher.end_own_claim, session_id, answer)
 
         self._propose(ClaimTasks(session_id, request.limit), credited)
 
     def deregister(self, peer: Peer, request: Deregister, answer: Answer) -> None:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
-            self._deliveries.end_claim(session_id)
-            self._announcer.publish_worker_update(session_id, GONE)
+            self._dispatcher.end_claim(session_id)
+            self._publisher.publish_worker_update(session_id, GONE)
             self._close(session_id, Cause.RELEASED, answer)
 
     def close_lost_sessions(self) -> None:
         """Close the sessions of timed-out workers. The leader calls this several times a second."""
         # A registration with an unknown outcome may have committed since the last call.
         self.start_grace_periods()
-        for session_id in self._roster.take_lost():
+        for session_id in self._registry.take_lost():
             self._close_lost(session_id)
 
     def start_grace_periods(self) -> None:
         """Start the grace period of every session that the registry does not know."""
         for session_id in self._state.sessions:
-            if self._roster.presence(session_id) is None:
-                self._roster.expect(session_id)
+            if self._registry.presence(session_id) is None:
+                self._registry.expect(session_id)
                 self._suspend(session_id)
 
     def _close_lost(self, session_id: bytes) -> None:
         """Close a lost worker's session, unless it is registering again."""
         if session_id in self._registering:
-            self._roster.cancel_close(session_id)
+            self._registry.cancel_close(session_id)
             return
-        self._announcer.publish_worker_update(session_id, LOST)
+        self._publisher.publish_worker_update(session_id, LOST)
         self._close(session_id, self._cause_of_loss(session_id), ignore_reply)
 
     def _cause_of_loss(self, session_id: bytes) -> Cause:
@@ -262,18 +266,18 @@ class WorkerHandlers:
         It does not for a claim-only session inherited from a failed broker: such a client (StackDuck's)
         cannot resume and may never have received the tasks.
         """
-        presence, session = self._roster.presence(session_id), self._state.sessions.get(session_id)
+        presence, session = self._registry.presence(session_id), self._state.sessions.get(session_id)
         has_come = presence is not None and presence.has_connected
         return Cause.RELEASED if session and not session.capacity and not has_come else Cause.LEASE_LOST
 
     def disconnected(self, peer: Peer) -> None:
         """Start the grace period of the peer's session, now or when its pending registration commits."""
         self._arriving.pop(peer, None)
-        session_id = self._roster.session_of(peer)
-        self._roster.release(peer)
+        session_id = self._registry.session_of(peer)
+        self._registry.release(peer)
         if session_id is not None:
-            self._announcer.publish_worker_update(session_id, DISCONNECTED)
-            self._deliveries.end_claim(session_id)
+            self._publisher.publish_worker_update(session_id, DISCONNECTED)
+            self._dispatcher.end_claim(session_id)
             self._suspend(session_id)
 
     def _suspend(self, session_id: bytes) -> None:
@@ -288,9 +292,9 @@ class WorkerHandlers:
     def _close(self, session_id: bytes, cause: Cause, answer: Answer) -> None:
         def closed(reply: Reply | TqError) -> None:
             if isinstance(reply, TqError):
-                self._roster.cancel_close(session_id)
+                self._registry.cancel_close(session_id)
             else:
-                self._roster.remove(session_id)
+                self._registry.remove(session_id)
             answer(reply)
 
         self._propose(CloseSession(session_id, int(cause)), closed)
@@ -299,13 +303,13 @@ class WorkerHandlers:
         self._proposer.add(command, answer)
 
     def _session_of(self, peer: Peer, answer: Answer) -> bytes | None:
-        session_id = self._roster.session_of(peer)
+        session_id = self._registry.session_of(peer)
         if session_id is None:
             answer(not_registered_error())
         return session_id
 
 
-def _count_off(counter: Counter[_Key], key: _Key) -> None:
+def _decrement(counter: Counter[_Key], key: _Key) -> None:
     """Decrement a count and drop it at zero. Counter's `-=` would scan every key."""
     if counter[key] > 1:
         counter[key] -= 1

@@ -6,16 +6,14 @@ delivery, for example, is repeated when the worker re-registers.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.tables import Table
 from tq.errors import TqError
 from tq.messages import Reply
 from tq.task import Attempt
-
-if TYPE_CHECKING:
-    from tq.broker.machine.ready_queue import ReadyQueue
-    from tq.broker.machine.records import EndedRecord, LiveTask
 
 
 class DeliverTasks(NamedTuple):

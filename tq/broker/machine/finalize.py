@@ -24,7 +24,7 @@ MINUTE_MS = 60_000
 
 
 def finish_task(
-    state: MachineState, head: LiveTask, end: int, *, reason: str = "", hold: Lease | None = None
+    state: MachineState, task: LiveTask, end: int, *, reason: str = "", lease: Lease | None = None
 ) -> None:
     """Move a live task to a final state and resolve its dependents.
 
@@ -32,67 +32,67 @@ def finish_task(
     instead of recursion. Dependents are pushed in seq order and a dependency always has the lower seq, so no
     task is pushed twice.
     """
-    fallen = [(head, end, reason, hold)]
-    while fallen:
-        head, end, reason, hold = fallen.pop()
-        _end_one(state, head, end, reason=reason, hold=hold)
-        dependents = state.dependents.pop(head.task_id, None)
+    stack = [(task, end, reason, lease)]
+    while stack:
+        task, end, reason, lease = stack.pop()
+        _end_one(state, task, end, reason=reason, lease=lease)
+        dependents = state.dependents.pop(task.task_id, None)
         if dependents is None:
             continue
         for dependent in sorted(dependents.values(), key=_seq):
             if end == COMPLETED:
-                _one_fewer(state, dependent)
+                _on_dependency_completed(state, dependent)
             else:
-                fallen.append((dependent, DEAD_LETTER, failed_dependency_reason(head.task_id, end), None))
+                stack.append((dependent, DEAD_LETTER, failed_dependency_reason(task.task_id, end), None))
 
 
 def failed_dependency_reason(task_id: bytes, end: int) -> str:
     return f"its dependency {to_text(task_id)} ended as {STATUS_OF_STATE[end]}"
 
 
-def _end_one(state: MachineState, head: LiveTask, end: int, *, reason: str, hold: Lease | None) -> None:
-    old = head.state
-    state.transition(head, end)
+def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, lease: Lease | None) -> None:
+    old = task.state
+    state.transition(task, end)
     if old == PENDING:
-        head.policy.kind.discard(head, head.policy.priority)
+        task.policy.kind.discard(task, task.policy.priority)
     elif old in (SCHEDULED, RETRYING):
         state.timers.mark_stale()
-    del state.live_tasks[head.task_id]
-    state.ended.append(head)
-    state.changed_counts[head.policy.kind.number] = head.policy.kind
-    _file(state, head, reason, hold)
-    if head.extras is not None:
-        _let_go(state, head, head.extras, old)
+    del state.live_tasks[task.task_id]
+    state.ended.append(task)
+    state.changed_counts[task.policy.kind.number] = task.policy.kind
+    _archive(state, task, reason, lease)
+    if task.extras is not None:
+        _release_extras(state, task, task.extras, old)
     if end == COMPLETED:
-        state.runs_ms.append(state.clock_ms - hold.started_ms if hold else 0)
+        state.runs_ms.append(state.clock_ms - lease.started_ms if lease else 0)
     elif end == DEAD_LETTER:
         state.failed_count += 1
 
 
-def _file(state: MachineState, head: LiveTask, reason: str, hold: Lease | None) -> None:
-    terms = head.policy
+def _archive(state: MachineState, task: LiveTask, reason: str, lease: Lease | None) -> None:
+    policy = task.policy
     record = EndedRecord(
-        head.seq,
-        terms.kind.number,
-        terms.priority,
-        terms.timeout_ms,
-        terms.max_retries,
-        terms.retry,
-        head.state,
-        head.created_ms,
+        task.seq,
+        policy.kind.number,
+        policy.priority,
+        policy.timeout_ms,
+        policy.max_retries,
+        policy.retry,
+        task.state,
+        task.created_ms,
         state.clock_ms,
-        head.attempts,
-        None if head.counters is NO_COUNTERS else head.counters,
-        None if head.extras is None else head.extras.record(),
+        task.attempts,
+        None if task.counters is NO_COUNTERS else task.counters,
+        None if task.extras is None else task.extras.record(),
         reason,
-        hold.worker_id if hold else "",
-        hold.token if hold else 0,
-        hold.started_ms if hold else 0,
+        lease.worker_id if lease else "",
+        lease.token if lease else 0,
+        lease.started_ms if lease else 0,
     )
-    state.ended_records[head.task_id] = record
+    state.ended_records[task.task_id] = record
 
 
-def _one_fewer(state: MachineState, dependent: LiveTask) -> None:
+def _on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:
     extras = dependent.extras
     assert extras is not None, "a dependent has extras"
     extras.missing -= 1
@@ -104,14 +104,14 @@ def _one_fewer(state: MachineState, dependent: LiveTask) -> None:
         state.make_ready(dependent)
 
 
-def _let_go(state: MachineState, head: LiveTask, extras: TaskExtras, old: int) -> None:
+def _release_extras(state: MachineState, task: LiveTask, extras: TaskExtras, old: int) -> None:
     """Release a finished task's dependency links, expiry timer and unique key."""
     if old == BLOCKED:
         for dependency in extras.dependencies:
             siblings = state.dependents.get(dependency)
-            if siblings is not None and siblings.pop(head.task_id, None) is not None and not siblings:
+            if siblings is not None and siblings.pop(task.task_id, None) is not None and not siblings:
                 del state.dependents[dependency]
-    if extras.expires_at_ms and not head.attempts:
+    if extras.expires_at_ms and not task.attempts:
         state.timers.mark_stale()
     if extras.unique_key:
         _release_unique(state, extras.unique_key)
@@ -141,23 +141,23 @@ def update_meter(state: MachineState) -> None:
         state.write(Table.METER, oldest, None)
 
 
-def record_attempt(state: MachineState, head: LiveTask, hold: Lease, *, cause: int, error: str) -> None:
+def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: int, error: str) -> None:
     """Store an unsuccessful attempt, keeping the last ATTEMPTS_SHOWN_MAX per task.
 
     A successful attempt is described by the task's EndedRecord instead.
     """
     attempt = Attempt(
-        head.attempts, hold.worker_id, hold.token, hold.started_ms, state.clock_ms, int(cause), error
+        task.attempts, lease.worker_id, lease.token, lease.started_ms, state.clock_ms, int(cause), error
     )
-    state.attempts.append((head, attempt))
-    state.write(Table.ATTEMPT, (head.seq, head.attempts), attempt)
-    if head.attempts > ATTEMPTS_SHOWN_MAX:
-        state.write(Table.ATTEMPT, (head.seq, head.attempts - ATTEMPTS_SHOWN_MAX), None)
+    state.attempts.append((task, attempt))
+    state.write(Table.ATTEMPT, (task.seq, task.attempts), attempt)
+    if task.attempts > ATTEMPTS_SHOWN_MAX:
+        state.write(Table.ATTEMPT, (task.seq, task.attempts - ATTEMPTS_SHOWN_MAX), None)
 
 
 def expired_reason() -> str:
     return "it had not started when it expired"
 
 
-def _seq(head: LiveTask) -> int:
-    return head.seq
+def _seq(task: LiveTask) -> int:
+    return task.seq

@@ -69,14 +69,14 @@ class Machine:
 
     def next_due_ms(self) -> int | None:
         """Return the log time at which a Tick next has work, or None if there are no timers."""
-        waits, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
-        if waits is None or deadlines is None:
-            return deadlines if waits is None else waits
-        return min(waits, deadlines)
+        timers, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
+        if timers is None or deadlines is None:
+            return deadlines if timers is None else timers
+        return min(timers, deadlines)
 
-    def wait_reason(self, head: LiveTask) -> str:
+    def wait_reason(self, task: LiveTask) -> str:
         """Explain why a live task is waiting, or where it is running."""
-        return wait_reason(self.state, head)
+        return wait_reason(self.state, task)
 
     def restore(self, table: Table, key: object, record: object) -> None:
         """Load one stored row. Tables must arrive in RESTORE_ORDER; lists may replace tuples.
@@ -103,19 +103,19 @@ def _emit(state: MachineState, changed: list[LiveTask]) -> None:
     write, live, ended, index = state.writes.append, Table.LIVE, Table.ENDED, Table.INDEX
     for session_id, session in state.changed_sessions.items():
         write((Table.SESSION, session_id, session.record()))
-    for head in changed:
-        seq, was_filed = head.seq, head.indexed_class
-        head.indexed_class = filed = INDEX_CLASS[head.state]
-        is_live = head.state < COMPLETED
-        if filed != was_filed:
-            kind = head.policy.kind.number
-            if was_filed:
-                write((index, (was_filed, kind, seq), None))
+    for task in changed:
+        seq, old_class = task.seq, task.indexed_class
+        task.indexed_class = new_class = INDEX_CLASS[task.state]
+        is_live = task.state < COMPLETED
+        if new_class != old_class:
+            kind = task.policy.kind.number
+            if old_class:
+                write((index, (old_class, kind, seq), None))
             if is_live:
-                write((index, (filed, kind, seq), head.task_id))
+                write((index, (new_class, kind, seq), task.task_id))
         if is_live:
-            write((live, seq, head.record()))
-        elif was_filed:
+            write((live, seq, task.record()))
+        elif old_class:
             write((live, seq, None))
     for task_id, record in state.ended_records.items():
         write((ended, task_id, record))

@@ -9,19 +9,32 @@ always valid.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sized
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from tq.task import PENDING
 
 if TYPE_CHECKING:
     from tq.broker.machine.records import LiveTask
-    from tq.broker.machine.sessions import ConsumerGroup
 
 STALE_MIN = 1_000
 """Fewer stale entries than this are not worth a rebuild."""
 ORDER_BITS = 56
 """Low bits of a rank that hold the task's order; the priority is above them."""
+
+
+class Consumers(Protocol):
+    """A `ConsumerGroup`, as seen from the queues that it serves."""
+
+    slots: int
+
+    @property
+    def members(self) -> Sized: ...
+
+    def mark_ready(self, kind: ReadyQueue, rank: int) -> None: ...
+
+    def mark_empty(self, kind: ReadyQueue) -> None: ...
 
 
 class ReadyQueue:
@@ -56,26 +69,26 @@ class ReadyQueue:
         self.requeued: dict[int, list[tuple[int, LiveTask]]] = {}
         self.mask = 0
         self.stale = 0
-        self.groups: list[ConsumerGroup] = []
+        self.groups: list[Consumers] = []
 
-    def append(self, head: LiveTask, priority: int) -> None:
+    def append(self, task: LiveTask, priority: int) -> None:
         """Put a task that has just become ready at the end of its priority."""
         bit = 1 << priority
         if self.mask & bit:
-            self.buckets[priority].append(head)
+            self.buckets[priority].append(task)
             return
-        self.buckets[priority] = deque((head,))
+        self.buckets[priority] = deque((task,))
         self._open(bit)
 
-    def requeue(self, head: LiveTask, priority: int) -> None:
+    def requeue(self, task: LiveTask, priority: int) -> None:
         """Insert a task at the position given by its existing order."""
-        heappush(self.requeued.setdefault(priority, []), (head.order, head))
+        heappush(self.requeued.setdefault(priority, []), (task.order, task))
         bit = 1 << priority
         if not self.mask & bit:
             self.buckets[priority] = deque()
             self._open(bit)
-        elif self.peek() is head:
-            self._show()
+        elif self.peek() is task:
+            self._notify_ready()
 
     def peek(self) -> LiveTask:
         """Return the next task. The queue must not be empty."""
@@ -90,19 +103,19 @@ class ReadyQueue:
     def pop(self) -> LiveTask:
         """Remove and return the task to run next. The kind must not be empty."""
         if self.requeued:
-            return self._take_of_both()
+            return self._pop_merged()
         priority = self.mask.bit_length() - 1
         bucket = self.buckets[priority]
-        head = bucket.popleft()
+        task = bucket.popleft()
         if not bucket or bucket[0].state != PENDING:
             self._clean(priority)
-        return head
+        return task
 
-    def discard(self, head: LiveTask, priority: int) -> None:
+    def discard(self, task: LiveTask, priority: int) -> None:
         """Lazily remove a task. The caller has already changed its state from PENDING."""
         self.stale += 1
         bucket = self.buckets[priority]
-        if self.requeued or bucket[0] is head:
+        if self.requeued or bucket[0] is task:
             self._clean(priority)
         if self.stale > STALE_MIN and self.stale > self.counts[PENDING]:
             self._rebuild()
@@ -110,23 +123,23 @@ class ReadyQueue:
     def set_paused(self, paused: bool) -> None:
         self.paused = paused
         if self.mask:
-            self._hide() if paused else self._show()
+            self._notify_empty() if paused else self._notify_ready()
 
     def rank(self) -> int:
         """Return the sort key of the next task. Among kinds, the lowest goes first."""
-        head = self.peek()
-        return head.order - (head.policy.priority << ORDER_BITS)
+        task = self.peek()
+        return task.order - (task.policy.priority << ORDER_BITS)
 
-    def _take_of_both(self) -> LiveTask:
-        head = self.peek()
-        priority = head.policy.priority
+    def _pop_merged(self) -> LiveTask:
+        task = self.peek()
+        priority = task.policy.priority
         bucket = self.buckets[priority]
-        if bucket and bucket[0] is head:
+        if bucket and bucket[0] is task:
             bucket.popleft()
         else:
             heappop(self.requeued[priority])
         self._clean(priority)
-        return head
+        return task
 
     def _clean(self, priority: int) -> None:
         """Drop stale entries from the front of a priority, and remove the priority if it is empty."""
@@ -146,11 +159,11 @@ class ReadyQueue:
             del self.buckets[priority]
             self.mask &= ~(1 << priority)
             if not self.mask:
-                self._hide()
+                self._notify_empty()
 
     def _rebuild(self) -> None:
         for priority, bucket in self.buckets.items():
-            self.buckets[priority] = deque(head for head in bucket if head.state == PENDING)
+            self.buckets[priority] = deque(task for task in bucket if task.state == PENDING)
         for heap in self.requeued.values():
             heap[:] = [entry for entry in heap if entry[1].state == PENDING]
             heapify(heap)
@@ -160,15 +173,15 @@ class ReadyQueue:
         is_best = bit > self.mask
         self.mask |= bit
         if is_best:
-            self._show()
+            self._notify_ready()
 
-    def _show(self) -> None:
+    def _notify_ready(self) -> None:
         """Notify the groups that this queue became non-empty or has a better first task."""
         if not self.paused:
             rank = self.rank()
             for group in self.groups:
                 group.mark_ready(self, rank)
 
-    def _hide(self) -> None:
+    def _notify_empty(self) -> None:
         for group in self.groups:
             group.mark_empty(self)

@@ -116,14 +116,14 @@ class LiveTask:
         self,
         task_id: bytes,
         seq: int,
-        terms: TaskPolicy,
+        policy: TaskPolicy,
         state: int,
         created_ms: int,
         extras: TaskExtras | None,
     ) -> None:
         self.task_id = task_id
         self.seq = seq
-        self.policy = terms
+        self.policy = policy
         self.state = state
         self.order = seq
         self.created_ms = created_ms
@@ -141,14 +141,14 @@ class LiveTask:
 
     def record(self) -> tuple[object, ...]:
         """Return the task's LIVE row, which `restore` reads back."""
-        terms = self.policy
+        policy = self.policy
         return (
             self.task_id,
-            terms.kind.number,
-            terms.priority,
-            terms.timeout_ms,
-            terms.max_retries,
-            terms.retry,
+            policy.kind.number,
+            policy.priority,
+            policy.timeout_ms,
+            policy.max_retries,
+            policy.retry,
             self.state,
             self.order,
             self.created_ms,

@@ -31,7 +31,7 @@ RESTORE_ORDER = (
 
 def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> None:
     if table is Table.LIVE:
-        _restore_head(state, key, record)
+        _restore_task(state, key, record)
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
@@ -53,26 +53,26 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         _restore_session(state, key, record)
 
 
-def _restore_head(state: MachineState, seq: int, record: Any) -> None:
+def _restore_task(state: MachineState, seq: int, record: Any) -> None:
     task_id, kind, priority, timeout_ms, max_retries, retry = record[:6]
     retry = decode_retry_policy(retry)
-    terms = state.intern_policy(state.kinds_by_number[kind], priority, timeout_ms, max_retries, retry)
-    task_state, order, created_ms, updated_ms, due_ms, attempts, counters, extras, hold = record[6:15]
-    head = LiveTask(task_id, seq, terms, task_state, created_ms, extras_from_record(extras))
-    head.order = order
-    head.updated_ms = created_ms if updated_ms == created_ms else updated_ms
-    head.due_ms = due_ms
-    head.attempts = attempts
+    policy = state.intern_policy(state.kinds_by_number[kind], priority, timeout_ms, max_retries, retry)
+    task_state, order, created_ms, updated_ms, due_ms, attempts, counters, extras, lease = record[6:15]
+    task = LiveTask(task_id, seq, policy, task_state, created_ms, extras_from_record(extras))
+    task.order = order
+    task.updated_ms = created_ms if updated_ms == created_ms else updated_ms
+    task.due_ms = due_ms
+    task.attempts = attempts
     if counters is not None:
-        head.counters = Counters(*counters)
-    head.indexed_class = INDEX_CLASS[task_state]
-    if hold is not None:
-        head.lease = Lease(*hold)
-        state.deadlines.add(head, head.lease.deadline_ms)
+        task.counters = Counters(*counters)
+    task.indexed_class = INDEX_CLASS[task_state]
+    if lease is not None:
+        task.lease = Lease(*lease)
+        state.deadlines.add(task, task.lease.deadline_ms)
         # The session exists, because closing one releases its leases in the same entry.
-        state.sessions[head.lease.session_id].held[task_id] = head.lease.token
-    state.live_tasks[task_id] = head
-    terms.kind.counts[task_state] += 1
+        state.sessions[task.lease.session_id].held[task_id] = task.lease.token
+    state.live_tasks[task_id] = task
+    policy.kind.counts[task_state] += 1
     state.totals[task_state] += 1
 
 
@@ -84,14 +84,14 @@ def _restore_counts(state: MachineState, number: int, record: Any) -> None:
 
 
 def _restore_session(state: MachineState, session_id: bytes, record: Any) -> None:
-    worker_id, queues, task_types, capacity, host, pid, version, place, credit, zombies = record[:10]
+    worker_id, queues, task_types, capacity, host, pid, version, position, credit, revoked = record[:10]
     group = get_or_create_group(state, tuple(queues), tuple(task_types))
     session = state.sessions[session_id] = Session(session_id, group)
     session.worker_id, session.capacity, session.credit = worker_id, capacity, credit
-    session.revoked = dict.fromkeys((task_id, token) for task_id, token in zombies)
+    session.revoked = dict.fromkeys((task_id, token) for task_id, token in revoked)
     # Older rows have no draining flag.
     session.is_draining = len(record) > 10 and record[10]
-    group.join(session, place)
+    group.join(session, position)
     session.queues, session.task_types = tuple(queues), tuple(task_types)
     session.host, session.pid, session.version = host, pid, version
 
@@ -99,35 +99,35 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
 def rebuild_indexes(state: MachineState) -> None:
     # Imported tasks are not marked, so any existing task may be one.
     state.imported_seq = state.sequence
-    waits: list[Timer] = []
+    timers: list[Timer] = []
     pending: list[LiveTask] = []
-    for head in state.live_tasks.values():
-        if head.state == PENDING:
-            pending.append(head)
-        elif head.state in (SCHEDULED, RETRYING):
-            waits.append((head.due_ms, head.seq, DUE, head))
-        extras = head.extras
+    for task in state.live_tasks.values():
+        if task.state == PENDING:
+            pending.append(task)
+        elif task.state in (SCHEDULED, RETRYING):
+            timers.append((task.due_ms, task.seq, DUE, task))
+        extras = task.extras
         if extras is None:
             continue
-        if extras.expires_at_ms and not head.attempts:
-            waits.append((extras.expires_at_ms, head.seq, EXPIRY, head))
-        if head.state == BLOCKED:
-            link_dependencies(state, head, extras)
+        if extras.expires_at_ms and not task.attempts:
+            timers.append((extras.expires_at_ms, task.seq, EXPIRY, task))
+        if task.state == BLOCKED:
+            link_dependencies(state, task, extras)
     # Rows arrive in seq order, which is nearly ready order, so this sort is almost linear.
     pending.sort(key=_order)
-    for head in pending:
-        head.policy.kind.append(head, head.policy.priority)
-        state.tiers[head.policy.tier] += 1
+    for task in pending:
+        task.policy.kind.append(task, task.policy.priority)
+        state.tiers[task.policy.tier] += 1
     for key, held in state.unique.items():
         if held.task_id not in state.live_tasks:
-            waits.append((held.until_ms, 0, UNIQUE, key))
-    state.timers.load(waits)
+            timers.append((held.until_ms, 0, UNIQUE, key))
+    state.timers.load(timers)
     for session in state.sessions.values():
         session.update_availability()
 
 
-def _order(head: LiveTask) -> int:
-    return head.order
+def _order(task: LiveTask) -> int:
+    return task.order
 
 
 def digest(state: MachineState) -> str:
@@ -142,8 +142,8 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield state.record()
     for kind in state.kinds.values():
         yield kind.number, kind.queue, kind.task_type, kind.counts
-    for head in sorted(state.live_tasks.values(), key=_seq):
-        yield head.record()
+    for task in sorted(state.live_tasks.values(), key=_seq):
+        yield task.record()
     for session in sorted(state.sessions.values(), key=_session_id):
         yield session.session_id, session.record()
     yield sorted(state.unique.items())
@@ -151,8 +151,8 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield sorted(state.meter.items())
 
 
-def _seq(head: LiveTask) -> int:
-    return head.seq
+def _seq(task: LiveTask) -> int:
+    return task.seq
 
 
 def _session_id(session: Session) -> bytes:

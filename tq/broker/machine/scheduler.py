@@ -22,17 +22,17 @@ def assign_tasks(state: MachineState) -> None:
         _deliver_again(state, leased)
     if state.woken:
         _serve_all(state, leased)
-    for session_id, heads in leased.items():
-        state.effects.append(DeliverTasks(session_id, tuple(heads)))
+    for session_id, tasks in leased.items():
+        state.effects.append(DeliverTasks(session_id, tuple(tasks)))
 
 
 def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
     """Redeliver leases that never reached their worker and that the session still holds."""
     for session_id, task_ids in state.undelivered.items():
         session = state.sessions.get(session_id)
-        heads = [state.live_tasks[task_id] for task_id in task_ids if session and task_id in session.held]
-        if heads:
-            leased[session_id] = sorted(heads, key=_order)
+        tasks = [state.live_tasks[task_id] for task_id in task_ids if session and task_id in session.held]
+        if tasks:
+            leased[session_id] = sorted(tasks, key=_order)
 
 
 def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
@@ -57,50 +57,50 @@ def _serve(
     After `overdue_max` expired tasks, the rest is left to the next entry.
     """
     overdue = 0
-    place = _spread(state.index, group.occupied.bit_length()) - 1
+    position = _spread(state.index, group.occupied.bit_length()) - 1
     while group.ready and group.free:
         kind = group.best()
-        head = kind.pop()
-        if head.extras is not None and _is_overdue(state, head):
-            kind.requeue(head, head.policy.priority)
+        task = kind.pop()
+        if task.extras is not None and _is_overdue(state, task):
+            kind.requeue(task, task.policy.priority)
             if overdue == overdue_max:
                 group.wake()
                 break
             overdue += 1
-            finish_task(state, head, EXPIRED, reason=expired_reason())
+            finish_task(state, task, EXPIRED, reason=expired_reason())
             continue
-        session = group.next_free(place)
-        place = session.position
-        _lease(state, head, session)
+        session = group.next_free(position)
+        position = session.position
+        _lease(state, task, session)
         if session.session_id in leased:
-            leased[session.session_id].append(head)
+            leased[session.session_id].append(task)
         else:
-            leased[session.session_id] = [head]
+            leased[session.session_id] = [task]
         if not session.can_lease():
-            group.free &= ~(1 << place)
+            group.free &= ~(1 << position)
     return overdue
 
 
-def _lease(state: MachineState, head: LiveTask, session: Session) -> None:
+def _lease(state: MachineState, task: LiveTask, session: Session) -> None:
     now_ms = state.clock_ms
-    deadline_ms = now_ms + lease_ms(head.policy.timeout_ms)
-    head.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms)
-    head.attempts += 1
-    state.leased.append((head.policy.kind, now_ms - head.updated_ms))
-    state.transition(head, IN_PROGRESS)
-    state.deadlines.add(head, deadline_ms)
+    deadline_ms = now_ms + lease_ms(task.policy.timeout_ms)
+    task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms)
+    task.attempts += 1
+    state.leased.append((task.policy.kind, now_ms - task.updated_ms))
+    state.transition(task, IN_PROGRESS)
+    state.deadlines.add(task, deadline_ms)
     if not session.has_free_slot():
         session.credit -= 1
         state.changed_sessions[session.session_id] = session
-    session.held[head.task_id] = state.index
-    if head.extras is not None and head.extras.expires_at_ms:
+    session.held[task.task_id] = state.index
+    if task.extras is not None and task.extras.expires_at_ms:
         state.timers.mark_stale()
 
 
-def _is_overdue(state: MachineState, head: LiveTask) -> bool:
+def _is_overdue(state: MachineState, task: LiveTask) -> bool:
     """Whether the task expired before its first attempt and no tick has handled it yet."""
-    assert head.extras is not None
-    return 0 < head.extras.expires_at_ms <= state.clock_ms and head.attempts == 0
+    assert task.extras is not None
+    return 0 < task.extras.expires_at_ms <= state.clock_ms and task.attempts == 0
 
 
 def _spread(index: int, count: int) -> int:
@@ -112,5 +112,5 @@ def _key(group: ConsumerGroup) -> tuple[tuple[str, ...], tuple[str, ...]]:
     return group.key
 
 
-def _order(head: LiveTask) -> int:
-    return head.order
+def _order(task: LiveTask) -> int:
+    return task.order

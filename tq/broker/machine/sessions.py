@@ -8,10 +8,8 @@ as its peers.
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.ready_queue import ReadyQueue
 
 RANKS_SPARE = 64
 """Slack in a group's heap, beyond two entries per ready kind, before it is rebuilt."""
@@ -65,10 +63,10 @@ class ConsumerGroup:
     def first_unused_position(self) -> int:
         return (~self.occupied & (self.occupied + 1)).bit_length() - 1
 
-    def join(self, session: Session, place: int) -> None:
-        session.group, session.position = self, place
-        self.members[place] = session
-        self.occupied |= 1 << place
+    def join(self, session: Session, position: int) -> None:
+        session.group, session.position = self, position
+        self.members[position] = session
+        self.occupied |= 1 << position
         self.slots += session.slots
 
     def leave(self, session: Session) -> None:

@@ -114,7 +114,7 @@ class MachineState:
         self.meter: dict[int, MinuteCounts] = {}
         self.totals = [0] * 10
         self.tiers = [0, 0, 0]
-        self._terms: dict[tuple[int, int, int, int, RetryPolicy | None], TaskPolicy] = {}
+        self._policies: dict[tuple[int, int, int, int, RetryPolicy | None], TaskPolicy] = {}
         self.begin_entry(0, 0)
 
     def record(self) -> tuple[int, ...]:
@@ -173,69 +173,69 @@ class MachineState:
         self, kind: ReadyQueue, priority: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
     ) -> TaskPolicy:
         key = (kind.number, priority, timeout_ms, max_retries, retry)
-        terms = self._terms.get(key)
-        if terms is None:
-            if len(self._terms) >= POLICIES_MAX:
-                self._terms.clear()
-            terms = self._terms[key] = TaskPolicy(kind, priority, timeout_ms, max_retries, retry)
-        return terms
+        policy = self._policies.get(key)
+        if policy is None:
+            if len(self._policies) >= POLICIES_MAX:
+                self._policies.clear()
+            policy = self._policies[key] = TaskPolicy(kind, priority, timeout_ms, max_retries, retry)
+        return policy
 
     # ------------------------------------------------------------ task operations
 
-    def add_task(self, head: LiveTask) -> None:
+    def add_task(self, task: LiveTask) -> None:
         """Add a task whose initial state is already set."""
-        self.live_tasks[head.task_id] = head
-        terms = head.policy
-        state = head.state
-        terms.kind.counts[state] += 1
+        self.live_tasks[task.task_id] = task
+        policy = task.policy
+        state = task.state
+        policy.kind.counts[state] += 1
         self.totals[state] += 1
-        self.touched[head.seq] = head
+        self.touched[task.seq] = task
         if state == PENDING:
-            self.tiers[terms.tier] += 1
-            terms.kind.append(head, terms.priority)
+            self.tiers[policy.tier] += 1
+            policy.kind.append(task, policy.priority)
 
-    def transition(self, head: LiveTask, state: int) -> None:
+    def transition(self, task: LiveTask, state: int) -> None:
         """Change a task's state. The caller updates the ready queue."""
-        counts = head.policy.kind.counts
+        counts = task.policy.kind.counts
         totals = self.totals
-        old = head.state
+        old = task.state
         counts[old] -= 1
         totals[old] -= 1
         counts[state] += 1
         totals[state] += 1
         if old == PENDING or state == PENDING:
-            self.tiers[head.policy.tier] += 1 if state == PENDING else -1
-        head.state = state
-        head.updated_ms = self.clock_ms
-        self.touched[head.seq] = head
+            self.tiers[task.policy.tier] += 1 if state == PENDING else -1
+        task.state = state
+        task.updated_ms = self.clock_ms
+        self.touched[task.seq] = task
 
-    def make_ready(self, head: LiveTask) -> None:
+    def make_ready(self, task: LiveTask) -> None:
         """Make a scheduled, retrying or blocked task pending, at the back of its priority."""
-        head.due_ms = 0
-        head.order = self.next_sequence()
-        self.transition(head, PENDING)
-        head.policy.kind.append(head, head.policy.priority)
+        task.due_ms = 0
+        task.order = self.next_sequence()
+        self.transition(task, PENDING)
+        task.policy.kind.append(task, task.policy.priority)
 
-    def wait_until(self, head: LiveTask, state: int, due_ms: int) -> None:
+    def wait_until(self, task: LiveTask, state: int, due_ms: int) -> None:
         """Park a task as SCHEDULED or RETRYING."""
-        head.due_ms = due_ms
-        self.transition(head, state)
-        self.timers.add(due_ms, head.seq, DUE, head)
+        task.due_ms = due_ms
+        self.transition(task, state)
+        self.timers.add(due_ms, task.seq, DUE, task)
 
-    def set_priority(self, head: LiveTask, priority: int) -> None:
+    def set_priority(self, task: LiveTask, priority: int) -> None:
         """Change a waiting task's priority. A pending task keeps its order, but its object is replaced."""
-        old = head.policy
+        old = task.policy
         kind = old.kind
         new = self.intern_policy(kind, priority, old.timeout_ms, old.max_retries, old.retry)
-        if head.state == PENDING:
-            head = self._dequeue(head)
-            head.policy = new
+        if task.state == PENDING:
+            task = self._dequeue(task)
+            task.policy = new
             self.tiers[old.tier] -= 1
             self.tiers[new.tier] += 1
-            kind.requeue(head, priority)
+            kind.requeue(task, priority)
         else:
-            head.policy = new
-        self.touched[head.seq] = head
+            task.policy = new
+        self.touched[task.seq] = task
 
     def _dequeue(self, stale: LiveTask) -> LiveTask:
         """Remove a pending task from its ready queue without a search, and return its replacement.
@@ -243,33 +243,33 @@ class MachineState:
         Ready queues and timers recognise stale entries by their state, so the original object stays behind
         marked as cancelled and a copy takes over.
         """
-        head = self.live_tasks[stale.task_id] = copy(stale)
+        task = self.live_tasks[stale.task_id] = copy(stale)
         stale.state = CANCELLED
         stale.policy.kind.discard(stale, stale.policy.priority)
-        if head.extras is not None and head.extras.expires_at_ms and not head.attempts:
+        if task.extras is not None and task.extras.expires_at_ms and not task.attempts:
             self.timers.mark_stale()
-            self.timers.add(head.extras.expires_at_ms, head.seq, EXPIRY, head)
-        if head.seq in self.touched:
-            self.attempts = [(head if owner is stale else owner, attempt) for owner, attempt in self.attempts]
-        return head
+            self.timers.add(task.extras.expires_at_ms, task.seq, EXPIRY, task)
+        if task.seq in self.touched:
+            self.attempts = [(task if owner is stale else owner, attempt) for owner, attempt in self.attempts]
+        return task
 
-    def release(self, head: LiveTask) -> Lease:
+    def release(self, task: LiveTask) -> Lease:
         """Remove a running task's lease. The caller sets its next state."""
-        hold = head.lease
-        assert hold is not None, f"task {head.task_id.hex()} is running without a lease"
-        head.lease = None
-        self.deadlines.remove(head, hold.deadline_ms)
-        del self.sessions[hold.session_id].held[head.task_id]
-        return hold
+        lease = task.lease
+        assert lease is not None, f"task {task.task_id.hex()} is running without a lease"
+        task.lease = None
+        self.deadlines.remove(task, lease.deadline_ms)
+        del self.sessions[lease.session_id].held[task.task_id]
+        return lease
 
-    def revoke(self, head: LiveTask, reason: str) -> Lease:
+    def revoke(self, task: LiveTask, reason: str) -> Lease:
         """Remove a lease and notify the worker. The slot stays in use until the worker settles."""
-        hold = self.release(head)
-        session = self.sessions[hold.session_id]
-        session.revoked[head.task_id, hold.token] = None
-        self.changed_sessions[hold.session_id] = session
-        self.effects.append(RevokeLease(hold.session_id, head.task_id, hold.token, reason))
-        return hold
+        lease = self.release(task)
+        session = self.sessions[lease.session_id]
+        session.revoked[task.task_id, lease.token] = None
+        self.changed_sessions[lease.session_id] = session
+        self.effects.append(RevokeLease(lease.session_id, task.task_id, lease.token, reason))
+        return lease
 
     def find_ended(self, task_id: bytes) -> EndedRecord | None:
         """Look up a task that finished in this entry or an earlier one."""

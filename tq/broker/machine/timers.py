@@ -10,12 +10,10 @@ stop at the same item.
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
+from tq.broker.machine.records import LiveTask
 from tq.task import COMPLETED, RETRYING, SCHEDULED
-
-if TYPE_CHECKING:
-    from tq.broker.machine.records import LiveTask
 
 DUE, EXPIRY, UNIQUE = 0, 1, 2
 Timer: TypeAlias = "tuple[int, int, int, LiveTask | str]"
@@ -31,22 +29,22 @@ SECONDS_SPARE = 1_000
 class TimerHeap:
     def __init__(self) -> None:
         self.heap: list[Timer] = []
-        self._dead = 0
+        self._stale = 0
 
     def add(self, when_ms: int, seq: int, what: int, subject: LiveTask | str) -> None:
         heappush(self.heap, (when_ms, seq, what, subject))
 
-    def load(self, waits: list[Timer]) -> None:
+    def load(self, timers: list[Timer]) -> None:
         """Replace all timers in linear time."""
-        self.heap = waits
+        self.heap = timers
         heapify(self.heap)
-        self._dead = 0
+        self._stale = 0
 
     def mark_stale(self) -> None:
         """Count one timer as stale. Overcounting only causes an earlier sweep."""
-        self._dead += 1
-        if self._dead > SWEEP_MIN and 2 * self._dead > len(self.heap):
-            self.load([wait for wait in self.heap if is_live(wait)])
+        self._stale += 1
+        if self._stale > SWEEP_MIN and 2 * self._stale > len(self.heap):
+            self.load([timer for timer in self.heap if is_live(timer)])
 
     def next_ms(self) -> int | None:
         """When the next live entry falls due."""
@@ -59,15 +57,15 @@ class TimerHeap:
     def pop_due(self, now_ms: int) -> Timer | None:
         """Remove and return the next live entry due by now_ms."""
         while self.heap and self.heap[0][0] <= now_ms:
-            wait = heappop(self.heap)
-            if is_live(wait):
-                return wait
+            timer = heappop(self.heap)
+            if is_live(timer):
+                return timer
         return None
 
 
-def is_live(wait: Timer) -> bool:
+def is_live(timer: Timer) -> bool:
     """Whether a timer still applies. Its task may have finished or been rescheduled."""
-    when_ms, _, what, subject = wait
+    when_ms, _, what, subject = timer
     if isinstance(subject, str):
         return True
     if what == DUE:
@@ -83,7 +81,7 @@ class LeaseDeadlines:
         self._slots: dict[int, dict[bytes, LiveTask]] = {}
         self._seconds: list[int] = []
 
-    def add(self, head: LiveTask, deadline_ms: int) -> None:
+    def add(self, task: LiveTask, deadline_ms: int) -> None:
         second = deadline_ms // SLOT_MS
         slot = self._slots.get(second)
         if slot is None:
@@ -91,15 +89,15 @@ class LeaseDeadlines:
             heappush(self._seconds, second)
             if len(self._seconds) > 2 * len(self._slots) + SECONDS_SPARE:
                 self._seconds = sorted(self._slots)
-        slot[head.task_id] = head
+        slot[task.task_id] = task
 
     def __len__(self) -> int:
         return sum(len(slot) for slot in self._slots.values())
 
-    def remove(self, head: LiveTask, deadline_ms: int) -> None:
+    def remove(self, task: LiveTask, deadline_ms: int) -> None:
         second = deadline_ms // SLOT_MS
         slot = self._slots[second]
-        del slot[head.task_id]
+        del slot[task.task_id]
         if not slot:
             del self._slots[second]
 
@@ -119,5 +117,5 @@ class LeaseDeadlines:
         return found[:limit]
 
 
-def _seq(head: LiveTask) -> int:
-    return head.seq
+def _seq(task: LiveTask) -> int:
+    return task.seq

@@ -14,24 +14,24 @@ DEPENDENCIES_SHOWN_MAX = 3
 """Dependencies named in a reason; the rest are counted."""
 
 
-def wait_reason(state: MachineState, head: LiveTask) -> str:
+def wait_reason(state: MachineState, task: LiveTask) -> str:
     """Return the explanation. All pending tasks of one kind have the same one."""
-    if head.state == PENDING:
-        return _why_pending(state, head)
-    if head.state == SCHEDULED:
-        return f"scheduled: due at {_moment(head.due_ms)}"
-    if head.state == RETRYING:
-        failures = head.counters.errors + head.counters.timeouts
-        return f"failed {failures} of {head.policy.max_retries + 1} times; next attempt at {_moment(head.due_ms)}"
-    if head.state == BLOCKED:
-        return _why_blocked(state, head)
-    hold = head.lease
-    assert hold is not None, f"task {head.task_id.hex()} is running without a lease"
-    return f"running on worker {hold.worker_id}, attempt {head.attempts}"
+    if task.state == PENDING:
+        return _why_pending(state, task)
+    if task.state == SCHEDULED:
+        return f"scheduled: due at {_format_time(task.due_ms)}"
+    if task.state == RETRYING:
+        failures = task.counters.errors + task.counters.timeouts
+        return f"failed {failures} of {task.policy.max_retries + 1} times; next attempt at {_format_time(task.due_ms)}"
+    if task.state == BLOCKED:
+        return _why_blocked(state, task)
+    lease = task.lease
+    assert lease is not None, f"task {task.task_id.hex()} is running without a lease"
+    return f"running on worker {lease.worker_id}, attempt {task.attempts}"
 
 
-def _why_pending(state: MachineState, head: LiveTask) -> str:
-    kind = head.policy.kind
+def _why_pending(state: MachineState, task: LiveTask) -> str:
+    kind = task.policy.kind
     pause = state.pauses.get(kind.queue)
     if pause is not None:
         return f"queue {kind.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
@@ -42,15 +42,16 @@ def _why_pending(state: MachineState, head: LiveTask) -> str:
     if not slots:
         return f"every worker that serves type {kind.task_type!r} is draining"
     return (
-        f"waiting for a free slot; in use: {_counted(slots, 'slot')} of {_counted(workers, 'worker')} that can run it;"
-        f" pending: {_counted(kind.counts[PENDING], 'task')} of this type"
+        f"waiting for a free slot; in use: {_pluralize(slots, 'slot')}"
+        f" of {_pluralize(workers, 'worker')} that can run it;"
+        f" pending: {_pluralize(kind.counts[PENDING], 'task')} of this type"
     )
 
 
-def _why_blocked(state: MachineState, head: LiveTask) -> str:
-    assert head.extras is not None, "a blocked task has extras"
-    dependencies = dict.fromkeys(head.extras.dependencies)
-    missing = [one for one in dependencies if head.task_id in state.dependents.get(one, ())]
+def _why_blocked(state: MachineState, task: LiveTask) -> str:
+    assert task.extras is not None, "a blocked task has extras"
+    dependencies = dict.fromkeys(task.extras.dependencies)
+    missing = [one for one in dependencies if task.task_id in state.dependents.get(one, ())]
     shown = ", ".join(to_text(dependency) for dependency in missing[:DEPENDENCIES_SHOWN_MAX])
     rest = (
         f" and {len(missing) - DEPENDENCIES_SHOWN_MAX} more" if len(missing) > DEPENDENCIES_SHOWN_MAX else ""
@@ -58,10 +59,10 @@ def _why_blocked(state: MachineState, head: LiveTask) -> str:
     return f"waiting for {shown}{rest} to complete"
 
 
-def _counted(count: int, noun: str) -> str:
+def _pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _moment(ms: int) -> str:
+def _format_time(ms: int) -> str:
     """Format an absolute time. A relative one would be wrong, since log time stops when the log is idle."""
     return f"{_EPOCH + timedelta(milliseconds=ms):%Y-%m-%d %H:%M:%S} UTC"

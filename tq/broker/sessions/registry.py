@@ -125,17 +125,19 @@ class WorkerRegistry:
         if presence is not None and presence.peer is not None:
             presence.peer.push(push)
 
-    def record_heartbeat(self, session_id: bytes, beat: Heartbeat, held: Container[bytes]) -> None:
+    def record_heartbeat(self, session_id: bytes, heartbeat: Heartbeat, held: Container[bytes]) -> None:
         """Record a connected worker's heartbeat.
 
         held: the session's leased tasks. Progress is kept only for these.
         """
         presence = self._present[session_id]
-        presence.heartbeat = beat
+        presence.heartbeat = heartbeat
         presence.last_seen_ms = self._clock.monotonic_ms()
         presence.last_seen_wall_ms = self._clock.now_ms()
-        told = presence.progress | {task_id: (permille, text) for task_id, permille, text in beat.progress}
-        presence.progress = {task_id: each for task_id, each in told.items() if task_id in held}
+        details = presence.progress | {
+            task_id: (permille, text) for task_id, permille, text in heartbeat.progress
+        }
+        presence.progress = {task_id: each for task_id, each in details.items() if task_id in held}
 
     def is_connected(self, session_id: bytes) -> bool:
         presence = self._present.get(session_id)
@@ -171,7 +173,7 @@ class WorkerRegistry:
             < MISSED_HEARTBEATS_MAX * presence.heartbeat_ms + HEARTBEAT_SLACK_MS
         ):
             return False
-        assert presence.peer is not None, "who is not gone is somewhere"
+        assert presence.peer is not None, "a connected worker has a peer"
         moved = moving_bytes(presence.peer)
         if moved == presence.moving_bytes:
             return True
@@ -187,4 +189,4 @@ def not_registered_error() -> LeaseLost:
 
 
 def stepped_down_error() -> NotLeader:
-    return NotLeader("this node leads no more; go to the one that does", retry_after_ms=100)
+    return NotLeader("this node is no longer the leader; reconnect to the leader", retry_after_ms=100)

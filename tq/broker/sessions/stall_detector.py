@@ -14,26 +14,26 @@ from tq.broker.sessions.registry import HEARTBEAT_SLACK_MS, WorkerRegistry
 
 
 class StallDetector:
-    def __init__(self, loop: AbstractEventLoop, roster: WorkerRegistry, now_ms: Callable[[], int]) -> None:
+    def __init__(self, loop: AbstractEventLoop, registry: WorkerRegistry, now_ms: Callable[[], int]) -> None:
         """now_ms: the clock that leases expire by."""
         self._loop = loop
-        self._roster = roster
+        self._registry = registry
         self._now_ms = now_ms
-        self._looked_s, self._looked_ms = 0.0, 0
+        self._checked_s, self._checked_ms = 0.0, 0
 
     def reset(self) -> None:
         """Start measuring from now."""
-        self._looked_s, self._looked_ms = self._loop.time(), self._now_ms()
+        self._checked_s, self._checked_ms = self._loop.time(), self._now_ms()
 
     def check(self) -> int | None:
         """If the process stalled, extend the workers' deadlines and return the time of the previous check.
 
         Call several times a second, and before timing out a worker or lease. The caller renews the leases.
         """
-        before_s, before_ms = self._looked_s, self._looked_ms
+        before_s, before_ms = self._checked_s, self._checked_ms
         self.reset()
-        stood_ms = round(1000 * (self._looked_s - before_s))
-        if stood_ms < HEARTBEAT_SLACK_MS:
+        stalled_ms = round(1000 * (self._checked_s - before_s))
+        if stalled_ms < HEARTBEAT_SLACK_MS:
             return None  # heartbeats already tolerate this much
-        self._roster.extend_deadlines(stood_ms)
+        self._registry.extend_deadlines(stalled_ms)
         return before_ms

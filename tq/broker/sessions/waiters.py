@@ -23,21 +23,21 @@ class Waiters:
         self._peers.setdefault(task_id, {})[peer] = None
         self._watched.setdefault(peer, {})[task_id] = None
 
-    def add_callback(self, task_id: bytes, tell: WaitCallback) -> Callable[[], None]:
+    def add_callback(self, task_id: bytes, callback: WaitCallback) -> Callable[[], None]:
         """Register a callback for when the task finishes, and return a function that cancels it.
 
         Each registration needs a distinct callback. The task may have been retried by the time it runs.
         """
-        self._calls.setdefault(task_id, {})[tell] = None
+        self._calls.setdefault(task_id, {})[callback] = None
 
-        def take_back() -> None:
+        def unregister() -> None:
             calls = self._calls.get(task_id)
             if calls is not None:
-                calls.pop(tell, None)
+                calls.pop(callback, None)
                 if not calls:
                     del self._calls[task_id]
 
-        return take_back
+        return unregister
 
     def is_awaited(self, task_id: bytes) -> bool:
         return task_id in self._peers or task_id in self._calls

@@ -43,8 +43,8 @@ class BackupRunner:
         self._checkpoint = checkpoint
         self._version = version
         self._thread = ThreadPoolExecutor(1, "tq-backups")
-        self._turn = asyncio.Lock()
-        self._under_way: set[Task[None]] = set()
+        self._lock = asyncio.Lock()
+        self._running: set[Task[None]] = set()
         self._is_closed = False
 
     def handlers(self) -> HandlerTable:
@@ -57,20 +57,20 @@ class BackupRunner:
         The backup continues if the client disconnects.
         """
         task = self._loop.create_task(self._answer(directory, answer))
-        self._under_way.add(task)
-        task.add_done_callback(self._under_way.discard)
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
 
     async def close(self) -> None:
         """Abort backups in progress and wait for their replies. The disk thread must still be running."""
         self._is_closed = True
-        if self._under_way:
-            await asyncio.wait(self._under_way)
+        if self._running:
+            await asyncio.wait(self._running)
         self._thread.shutdown(wait=False)
 
     async def _answer(self, directory: str, answer: Answer) -> None:
         reply: BackedUp | TqError
         try:
-            async with self._turn:
+            async with self._lock:
                 reply = await self._back_up(directory)
         except TqError as error:
             reply = error
@@ -113,7 +113,7 @@ class BackupRunner:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise BrokerUnavailable("the broker is stopping, and nothing is left of this backup; ask again")
+            raise BrokerUnavailable("the backup was aborted because the broker is stopping; try again")
 
 
 def _make_directory(name: str) -> Path:
@@ -123,5 +123,5 @@ def _make_directory(name: str) -> Path:
     try:
         target.mkdir(parents=True)
     except FileExistsError as error:
-        raise BadRequest(f"{name} exists already; name a directory that does not") from error
+        raise BadRequest(f"{name} exists already; choose a new directory") from error
     return target

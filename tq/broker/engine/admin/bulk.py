@@ -56,35 +56,35 @@ class BulkOperations:
             commands = [CancelTask(task_id, request.force) for task_id in task_ids]
             self._propose(commands, next_cursor, answer)
 
-        self._choose(peer, request, LIVE_STATES, change, answer)
+        self._select(peer, request, LIVE_STATES, change, answer)
 
     def retry(self, peer: Peer, request: RetryMany, answer: Answer) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             commands = [RetryTask(task_id, request.max_retries) for task_id in task_ids]
-            self._propose(commands, next_cursor, self._telling(request, answer))
+            self._propose(commands, next_cursor, self._updating_groups(request, answer))
 
-        self._choose(peer, request, RETRIABLE_STATES, change, answer)
+        self._select(peer, request, RETRIABLE_STATES, change, answer)
 
     def delete(self, peer: Peer, request: ForgetMany, answer: Answer) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
-            def forgotten(reply: Reply | TqError) -> None:
+            def on_deleted(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
                     reply = Changed(reply.purged, len(task_ids) - reply.purged, next_cursor)
-                told(reply)
+                on_reply(reply)
 
-            told = self._telling(request, answer)
+            on_reply = self._updating_groups(request, answer)
             if not task_ids:
                 answer(Changed(0, 0, next_cursor))
                 return
             # Tasks selected by state may have been retried and completed since.
             state = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
-            self._proposer.add(DeleteTasks(tuple(task_ids), state), forgotten, tasks=len(task_ids))
+            self._proposer.add(DeleteTasks(tuple(task_ids), state), on_deleted, tasks=len(task_ids))
 
-        self._choose(peer, request, ENDED_STATES, change, answer)
+        self._select(peer, request, ENDED_STATES, change, answer)
 
     # ------------------------------------------------------------ selecting tasks
 
-    def _choose(
+    def _select(
         self,
         peer: Peer,
         request: BulkRequest,
@@ -97,7 +97,7 @@ class BulkOperations:
             change(request.task_ids, 0)
             return
         if request.state and request.state not in states:
-            answer(BadRequest("status: no task of it can be changed so"))
+            answer(BadRequest("status: this operation does not apply to tasks with that status"))
             return
 
         def found(result: tuple[list[tuple[int, bytes]], int] | Exception) -> None:
@@ -108,7 +108,7 @@ class BulkOperations:
             change([task_id for _, task_id in rows], next_cursor)
 
         if not isinstance(request, CancelMany) and request.fingerprint:
-            self._choose_of_group(peer, request, found)
+            self._select_from_group(peer, request, found)
             return
         wanted = ListTasks(
             request.state, request.task_type, request.queue, request.limit, cursor=request.cursor
@@ -116,7 +116,7 @@ class BulkOperations:
         plan = plan_list(self._state, wanted, states)
         self._reads.call(lambda: read_page(self._store, self._state, plan, wanted), found, peer)
 
-    def _choose_of_group(
+    def _select_from_group(
         self,
         peer: Peer,
         request: RetryMany | ForgetMany,
@@ -130,17 +130,17 @@ class BulkOperations:
             peer, chosen, request.fingerprint, limit=request.limit, cursor=request.cursor, done=paged
         )
 
-    def _telling(self, request: RetryMany | ForgetMany, answer: Answer) -> Answer:
+    def _updating_groups(self, request: RetryMany | ForgetMany, answer: Answer) -> Answer:
         """Wrap the callback so that the cached dead-letter groups are updated before the reply."""
         if not request.fingerprint:
             return answer
 
-        def told(reply: Reply | TqError) -> None:
+        def on_reply(reply: Reply | TqError) -> None:
             if isinstance(reply, Changed):
                 self._dead_letters.on_removed(request.fingerprint, reply.done)
             answer(reply)
 
-        return told
+        return on_reply
 
     # ------------------------------------------------------------ proposing
 

@@ -46,40 +46,40 @@ class AdminHandlers:
         store: Store,
         reads: ReadBatcher,
         state: MachineState,
-        roster: WorkerRegistry,
+        registry: WorkerRegistry,
         proposer: Proposer,
         clock: Clock,
         loop: AbstractEventLoop,
         *,
-        tallies: TaskCounters,
+        counters: TaskCounters,
         now_ms: Callable[[], int],
         durability: str,
     ) -> None:
         """now_ms: the entry clock."""
         self._store = store
         self._state = state
-        self._roster = roster
+        self._registry = registry
         self._proposer = proposer
         self._now_ms = now_ms
         self._durability = durability
         self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
-        self._many = BulkOperations(store, reads, state, proposer, self.dead_letters)
-        self._trends = TimeSeries(state, tallies, now_ms)
+        self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters)
+        self._time_series = TimeSeries(state, counters, now_ms)
         self._failures = RecentFailures()
-        self.sample = self._trends.sample
+        self.sample = self._time_series.sample
         """Call about once a second."""
 
     def handlers(self) -> HandlerTable:
         return {
             GetStats: lambda peer, request, answer: answer(self.stats()),
-            ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._roster)),
+            ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._registry)),
             ListQueues: lambda peer, request, answer: answer(build_queue_list(self._state, self.stats())),
-            GetSeries: lambda peer, request, answer: answer(self._trends.series()),
+            GetSeries: lambda peer, request, answer: answer(self._time_series.series()),
             ListFailures: lambda peer, request, answer: answer(self._failures.latest(request.limit)),
             GroupDeadLetters: self.dead_letters.groups,
-            CancelMany: self._many.cancel,
-            RetryMany: self._many.retry,
-            ForgetMany: self._many.delete,
+            CancelMany: self._bulk.cancel,
+            RetryMany: self._bulk.retry,
+            ForgetMany: self._bulk.delete,
             Import: self._import,
             PauseQueue: self._pause,
             ResumeQueue: self._resume,
@@ -88,7 +88,7 @@ class AdminHandlers:
     def finish_replay(self) -> None:
         """Start reporting. Call after `TaskCounters.finish_replay`."""
         self._failures.load(self._store, self._state)
-        self._trends.finish_replay()
+        self._time_series.finish_replay()
 
     def on_applied(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
         """notable: finished tasks, including all dead letters."""
@@ -99,14 +99,14 @@ class AdminHandlers:
         return build_stats(
             self._state,
             now_ms=self._now_ms(),
-            worker_count=self._roster.connected_count(),
+            worker_count=self._registry.connected_count(),
             durability=self._durability,
-            rates=self._trends.rates(),
+            rates=self._time_series.rates(),
         )
 
     def latest(self) -> Series:
         """Return the series for the current minute only."""
-        return self._trends.series(1)
+        return self._time_series.series(1)
 
     def _import(self, peer: Peer, request: Import, answer: Answer) -> None:
         tasks = request.tasks

@@ -97,16 +97,16 @@ class _Span(NamedTuple):
 class OldTaskScanner:
     def __init__(self, store: Store, state: MachineState) -> None:
         self._store = store
-        self._heads = state.live_tasks
+        self._live_tasks = state.live_tasks
         self._spans: dict[Bucket, list[_Span]] = {}
 
     def step(self, search: AgeSearch) -> None:
         """Advance a search by about STEP_ROWS rows. Runs on the disk thread."""
-        room = STEP_ROWS
-        while room > 0 and not search.is_done:
-            room -= BUCKET_ROWS + self._go_on(search, room)
+        budget = STEP_ROWS
+        while budget > 0 and not search.is_done:
+            budget -= BUCKET_ROWS + self._advance(search, budget)
 
-    def _go_on(self, search: AgeSearch, rows_max: int) -> int:
+    def _advance(self, search: AgeSearch, rows_max: int) -> int:
         """Scan the next span that may hold old tasks, or past the last span. Return the number of rows read."""
         bucket = search.buckets[-1]
         spans = self._spans.setdefault(bucket, [])
@@ -118,12 +118,12 @@ class OldTaskScanner:
         end = spans[at].last_seq if at < len(spans) else SEQ_MAX
         rows = bucket_rows(self._store, *bucket, end + 1, above=start, oldest_first=True)
         read, is_rest_young = self._read(search, islice(rows, rows_max), start)
-        is_through = read.rows < rows_max
-        if is_rest_young or (is_through and end == SEQ_MAX):
+        is_exhausted = read.rows < rows_max
+        if is_rest_young or (is_exhausted and end == SEQ_MAX):
             search.buckets.pop()
             search.above = 0
         else:
-            read = read._replace(last_seq=end) if is_through else read
+            read = read._replace(last_seq=end) if is_exhausted else read
             search.above = read.last_seq
         if read.last_seq > start:
             _remember(spans, at, read)
@@ -148,8 +148,8 @@ class OldTaskScanner:
     def _times(self, task_id: bytes, state: int) -> tuple[int, int] | None:
         """Return (created_ms, updated_ms), or None if the task has left this state."""
         if state < COMPLETED:
-            head = self._heads.get(task_id)
-            return None if head is None or head.state != state else (head.created_ms, head.updated_ms)
+            task = self._live_tasks.get(task_id)
+            return None if task is None or task.state != state else (task.created_ms, task.updated_ms)
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
@@ -194,7 +194,7 @@ class Purger:
         proposer: Proposer,
         *,
         now_ms: Callable[[], int],
-        later: CallLater,
+        call_later: CallLater,
         retention_ms: int,
         dead_letter_retention_ms: int,
     ) -> None:
@@ -204,42 +204,42 @@ class Purger:
         self._state = state
         self._proposer = proposer
         self._now_ms = now_ms
-        self._later = later
+        self._call_later = call_later
         self._retention_ms = {
             COMPLETED: retention_ms,
             CANCELLED: retention_ms,
             EXPIRED: retention_ms,
             DEAD_LETTER: dead_letter_retention_ms,
         }
-        self._is_retiring = False
+        self._is_enforcing = False
 
     def handlers(self) -> HandlerTable:
         return {Purge: lambda peer, request, answer: self.purge(request, answer)}
 
     def purge(self, request: Purge, answer: Answer) -> None:
         if request.state not in STATES or request.state == IN_PROGRESS:
-            answer(BadRequest("status: name one whose tasks are not running; cancel running tasks first"))
+            answer(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
             return
-        self._go_on(self._search(request), answer, rest_s=0)
+        self._advance(self._search(request), answer, pause_s=0)
 
     def enforce_retention(self) -> None:
         """Delete tasks past their retention, in chunks. Call about once a minute."""
-        if self._is_retiring:
+        if self._is_enforcing:
             return
-        self._is_retiring = True
-        self._retire_next([state for state, ms in self._retention_ms.items() if ms])
+        self._is_enforcing = True
+        self._purge_next_state([state for state, ms in self._retention_ms.items() if ms])
 
-    def _retire_next(self, states: list[int]) -> None:
+    def _purge_next_state(self, states: list[int]) -> None:
         if not states:
-            self._is_retiring = False
+            self._is_enforcing = False
             return
         request = Purge(states[0], self._retention_ms[states[0]], limit=RETENTION_CHUNK)
 
         def purged(reply: Reply | TqError) -> None:
             more = isinstance(reply, Purged) and reply.more
-            self._retire_next(states if more else states[1:])
+            self._purge_next_state(states if more else states[1:])
 
-        self._go_on(self._search(request), purged, rest_s=PAUSE_SECONDS)
+        self._advance(self._search(request), purged, pause_s=PAUSE_SECONDS)
 
     def _search(self, request: Purge) -> AgeSearch:
         state = request.state
@@ -253,55 +253,55 @@ class Purger:
         before_ms = self._now_ms() - request.older_than_ms
         return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
 
-    def _go_on(self, search: AgeSearch, answer: Answer, *, rest_s: float) -> None:
+    def _advance(self, search: AgeSearch, answer: Answer, *, pause_s: float) -> None:
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         if search.is_done:
-            self._forget(search.state, search.found[: search.limit], search.has_more, answer)
+            self._delete(search.state, search.found[: search.limit], search.has_more, answer)
             return
 
         def stepped(result: None | Exception) -> None:
             if isinstance(result, Exception):
                 answer(_as_error(result))
-            elif search.is_done or not rest_s:
-                self._go_on(search, answer, rest_s=rest_s)
+            elif search.is_done or not pause_s:
+                self._advance(search, answer, pause_s=pause_s)
             else:
-                self._later(rest_s, lambda: self._go_on(search, answer, rest_s=rest_s))
+                self._call_later(pause_s, lambda: self._advance(search, answer, pause_s=pause_s))
 
         search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
         self._reads.call(lambda: self._old_tasks.step(search), stepped)
 
-    def _forget(self, state: int, task_ids: list[bytes], more: bool, answer: Answer) -> None:
+    def _delete(self, state: int, task_ids: list[bytes], more: bool, answer: Answer) -> None:
         """Delete tasks in chunks, cancelling waiting ones first."""
         is_waiting = state < COMPLETED
         if is_waiting:
             task_ids = self._newest_first(task_ids)
 
-        def go_on(start: int, purged: int) -> None:
-            portion = tuple(task_ids[start : start + DELETE_CHUNK_TASKS])
-            if not portion:
+        def delete_from(start: int, purged: int) -> None:
+            chunk = tuple(task_ids[start : start + DELETE_CHUNK_TASKS])
+            if not chunk:
                 answer(Purged(purged, more))
                 return
 
-            def forgotten(reply: Reply | TqError) -> None:
+            def on_deleted(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
-                    go_on(start + DELETE_CHUNK_TASKS, purged + reply.purged)
+                    delete_from(start + DELETE_CHUNK_TASKS, purged + reply.purged)
                 else:
                     # Report the partial progress; the client's next request gets the error.
                     answer(Purged(purged, True) if purged else reply)
 
             if is_waiting:
-                for task_id in portion:
+                for task_id in chunk:
                     self._proposer.add(CancelTask(task_id, False), ignore_reply)
-            command = DeleteTasks(portion, CANCELLED if is_waiting else state)
-            self._proposer.add(command, forgotten, tasks=len(portion))
+            command = DeleteTasks(chunk, CANCELLED if is_waiting else state)
+            self._proposer.add(command, on_deleted, tasks=len(chunk))
 
-        go_on(0, 0)
+        delete_from(0, 0)
 
     def _newest_first(self, task_ids: list[bytes]) -> list[bytes]:
         """Order live tasks so that dependents are cancelled before their dependencies can dead-letter them."""
-        heads = [head for task_id in task_ids if (head := self._state.live_tasks.get(task_id)) is not None]
-        heads.sort(key=lambda head: head.seq, reverse=True)
-        return [head.task_id for head in heads]
+        tasks = [task for task_id in task_ids if (task := self._state.live_tasks.get(task_id)) is not None]
+        tasks.sort(key=lambda task: task.seq, reverse=True)
+        return [task.task_id for task in tasks]
 
 
 def _as_error(error: Exception) -> TqError:

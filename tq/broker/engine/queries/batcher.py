@@ -28,13 +28,13 @@ POLL_SECONDS = 0.005
 """The interval for checking whether skipped clients have caught up."""
 CLOSE_NS_MAX = 500_000_000
 """How long reads continue at shutdown, which has 10 s in total and may find thousands queued."""
-STOPPING = "the broker is stopping; ask again"
+STOPPING = "the broker is stopping; try again"
 
 Result = TypeVar("Result")
 
 
 class _Read(NamedTuple):
-    asker: object
+    requester: object
     job: Callable[[], Any]
     done: Callable[[Any], None]
 
@@ -48,7 +48,7 @@ class ReadBatcher:
         # In round-robin order.
         self._waiting: dict[object, deque[_Read]] = {}
         self._is_reading = False
-        self._look: TimerHandle | None = None
+        self._poll_timer: TimerHandle | None = None
         # Used only on the disk thread.
         self._batch_bytes = 0
         # Once closing, the time after which no batch starts.
@@ -68,7 +68,7 @@ class ReadBatcher:
             self._refuse_all()
 
     def call(
-        self, job: Callable[[], Result], done: Callable[[Result | Exception], None], asker: object = None
+        self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
     ) -> None:
         """Run `job` on the disk thread, then pass its result or exception to `done` on the loop.
 
@@ -77,43 +77,43 @@ class ReadBatcher:
         if self._end_ns is not None:
             done(BrokerUnavailable(STOPPING))
             return
-        read = _Read(asker, job, done)
-        waiting = self._waiting.get(asker)
+        read = _Read(requester, job, done)
+        waiting = self._waiting.get(requester)
         if waiting is None:
-            self._waiting[asker] = deque((read,))
+            self._waiting[requester] = deque((read,))
         else:
             waiting.append(read)
         if not self._is_reading:
             self._begin()
 
-    def drop(self, asker: object) -> None:
+    def drop(self, requester: object) -> None:
         """Fail a disconnected requester's queued reads with BrokerUnavailable."""
-        self._refuse(asker, "the connection that asked is gone")
+        self._refuse(requester, "the client disconnected")
 
     def count_bytes(self, read_bytes: int) -> None:
         """Charge bytes to the current batch. Called by jobs on the disk thread."""
         self._batch_bytes += read_bytes
 
     def _refuse_all(self) -> None:
-        for asker in list(self._waiting):
-            self._refuse(asker, STOPPING)
+        for requester in list(self._waiting):
+            self._refuse(requester, STOPPING)
 
-    def _refuse(self, asker: object, text: str) -> None:
-        for read in self._waiting.pop(asker, ()):
+    def _refuse(self, requester: object, text: str) -> None:
+        for read in self._waiting.pop(requester, ()):
             read.done(BrokerUnavailable(text))
 
     def _begin(self) -> None:
         batch = self._take()
         if not batch:
-            if self._look is None:
-                self._look = get_running_loop().call_later(POLL_SECONDS, self._look_again)
+            if self._poll_timer is None:
+                self._poll_timer = get_running_loop().call_later(POLL_SECONDS, self._poll)
             return
         self._is_reading = True
         self._before()
         self._disk.call(partial(self._run, batch), partial(self._finished, batch))
 
-    def _look_again(self) -> None:
-        self._look = None
+    def _poll(self) -> None:
+        self._poll_timer = None
         if self._waiting and not self._is_reading:
             self._begin()
 
@@ -122,14 +122,14 @@ class ReadBatcher:
         batch: list[_Read] = []
         held_up: dict[object, deque[_Read]] = {}
         while self._waiting and len(batch) < READS_MAX:
-            asker = next(iter(self._waiting))
-            waiting = self._waiting.pop(asker)
-            if holds_up_reads(asker):
-                held_up[asker] = waiting
+            requester = next(iter(self._waiting))
+            waiting = self._waiting.pop(requester)
+            if holds_up_reads(requester):
+                held_up[requester] = waiting
                 continue
             batch.append(waiting.popleft())
             if waiting:
-                self._waiting[asker] = waiting
+                self._waiting[requester] = waiting
         self._waiting.update(held_up)
         return batch
 
@@ -147,7 +147,7 @@ class ReadBatcher:
     def _finished(self, batch: list[_Read], results: list[Any] | Exception) -> None:
         assert isinstance(results, list), "each read catches its own error"
         self._is_reading = False
-        self._put_back(batch[len(results) :])
+        self._requeue(batch[len(results) :])
         if self._waiting and (self._end_ns is None or self._elapsed_ns() < self._end_ns):
             self._begin()
         for read, result in zip(batch, results, strict=False):
@@ -156,13 +156,13 @@ class ReadBatcher:
             self._refuse_all()
             self._idle.set_result(None)
 
-    def _put_back(self, reads: list[_Read]) -> None:
+    def _requeue(self, reads: list[_Read]) -> None:
         """Return reads that did not run to the front of the queue."""
         later, self._waiting = self._waiting, {}
         for read in reads:
-            self._waiting.setdefault(read.asker, deque()).append(read)
-        for asker, waiting in later.items():
-            self._waiting.setdefault(asker, deque()).extend(waiting)
+            self._waiting.setdefault(read.requester, deque()).append(read)
+        for requester, waiting in later.items():
+            self._waiting.setdefault(requester, deque()).extend(waiting)
 
 
 def as_error(error: Exception) -> TqError:

@@ -120,8 +120,8 @@ class DeadLetterScanner:
             # The index row and the record are written atomically.
             assert value is not None, f"an index row without a record: task number {seq}"
             record = unpack_ended(value)
-            told = self._fingerprint(record.kind, record.reason)
-            rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *told))
+            details = self._fingerprint(record.kind, record.reason)
+            rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *details))
         return rows
 
     def _fingerprint(self, kind: int, reason: str) -> tuple[str, str]:
@@ -168,12 +168,12 @@ class _Group:
         self.first_ms = self.last_ms = row.ended_ms
 
 
-class _Kept(NamedTuple):
+class _CachedReply(NamedTuple):
     """A cached reply. That of a full scan is served even after it expires, until it is replaced."""
 
     reply: DeadLetters
     until_ms: int
-    is_survey: bool
+    is_full_scan: bool
 
 
 class DeadLetterGrouper:
@@ -182,71 +182,75 @@ class DeadLetterGrouper:
         rows: DeadLetterScanner,
         kinds: dict[int, ReadyQueue],
         elapsed_ms: Callable[[], int],
-        later: CallLater,
+        call_later: CallLater,
     ) -> None:
         """kinds: by number. elapsed_ms: a monotonic clock."""
         self._rows = rows
         self._kinds = kinds
         self._elapsed_ms = elapsed_ms
-        self._later = later
-        self._kept: dict[GroupDeadLetters, _Kept] = {}
-        self._asking: dict[GroupDeadLetters, list[Answer]] = {}
-        self._survey: _Survey | None = None
+        self._call_later = call_later
+        self._cache: dict[GroupDeadLetters, _CachedReply] = {}
+        self._waiting: dict[GroupDeadLetters, list[Answer]] = {}
+        self._full_scan: _FullScan | None = None
 
     def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: Answer) -> None:
         """Reply from the cache or start a scan, which concurrent identical requests share."""
-        kept = self._kept.get(request)
-        is_fresh = kept is not None and self._elapsed_ms() < kept.until_ms
-        if kept is not None and (is_fresh or kept.is_survey):
+        cached = self._cache.get(request)
+        is_fresh = cached is not None and self._elapsed_ms() < cached.until_ms
+        if cached is not None and (is_fresh or cached.is_full_scan):
             if not is_fresh:
-                self._begin_survey(request)
-            answer(self._as_of_now(request, kept.reply))
+                self._start_full_scan(request)
+            answer(self._with_current_total(request, cached.reply))
             return
-        asking = self._asking.setdefault(request, [])
-        asking.append(answer)
-        if len(asking) == 1:
-            self._look(peer, request)
+        waiting = self._waiting.setdefault(request, [])
+        waiting.append(answer)
+        if len(waiting) == 1:
+            self._scan_newest(peer, request)
 
     def on_removed(self, fingerprint: str, tasks: int) -> None:
         """Subtract retried or deleted tasks from their group."""
-        for request, kept in self._kept.items():
-            self._kept[request] = kept._replace(reply=_less(kept.reply, fingerprint, tasks))
-        if self._survey is not None:
-            self._survey.left[fingerprint] += tasks
+        for request, cached in self._cache.items():
+            self._cache[request] = cached._replace(reply=_subtract(cached.reply, fingerprint, tasks))
+        if self._full_scan is not None:
+            self._full_scan.removed[fingerprint] += tasks
 
-    def _look(self, peer: Peer, request: GroupDeadLetters) -> None:
+    def _scan_newest(self, peer: Peer, request: GroupDeadLetters) -> None:
         """Group the newest rows and reply to every waiting request."""
         began_ms = self._elapsed_ms()
         kinds, total = self._rows.kinds(request.task_type, request.queue)
-        found = _Found()
+        found = _GroupBuilder()
 
         def take(rows: list[DeadLetterRow] | TqError) -> bool:
             if isinstance(rows, TqError):
-                self._tell(request, rows)
+                self._reply_all(request, rows)
                 return False
             found.count(rows)
-            is_through = len(rows) < STEP_ROWS
-            if not is_through and found.scanned < QUICK_ROWS:
+            is_exhausted = len(rows) < STEP_ROWS
+            if not is_exhausted and found.scanned < QUICK_ROWS:
                 return True
             reply = found.reply(self._kinds, total)
-            self._keep(request, reply, self._elapsed_ms() - began_ms, is_survey=False)
-            self._tell(request, reply)
-            if not is_through:
-                self._begin_survey(request)
+            self._cache_reply(request, reply, self._elapsed_ms() - began_ms, is_full_scan=False)
+            self._reply_all(request, reply)
+            if not is_exhausted:
+                self._start_full_scan(request)
             return False
 
         self._rows.walk(kinds, 0, take, peer)
 
-    def _tell(self, request: GroupDeadLetters, reply: DeadLetters | TqError) -> None:
-        for answer in self._asking.pop(request):
+    def _reply_all(self, request: GroupDeadLetters, reply: DeadLetters | TqError) -> None:
+        for answer in self._waiting.pop(request):
             answer(reply)
 
-    def _keep(self, request: GroupDeadLetters, reply: DeadLetters, took_ms: int, *, is_survey: bool) -> None:
-        if len(self._kept) >= CACHE_ENTRIES_MAX:
-            self._kept.clear()
-        self._kept[request] = _Kept(reply, self._elapsed_ms() + CACHE_TTL_FACTOR * took_ms, is_survey)
+    def _cache_reply(
+        self, request: GroupDeadLetters, reply: DeadLetters, took_ms: int, *, is_full_scan: bool
+    ) -> None:
+        if len(self._cache) >= CACHE_ENTRIES_MAX:
+            self._cache.clear()
+        self._cache[request] = _CachedReply(
+            reply, self._elapsed_ms() + CACHE_TTL_FACTOR * took_ms, is_full_scan
+        )
 
-    def _as_of_now(self, request: GroupDeadLetters, reply: DeadLetters) -> DeadLetters:
+    def _with_current_total(self, request: GroupDeadLetters, reply: DeadLetters) -> DeadLetters:
         """Update a cached reply's total. Tasks added since count as not scanned."""
         total = self._rows.kinds(request.task_type, request.queue)[1]
         if total == reply.total:
@@ -257,38 +261,38 @@ class DeadLetterGrouper:
 
     # ------------------------------------------------------------ full scan
 
-    def _begin_survey(self, request: GroupDeadLetters) -> None:
-        if self._survey is None:
+    def _start_full_scan(self, request: GroupDeadLetters) -> None:
+        if self._full_scan is None:
             kinds = self._rows.kinds(request.task_type, request.queue)[0]
             if kinds:  # every dead letter may have been removed since the last scan
-                self._survey = _Survey(request, kinds, self._elapsed_ms())
-                self._go_on(self._survey)
+                self._full_scan = _FullScan(request, kinds, self._elapsed_ms())
+                self._advance(self._full_scan)
 
-    def _go_on(self, survey: _Survey) -> None:
+    def _advance(self, scan: _FullScan) -> None:
         """Run one step, within a single kind so that it reads one key range."""
-        survey.step_ms = self._elapsed_ms()
-        self._rows.step(survey.kinds[-1:], survey.cursor, lambda rows: self._surveyed(survey, rows), None)
+        scan.step_ms = self._elapsed_ms()
+        self._rows.step(scan.kinds[-1:], scan.cursor, lambda rows: self._on_scan_step(scan, rows), None)
 
-    def _surveyed(self, survey: _Survey, rows: list[DeadLetterRow] | TqError) -> None:
-        took_ms = self._elapsed_ms() - survey.step_ms
+    def _on_scan_step(self, scan: _FullScan, rows: list[DeadLetterRow] | TqError) -> None:
+        took_ms = self._elapsed_ms() - scan.step_ms
         if isinstance(rows, TqError):
-            self._survey = None  # shutdown or disk failure; the next request reports it
+            self._full_scan = None  # shutdown or disk failure; the next request reports it
             return
-        survey.work_ms += took_ms
-        survey.take(rows)
-        if survey.kinds and survey.found.scanned < FULL_SCAN_ROWS_MAX:
-            rest_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
-            self._later(rest_s, lambda: self._go_on(survey))
+        scan.work_ms += took_ms
+        scan.take(rows)
+        if scan.kinds and scan.found.scanned < FULL_SCAN_ROWS_MAX:
+            pause_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+            self._call_later(pause_s, lambda: self._advance(scan))
             return
-        self._survey = None
-        total = self._rows.kinds(survey.request.task_type, survey.request.queue)[1]
-        reply = survey.found.reply(self._kinds, total)
-        for fingerprint, tasks in survey.left.items():
-            reply = _less(reply, fingerprint, tasks)
-        self._keep(survey.request, reply, 0 if survey.left else survey.work_ms, is_survey=True)
+        self._full_scan = None
+        total = self._rows.kinds(scan.request.task_type, scan.request.queue)[1]
+        reply = scan.found.reply(self._kinds, total)
+        for fingerprint, tasks in scan.removed.items():
+            reply = _subtract(reply, fingerprint, tasks)
+        self._cache_reply(scan.request, reply, 0 if scan.removed else scan.work_ms, is_full_scan=True)
 
 
-class _Survey:
+class _FullScan:
     """The progress of a full scan.
 
     kinds: those remaining; the last is being read.
@@ -299,8 +303,8 @@ class _Survey:
         self.request = request
         self.kinds = kinds
         self.cursor = 0
-        self.found = _Found()
-        self.left: Counter[str] = Counter()
+        self.found = _GroupBuilder()
+        self.removed: Counter[str] = Counter()
         self.work_ms = 0
         self.step_ms = now_ms
 
@@ -313,7 +317,7 @@ class _Survey:
             self.cursor = rows[-1].seq
 
 
-class _Found:
+class _GroupBuilder:
     """Accumulates scanned rows into groups."""
 
     def __init__(self) -> None:
@@ -336,11 +340,11 @@ class _Found:
     def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
         """total: the number of dead letters, which may have changed during the scan."""
         groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
-        shown = tuple(_shown(group, kinds[group.row.kind]) for group in groups)
+        shown = tuple(_group_view(group, kinds[group.row.kind]) for group in groups)
         return DeadLetters(shown, max(total, self.scanned), self.scanned)
 
 
-def _shown(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
+def _group_view(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
     row = group.row
     return DeadLetterGroup(
         row.fingerprint,
@@ -354,7 +358,7 @@ def _shown(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
     )
 
 
-def _less(reply: DeadLetters, fingerprint: str, tasks: int) -> DeadLetters:
+def _subtract(reply: DeadLetters, fingerprint: str, tasks: int) -> DeadLetters:
     """Subtract tasks from a group, dropping the group if it becomes empty."""
     groups = (
         group._replace(tasks=group.tasks - tasks) if group.fingerprint == fingerprint else group
@@ -377,11 +381,11 @@ class DeadLetterReader:
         reads: ReadBatcher,
         state: MachineState,
         elapsed_ms: Callable[[], int],
-        later: CallLater,
+        call_later: CallLater,
     ) -> None:
         """elapsed_ms: a monotonic clock."""
         self._rows = DeadLetterScanner(store, reads, state)
-        self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, later)
+        self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, call_later)
         self.groups: Callable[[Peer, GroupDeadLetters, Answer], None] = self._groups.get_groups
         self.on_removed: Callable[[str, int], None] = self._groups.on_removed
         """Call with a fingerprint and the number of its tasks that were retried or deleted."""
@@ -389,7 +393,7 @@ class DeadLetterReader:
     def page(
         self,
         peer: Peer,
-        chosen: GroupDeadLetters,
+        scope: GroupDeadLetters,
         fingerprint: str,
         *,
         limit: int,
@@ -402,19 +406,19 @@ class DeadLetterReader:
             if isinstance(reply, TqError):
                 done(reply)
                 return
-            assert isinstance(reply, DeadLetters), "groups are answered with groups"
+            assert isinstance(reply, DeadLetters), "unexpected reply to GroupDeadLetters"
             group = next((one for one in reply.groups if one.fingerprint == fingerprint), None)
             # A group has one type and queue, which narrows the scan.
-            within = chosen if group is None else GroupDeadLetters(group.task_type, group.queue)
+            within = scope if group is None else GroupDeadLetters(group.task_type, group.queue)
             total = 0 if group is None else group.tasks
             self._search(peer, within, fingerprint, limit=limit, cursor=cursor, total=total, done=done)
 
-        self.groups(peer, chosen, counted)
+        self.groups(peer, scope, counted)
 
     def _search(
         self,
         peer: Peer,
-        chosen: GroupDeadLetters,
+        scope: GroupDeadLetters,
         fingerprint: str,
         *,
         limit: int,
@@ -432,10 +436,10 @@ class DeadLetterReader:
                 return False
             scanned += len(rows)
             found.extend((row.seq, row.task_id) for row in rows if row.fingerprint == fingerprint)
-            is_through = len(rows) < STEP_ROWS
+            is_exhausted = len(rows) < STEP_ROWS
             if len(found) > limit:
                 done((found[:limit], found[limit - 1][0], total))
-            elif is_through:
+            elif is_exhausted:
                 done((found, 0, total))
             elif scanned >= SEARCHED_ROWS_MAX:
                 done((found, rows[-1].seq, total))
@@ -443,5 +447,5 @@ class DeadLetterReader:
                 return True
             return False
 
-        kinds = self._rows.kinds(chosen.task_type, chosen.queue)[0]
+        kinds = self._rows.kinds(scope.task_type, scope.queue)[0]
         self._rows.walk(kinds, cursor, take, peer)

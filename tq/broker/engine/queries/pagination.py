@@ -76,11 +76,11 @@ def _plan_running(state: MachineState, kinds: list[ReadyQueue], request: ListTas
     found = []
     for session in state.sessions.values():
         for task_id, token in session.held.items():
-            head = state.live_tasks.get(task_id)
-            if head is None or head.lease is None or head.lease.token != token:
+            task = state.live_tasks.get(task_id)
+            if task is None or task.lease is None or task.lease.token != token:
                 continue
-            if head.policy.kind.number in wanted and request.worker_id in ("", head.lease.worker_id):
-                found.append((head.seq, task_id))
+            if task.policy.kind.number in wanted and request.worker_id in ("", task.lease.worker_id):
+                found.append((task.seq, task_id))
     found.sort(reverse=not request.oldest_first)
     return PagePlan((), len(found), tuple(found))
 
@@ -101,8 +101,8 @@ def read_page(
         rows = merge(*scans, reverse=not request.oldest_first)
     if request.state == PENDING:
         # Running tasks share the pending index class, so filter them out.
-        heads = state.live_tasks
-        rows = (row for row in rows if (head := heads.get(row[1])) is not None and head.state == PENDING)
+        tasks = state.live_tasks
+        rows = (row for row in rows if (task := tasks.get(row[1])) is not None and task.state == PENDING)
     page = list(islice(rows, request.offset, request.offset + request.limit + 1))
     more = len(page) > request.limit
     page = page[: request.limit]
@@ -118,18 +118,18 @@ def scan_newest_first(
     wanted: the most rows that the caller takes from all of them together.
     """
     scans = []
-    room = REVERSED_ROWS_MAX
+    budget = REVERSED_ROWS_MAX
     ordered = sorted(buckets, key=_count)
     # In this case every bucket is exhausted, whatever its size.
     shows_all = sum(map(_count, ordered)) <= wanted
     for bucket, count in ordered:
-        is_turned = count <= wanted and ((rows := _rows_in(state, bucket)) <= room or shows_all)
-        room -= rows if is_turned else 0
-        scans.append((_turned_rows if is_turned else bucket_rows)(store, *bucket, below))
+        is_reversed = count <= wanted and ((rows := _rows_in(state, bucket)) <= budget or shows_all)
+        budget -= rows if is_reversed else 0
+        scans.append((_reversed_rows if is_reversed else bucket_rows)(store, *bucket, below))
     return scans
 
 
-def _turned_rows(store: Store, state_class: int, kind: int, below: int) -> Iterator[tuple[int, bytes]]:
+def _reversed_rows(store: Store, state_class: int, kind: int, below: int) -> Iterator[tuple[int, bytes]]:
     yield from reversed(list(bucket_rows(store, state_class, kind, below, oldest_first=True)))
 
 

@@ -36,7 +36,7 @@ class TaskReader:
         reads: ReadBatcher,
         machine: Machine,
         waiters: Waiters,
-        roster: WorkerRegistry,
+        registry: WorkerRegistry,
         dead_letters: DeadLetterReader,
     ) -> None:
         self.dead_letters = dead_letters
@@ -46,24 +46,24 @@ class TaskReader:
         self._state = machine.state
         self._views = ViewReader(store, machine.state.kinds_by_number, count=reads.count_bytes)
         self._waiters = waiters
-        self._roster = roster
-        self._waits = LongPolls(loop, waiters, machine.state.live_tasks, self._get_now)
-        self._endings = FinishedTaskSender(loop, store, reads, self._views, machine.state, waiters)
+        self._registry = registry
+        self._long_polls = LongPolls(loop, waiters, machine.state.live_tasks, self._get_now)
+        self._finished_sender = FinishedTaskSender(loop, store, reads, self._views, machine.state, waiters)
 
     def handlers(self) -> HandlerTable:
         return {GetTask: self.get, Watch: self.watch, ListTasks: self.page}
 
     def get(self, peer: Peer, request: GetTask, answer: Answer) -> None:
-        head = self._state.live_tasks.get(request.task_id)
-        if head is not None and request.wait_ms:
-            self._waits.add(peer, request, answer)
+        task = self._state.live_tasks.get(request.task_id)
+        if task is not None and request.wait_ms:
+            self._long_polls.add(peer, request, answer)
         else:
             self._get_now(peer, request, answer)
 
     def _get_now(self, peer: Peer, request: GetTask, answer: Answer) -> None:
         task_id, with_payload, with_result = request.task_id, request.with_payload, request.with_result
-        head = self._state.live_tasks.get(task_id)
-        if head is None:
+        task = self._state.live_tasks.get(task_id)
+        if task is None:
             self._read(
                 lambda: self._views.ended(
                     task_id, whole=True, with_payload=with_payload, with_result=with_result
@@ -73,7 +73,7 @@ class TaskReader:
                 answer,
             )
             return
-        view, seq = live_view(self._machine, head, self._progress(head)), head.seq
+        view, seq = live_view(self._machine, task, self._progress(task)), task.seq
         self._read(
             lambda: self._views.complete(view, seq, whole=True, with_payload=with_payload),
             peer,
@@ -83,75 +83,73 @@ class TaskReader:
 
     def end_waits(self) -> None:
         """Complete all long polls with the task's current state, at shutdown."""
-        self._waits.end_all()
+        self._long_polls.end_all()
 
     def release(self, peer: Peer) -> None:
         """Drop a disconnected peer's long polls and unsent results."""
-        self._waits.release(peer)
-        self._endings.release(peer)
+        self._long_polls.release(peer)
+        self._finished_sender.release(peer)
 
     def _read(self, job: Callable[[], TaskView | None], peer: Peer, task_id: bytes, answer: Answer) -> None:
         def read(result: TaskView | None | Exception) -> None:
             if result is None:
                 answer(
-                    TaskNotFound(
-                        f"no task {to_text(task_id)}; it was never submitted, or its retention is over"
-                    )
+                    TaskNotFound(f"no task {to_text(task_id)}; it was never submitted, or it has been purged")
                 )
             else:
                 answer(_as_reply(result))
 
         self._reads.call(job, read, peer)
 
-    def _progress(self, head: LiveTask) -> tuple[int, str] | None:
+    def _progress(self, task: LiveTask) -> tuple[int, str] | None:
         """Return the progress last reported by a running task."""
-        if head.lease is None:
+        if task.lease is None:
             return None
-        presence = self._roster.presence(head.lease.session_id)
-        return presence.progress.get(head.task_id) if presence is not None else None
+        presence = self._registry.presence(task.lease.session_id)
+        return presence.progress.get(task.task_id) if presence is not None else None
 
     # ------------------------------------------------------------ watching
 
     def watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
-        heads = self._state.live_tasks
-        gone = []
+        tasks = self._state.live_tasks
+        not_live = []
         for task_id in request.task_ids:
-            if task_id in heads:
+            if task_id in tasks:
                 self._waiters.watch(peer, task_id)
             else:
-                gone.append(task_id)
-        if gone:
-            self._endings.reply_to_watch(peer, gone, answer)
+                not_live.append(task_id)
+        if not_live:
+            self._finished_sender.reply_to_watch(peer, not_live, answer)
         else:
             answer(Watching())
 
     def notify_waiters(self, outcome: ApplyResult) -> None:
         """Notify the waiters of tasks that this entry finished. The read is queued after the entry's writes."""
-        awaited = {head.task_id: head for head in outcome.ended if self._waiters.is_awaited(head.task_id)}
+        awaited = {task.task_id: task for task in outcome.ended if self._waiters.is_awaited(task.task_id)}
         if not awaited:
             return
-        waiting = [(head, *self._waiters.take(task_id)) for task_id, head in awaited.items()]
+        waiting = [(task, *self._waiters.take(task_id)) for task_id, task in awaited.items()]
 
         def read(result: list[tuple[bytes, TaskView | None]] | Exception) -> None:
             if isinstance(result, Exception):
                 return
-            self._tell_all(waiting, dict(result))
+            self._notify_all(waiting, dict(result))
 
         self._reads.call(lambda: self._read_ended(list(awaited)), read)
 
-    def _tell_all(
+    def _notify_all(
         self,
         waiting: list[tuple[LiveTask, list[Peer], list[WaitCallback]]],
         views: dict[bytes, TaskView | None],
     ) -> None:
         pushes: dict[Peer, list[TaskView]] = {}
-        for head, peers, tells in waiting:
-            task_id = head.task_id
-            for tell in tells:
-                tell()
+        for task, peers, callbacks in waiting:
+            task_id = task.task_id
+            for callback in callbacks:
+                callback()
             view = views[task_id]
-            if view is None and head.state > COMPLETED and task_id not in self._state.live_tasks:
-                view = purged_view(head)
+            if view is None and task.state > COMPLETED and task_id not in self._state.live_tasks:
+                view = purged_view(task)
             if view is None:
                 # The task was retried or deleted before the read. If it was retried, keep watching.
                 for peer in peers:
@@ -178,7 +176,7 @@ class TaskReader:
             if isinstance(result, Exception):
                 answer(as_error(result))
                 return
-            self._show_page(peer, request, plan.total, *result, answer)
+            self._reply_with_page(peer, request, plan.total, *result, answer)
 
         self._reads.call(lambda: read_page(self._store, self._state, plan, request), read, peer)
 
@@ -188,13 +186,13 @@ class TaskReader:
                 answer(result)
             else:
                 rows, next_cursor, total = result
-                self._show_page(peer, request, total, rows, next_cursor, answer)
+                self._reply_with_page(peer, request, total, rows, next_cursor, answer)
 
         chosen = GroupDeadLetters(request.task_type, request.queue)
         limit, cursor = request.limit, request.cursor
         self.dead_letters.page(peer, chosen, request.fingerprint, limit=limit, cursor=cursor, done=found)
 
-    def _show_page(
+    def _reply_with_page(
         self,
         peer: Peer,
         request: ListTasks,
@@ -204,12 +202,12 @@ class TaskReader:
         answer: Answer,
     ) -> None:
         with_result = request.with_result
-        heads = self._state.live_tasks
+        tasks = self._state.live_tasks
         seen = PageViews(self._machine)
         live = {
-            task_id: seen.of(head, self._progress(head))
+            task_id: seen.of(task, self._progress(task))
             for _, task_id in rows
-            if (head := heads.get(task_id)) is not None
+            if (task := tasks.get(task_id)) is not None
         }
         if len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
             # Nothing is needed from the store.
@@ -217,16 +215,16 @@ class TaskReader:
             return
 
         def complete() -> list[TaskView]:
-            views, room = [], PageBudget()
+            views, budget = [], PageBudget()
             for seq, task_id in rows:
                 view = live.get(task_id)
                 if view is not None:
                     view = self._views.complete(view, seq, whole=False)
                 else:
-                    may_read = with_result and room.may_read
+                    may_read = with_result and budget.may_read
                     view = self._views.ended(task_id, whole=False, with_result=may_read)
                 if view is not None:
-                    views.append(room.fit(view))
+                    views.append(budget.fit(view))
             return views
 
         def read(result: list[TaskView] | Exception) -> None:

@@ -15,15 +15,15 @@ from tq.retry import DEFAULT_RETRY
 from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
 
 
-def live_view(machine: Machine, head: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
+def live_view(machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
     """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
-    return _view(head, machine.wait_reason(head), progress)
+    return _view(task, machine.wait_reason(task), progress)
 
 
-def purged_view(head: LiveTask) -> TaskView:
+def purged_view(task: LiveTask) -> TaskView:
     """Build a view of a task that ended without a result and whose rows are already deleted."""
     reason = "it was purged"
-    return _view(head, reason, None)._replace(error=reason, ended_ms=head.updated_ms)
+    return _view(task, reason, None)._replace(error=reason, ended_ms=task.updated_ms)
 
 
 class PageViews:
@@ -34,55 +34,55 @@ class PageViews:
         self._why_pending: dict[int, str] = {}
         """kind number -> reason"""
 
-    def of(self, head: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
-        if head.state != PENDING:
-            return live_view(self._machine, head, progress)
-        kind = head.policy.kind.number
+    def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
+        if task.state != PENDING:
+            return live_view(self._machine, task, progress)
+        kind = task.policy.kind.number
         reason = self._why_pending.get(kind)
         if reason is None:
-            reason = self._why_pending[kind] = self._machine.wait_reason(head)
-        return _view(head, reason, progress)
+            reason = self._why_pending[kind] = self._machine.wait_reason(task)
+        return _view(task, reason, progress)
 
 
-def _view(head: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
-    terms, counters = head.policy, head.counters
+def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
+    policy, counters = task.policy, task.counters
     # Positional, because keyword arguments would double the cost per listed task.
     view = TaskView(
-        head.task_id,
-        terms.kind.task_type,
-        terms.kind.queue,
-        head.state,
+        task.task_id,
+        policy.kind.task_type,
+        policy.kind.queue,
+        task.state,
         reason,
-        terms.priority,
-        head.created_ms,
-        head.updated_ms,
-        head.due_ms,
-        terms.timeout_ms,
-        terms.max_retries,
+        policy.priority,
+        task.created_ms,
+        task.updated_ms,
+        task.due_ms,
+        policy.timeout_ms,
+        policy.max_retries,
         counters.errors + counters.timeouts,
         "",
         counters=counters,
-        retry=terms.retry_policy,
+        retry=policy.retry_policy,
     )
-    return view if head.lease is None and head.extras is None else _with_more(view, head, progress)
+    return view if task.lease is None and task.extras is None else _with_more(view, task, progress)
 
 
-def _with_more(view: TaskView, head: LiveTask, progress: tuple[int, str] | None) -> TaskView:
+def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None) -> TaskView:
     """Add the task's extras and lease."""
-    hold, extras = head.lease, head.extras
+    lease, extras = task.lease, task.extras
     if extras is not None:
         view = view._replace(
-            schedule_at_ms=head.due_ms or extras.schedule_at_ms,
+            schedule_at_ms=task.due_ms or extras.schedule_at_ms,
             expires_at_ms=extras.expires_at_ms,
             dependencies=extras.dependencies,
             unique_key=extras.unique_key,
         )
-    if hold is not None:
+    if lease is not None:
         view = view._replace(
-            worker_id=hold.worker_id,
-            attempts=(Attempt(head.attempts, hold.worker_id, hold.token, hold.started_ms),),
-            started_ms=hold.started_ms,
-            token=hold.token,
+            worker_id=lease.worker_id,
+            attempts=(Attempt(task.attempts, lease.worker_id, lease.token, lease.started_ms),),
+            started_ms=lease.started_ms,
+            token=lease.token,
             progress=progress,
         )
     return view

@@ -25,15 +25,15 @@ from tq.messages import GetTask, TaskEnded, Watching
 from tq.task import TaskView
 
 
-class _Wait(NamedTuple):
+class _Poll(NamedTuple):
     request: GetTask
     answer: Answer
     timer: TimerHandle
-    take_back: Callable[[], None]
+    unregister: Callable[[], None]
 
     def close(self) -> None:
         self.timer.cancel()
-        self.take_back()
+        self.unregister()
 
 
 class LongPolls:
@@ -41,42 +41,44 @@ class LongPolls:
         self,
         loop: AbstractEventLoop,
         waiters: Waiters,
-        living: Container[bytes],
-        look: Callable[[Peer, GetTask, Answer], None],
+        live_ids: Container[bytes],
+        reply_now: Callable[[Peer, GetTask, Answer], None],
     ) -> None:
         """live_ids: the unfinished tasks. reply_now: replies with a task's current state."""
         self._loop = loop
         self._waiters = waiters
-        self._living = living
-        self._look = look
-        self._open: dict[Peer, dict[object, _Wait]] = {}
+        self._live_ids = live_ids
+        self._reply_now = reply_now
+        self._open: dict[Peer, dict[object, _Poll]] = {}
 
     def add(self, peer: Peer, request: GetTask, answer: Answer) -> None:
         """Reply when the task finishes or `wait_ms` elapses."""
         key = object()
-        take_back = self._waiters.add_callback(request.task_id, partial(self._told, peer, key))
+        unregister = self._waiters.add_callback(request.task_id, partial(self._on_finished, peer, key))
         timer = self._loop.call_later(request.wait_ms / 1000, self._end, peer, key)
-        self._open.setdefault(peer, {})[key] = _Wait(request, answer, timer, take_back)
+        self._open.setdefault(peer, {})[key] = _Poll(request, answer, timer, unregister)
 
     def end_all(self) -> None:
         """Reply to every poll with its task's current state."""
         for peer in list(self._open):
             for wait in self._open.pop(peer).values():
                 wait.close()
-                self._look(peer, wait.request, wait.answer)
+                self._reply_now(peer, wait.request, wait.answer)
 
     def release(self, peer: Peer) -> None:
         """Fail a disconnected peer's polls without reading their tasks."""
         for wait in self._open.pop(peer, {}).values():
             wait.close()
-            wait.answer(BrokerUnavailable("the connection that asked is gone"))
+            wait.answer(BrokerUnavailable("the client disconnected"))
 
-    def _told(self, peer: Peer, key: object) -> None:
+    def _on_finished(self, peer: Peer, key: object) -> None:
         """Complete the poll, unless the task was retried before this notification."""
         wait = self._open.get(peer, {}).get(key)
-        if wait is not None and wait.request.task_id in self._living:
-            take_back = self._waiters.add_callback(wait.request.task_id, partial(self._told, peer, key))
-            self._open[peer][key] = wait._replace(take_back=take_back)
+        if wait is not None and wait.request.task_id in self._live_ids:
+            unregister = self._waiters.add_callback(
+                wait.request.task_id, partial(self._on_finished, peer, key)
+            )
+            self._open[peer][key] = wait._replace(unregister=unregister)
         else:
             self._end(peer, key)
 
@@ -89,7 +91,7 @@ class LongPolls:
         if not waits:
             del self._open[peer]
         wait.close()
-        self._look(peer, wait.request, wait.answer)
+        self._reply_now(peer, wait.request, wait.answer)
 
 
 CHUNK_BYTES = 2 * 1024 * 1024
@@ -99,7 +101,7 @@ POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
 """Exponential backoff for checking whether a slow peer has caught up."""
 
 
-class _Found(NamedTuple):
+class _FirstChunk(NamedTuple):
     """views: the first chunk, with None for ids not in the store.
     later, missing: the remaining ids that are, and are not, in the store.
     """
@@ -126,66 +128,66 @@ class FinishedTaskSender:
         self._state = state
         self._waiters = waiters
         # Unsent task ids per peer, in order. A missing entry means that the peer has disconnected.
-        self._owed: dict[Peer, dict[bytes, None]] = {}
+        self._unsent: dict[Peer, dict[bytes, None]] = {}
 
     def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: Answer) -> None:
         """task_ids: the watched ids that are not live."""
-        self._owed.setdefault(peer, {})
+        self._unsent.setdefault(peer, {})
 
-        def found(result: _Found | Exception) -> None:
+        def found(result: _FirstChunk | Exception) -> None:
             if isinstance(result, Exception):
                 answer(as_error(result))
                 return
             ended = tuple(view for view in result.views.values() if view is not None)
             missing = [task_id for task_id, view in result.views.items() if view is None]
             answer(Watching(ended, tuple(self._unknown(peer, (*missing, *result.missing)))))
-            self._owe(peer, dict.fromkeys(result.later))
+            self._enqueue(peer, dict.fromkeys(result.later))
 
         self._reads.call(lambda: self._first(task_ids), found, peer)
 
     def release(self, peer: Peer) -> None:
         """Drop the unsent results of a disconnected peer."""
-        self._owed.pop(peer, None)
+        self._unsent.pop(peer, None)
 
     # ------------------------------------------------------------ later chunks
 
-    def _owe(self, peer: Peer, task_ids: dict[bytes, None]) -> None:
-        owed = self._owed.get(peer)
-        if owed is None or not task_ids:
+    def _enqueue(self, peer: Peer, task_ids: dict[bytes, None]) -> None:
+        unsent = self._unsent.get(peer)
+        if unsent is None or not task_ids:
             return
-        is_under_way = bool(owed)
-        owed.update(task_ids)
-        if not is_under_way:
-            self._loop.call_soon(self._go_on, peer)
+        is_sending = bool(unsent)
+        unsent.update(task_ids)
+        if not is_sending:
+            self._loop.call_soon(self._send_next, peer)
 
-    def _go_on(self, peer: Peer, look_again_s: float = POLL_SECONDS) -> None:
+    def _send_next(self, peer: Peer, poll_s: float = POLL_SECONDS) -> None:
         """Read the next chunk. Runs one loop iteration after a push, when backpressure is visible."""
-        owed = self._owed.get(peer)
-        if not owed:
+        unsent = self._unsent.get(peer)
+        if not unsent:
             return
         if is_behind(peer):
-            self._loop.call_later(look_again_s, self._go_on, peer, min(2 * look_again_s, POLL_SECONDS_MAX))
+            self._loop.call_later(poll_s, self._send_next, peer, min(2 * poll_s, POLL_SECONDS_MAX))
             return
-        task_ids = list(islice(owed, CHUNK_TASKS))
-        self._reads.call(lambda: self._portion(task_ids), partial(self._tell, peer), peer)
+        task_ids = list(islice(unsent, CHUNK_TASKS))
+        self._reads.call(lambda: self._read_chunk(task_ids), partial(self._push_chunk, peer), peer)
 
-    def _tell(self, peer: Peer, result: dict[bytes, TaskView | None] | Exception) -> None:
-        owed = self._owed.get(peer)
-        if owed is None or isinstance(result, BrokerUnavailable):
+    def _push_chunk(self, peer: Peer, result: dict[bytes, TaskView | None] | Exception) -> None:
+        unsent = self._unsent.get(peer)
+        if unsent is None or isinstance(result, BrokerUnavailable):
             return  # the peer disconnected, or the broker is stopping
         if isinstance(result, Exception):
-            owed.clear()
+            unsent.clear()
             peer.dismiss(as_error(result))
             return
         for task_id in result:
-            owed.pop(task_id, None)
+            unsent.pop(task_id, None)
         # Tasks deleted since the reply are skipped.
         self._unknown(peer, [task_id for task_id, view in result.items() if view is None])
         if ended := tuple(view for view in result.values() if view is not None):
             peer.push(TaskEnded(ended))
-        if owed:
+        if unsent:
             # Only when non-empty: `_enqueue` takes an empty map to mean that no send is scheduled.
-            self._loop.call_soon(self._go_on, peer)
+            self._loop.call_soon(self._send_next, peer)
 
     def _unknown(self, peer: Peer, missing: Sequence[bytes]) -> list[bytes]:
         """Return the ids that no task has. A task that was retried during the read is watched instead."""
@@ -199,23 +201,23 @@ class FinishedTaskSender:
 
     # ------------------------------------------------------------ on the disk thread
 
-    def _first(self, task_ids: Sequence[bytes]) -> _Found:
-        views = self._portion(task_ids)
+    def _first(self, task_ids: Sequence[bytes]) -> _FirstChunk:
+        views = self._read_chunk(task_ids)
         rest = task_ids[len(views) :]
         if not rest:
-            return _Found(views)
+            return _FirstChunk(views)
         rows = self._store.get_many(Table.ENDED, rest)
         missing = [task_id for task_id, row in zip(rest, rows, strict=True) if row is None]
         later = [task_id for task_id, row in zip(rest, rows, strict=True) if row is not None]
-        return _Found(views, later, missing)
+        return _FirstChunk(views, later, missing)
 
-    def _portion(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView | None]:
+    def _read_chunk(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView | None]:
         """Read the first tasks, up to the chunk limits."""
         views: dict[bytes, TaskView | None] = {}
-        room = CHUNK_BYTES
+        budget = CHUNK_BYTES
         for task_id in islice(task_ids, CHUNK_TASKS):
             view = views[task_id] = self._views.ended(task_id, whole=False)
-            room -= variable_size(view) if view is not None else 0
-            if room <= 0:
+            budget -= variable_size(view) if view is not None else 0
+            if budget <= 0:
                 break
         return views

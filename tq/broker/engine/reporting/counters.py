@@ -25,7 +25,7 @@ SLOW_MS = 10_000
 _LIVE = slice(1, COMPLETED)
 
 
-class _OfKind:
+class _KindCounters:
     """ended: tasks per final state. failed: attempts that were retried. runs: shared per metric label."""
 
     __slots__ = ("ended", "failed", "label", "runs")
@@ -56,10 +56,10 @@ class TaskCounters:
         self._type_labels, self._queue_labels = Labels(), Labels()
         self._runs: dict[str, Histogram] = {}
         self._waits: dict[str, Histogram] = {}
-        self._by_kind: dict[int, _OfKind] = {}
+        self._by_kind: dict[int, _KindCounters] = {}
         self._waits_by_kind: dict[int, Histogram] = {}
         self._live_before: Counter[str] = Counter()
-        self._lived_before: dict[int, int] = {}
+        self._live_before_by_kind: dict[int, int] = {}
 
     def finish_replay(self) -> None:
         """Reset the counters, so that restored and replayed tasks are not counted."""
@@ -67,17 +67,17 @@ class TaskCounters:
         for kind in self._state.kinds.values():
             live = sum(kind.counts[_LIVE])
             self._live_before[self._type_labels.of(kind.task_type)] += live
-            self._lived_before[kind.number] = live
+            self._live_before_by_kind[kind.number] = live
 
     def record(self, outcome: ApplyResult) -> list[LiveTask]:
         """Count an entry, and return its dead-lettered and slow tasks for logging."""
         if outcome.leased:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
-        for head, attempt in outcome.attempts:
-            of_kind = self._of_kind(head.policy.kind)
-            of_kind.runs.observe(attempt.ended_ms - attempt.started_ms)
-            of_kind.failed += head.state == RETRYING
+        for task, attempt in outcome.attempts:
+            counters = self._counters_for(task.policy.kind)
+            counters.runs.observe(attempt.ended_ms - attempt.started_ms)
+            counters.failed += task.state == RETRYING
         return notable
 
     # An entry's tasks mostly share a kind and a duration, so these loops cache the last look-up.
@@ -98,15 +98,15 @@ class TaskCounters:
         archived = outcome.archived
         last: ReadyQueue | None = None
         last_ms = -1
-        for head in outcome.ended:
-            kind, end = head.policy.kind, head.state
+        for task in outcome.ended:
+            kind, end = task.policy.kind, task.state
             if kind is not last:
-                last, of_kind = kind, self._of_kind(kind)
-                runs = of_kind.runs
-            of_kind.ended[end] += 1
+                last, counters = kind, self._counters_for(kind)
+                runs = counters.runs
+            counters.ended[end] += 1
             # Successful attempts are timed from the record; the others are in `attempts`.
             if end == COMPLETED:
-                record = archived.get(head.task_id)
+                record = archived.get(task.task_id)
                 if record is None:
                     continue
                 ms = record.ended_ms - record.started_ms
@@ -115,9 +115,9 @@ class TaskCounters:
                 runs.counts[bucket] += 1
                 runs.total += ms
                 if ms > SLOW_MS:
-                    notable.append(head)
+                    notable.append(task)
             elif end == DEAD_LETTER:
-                notable.append(head)
+                notable.append(task)
         return notable
 
     def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> Measures:
@@ -134,7 +134,7 @@ class TaskCounters:
         totals = self._state.totals
         low, normal, high = self._state.tiers
         return Measures(
-            came=self._came(live),
+            came=self._status_counts(live),
             stored={word: totals[state] for state, word in STATUS_OF_STATE.items()},
             depths={"high": high, "normal": normal, "low": low},
             pending=pending,
@@ -148,11 +148,11 @@ class TaskCounters:
     def total(self) -> CounterTotals:
         """Sum the counters of all kinds."""
         ended, failed = [0] * (max(ENDED_STATES) + 1), 0
-        for of_kind in self._by_kind.values():
-            failed += of_kind.failed
+        for counters in self._by_kind.values():
+            failed += counters.failed
             for end in ENDED_STATES:
-                ended[end] += of_kind.ended[end]
-        live = sum(self._state.totals[_LIVE]) - sum(self._lived_before.values())
+                ended[end] += counters.ended[end]
+        live = sum(self._state.totals[_LIVE]) - sum(self._live_before_by_kind.values())
         return CounterTotals(
             submitted=live + sum(ended),
             completed=ended[COMPLETED],
@@ -165,14 +165,14 @@ class TaskCounters:
         """Return queue -> (submitted, finished) since start."""
         found: dict[str, tuple[int, int]] = {}
         for kind in self._state.kinds.values():
-            of_kind = self._by_kind.get(kind.number)
-            ended = sum(of_kind.ended) if of_kind is not None else 0
-            came = sum(kind.counts[_LIVE]) + ended - self._lived_before.get(kind.number, 0)
+            counters = self._by_kind.get(kind.number)
+            ended = sum(counters.ended) if counters is not None else 0
+            came = sum(kind.counts[_LIVE]) + ended - self._live_before_by_kind.get(kind.number, 0)
             came_before, ended_before = found.get(kind.queue, (0, 0))
             found[kind.queue] = (came_before + came, ended_before + ended)
         return found
 
-    def _came(self, live: Counter[str]) -> dict[tuple[str, str], int]:
+    def _status_counts(self, live: Counter[str]) -> dict[tuple[str, str], int]:
         """Count by (status, label). Submitted = live + finished - live at start."""
         came: Counter[tuple[str, str]] = Counter()
         for label, count in live.items():
@@ -180,20 +180,20 @@ class TaskCounters:
             # Export zeros, because Prometheus's increase() misses the first sample of a series.
             for state in (RETRYING, *ENDED_STATES):
                 came[STATUS_OF_STATE[state], label] = 0
-        for of_kind in self._by_kind.values():
-            label = of_kind.label
-            came[SUBMITTED, label] += sum(of_kind.ended)
-            came[STATUS_OF_STATE[RETRYING], label] += of_kind.failed
+        for counters in self._by_kind.values():
+            label = counters.label
+            came[SUBMITTED, label] += sum(counters.ended)
+            came[STATUS_OF_STATE[RETRYING], label] += counters.failed
             for end in ENDED_STATES:
-                came[STATUS_OF_STATE[end], label] += of_kind.ended[end]
+                came[STATUS_OF_STATE[end], label] += counters.ended[end]
         return came
 
-    def _of_kind(self, kind: ReadyQueue) -> _OfKind:
+    def _counters_for(self, kind: ReadyQueue) -> _KindCounters:
         found = self._by_kind.get(kind.number)
         if found is None:
             label = self._type_labels.of(kind.task_type)
             runs = self._runs.setdefault(label, Histogram(TASK_BOUNDS_MS))
-            found = self._by_kind[kind.number] = _OfKind(label, runs)
+            found = self._by_kind[kind.number] = _KindCounters(label, runs)
         return found
 
     def _waits_of(self, kind: ReadyQueue) -> Histogram:

@@ -23,38 +23,38 @@ NO_ATTEMPT = -1
 """The cause reported for a task whose dependency failed."""
 LINE_CHARS_MAX = 500
 
-_WANTED = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
+_INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 """Intentional outcomes, which are not failures."""
 
 
 class RecentFailures:
     def __init__(self) -> None:
-        self._kept: deque[Failure] = deque(maxlen=FAILURES_MAX)
+        self._failures: deque[Failure] = deque(maxlen=FAILURES_MAX)
 
     def record(self, outcome: ApplyResult, notable: Iterable[LiveTask], now_ms: int) -> None:
         """Record an entry's failures. notable: finished tasks, including all dead letters."""
-        attempted = {head.seq for head, _ in outcome.attempts}
-        for head, attempt in outcome.attempts[-FAILURES_MAX:]:
-            if attempt.cause not in _WANTED:
+        attempted = {task.seq for task, _ in outcome.attempts}
+        for task, attempt in outcome.attempts[-FAILURES_MAX:]:
+            if attempt.cause not in _INTENTIONAL:
                 self._add(
-                    head.task_id,
-                    head.policy.kind,
-                    head.state,
+                    task.task_id,
+                    task.policy.kind,
+                    task.state,
                     (attempt.number, attempt.worker_id, attempt.cause, attempt.error, attempt.ended_ms),
                 )
-        for head in notable:
-            if head.state == DEAD_LETTER and head.seq not in attempted:
-                record = outcome.archived.get(head.task_id)
+        for task in notable:
+            if task.state == DEAD_LETTER and task.seq not in attempted:
+                record = outcome.archived.get(task.task_id)
                 reason = record.reason if record is not None else ""
                 self._add(
-                    head.task_id,
-                    head.policy.kind,
-                    head.state,
-                    (head.attempts, "", NO_ATTEMPT, reason, now_ms),
+                    task.task_id,
+                    task.policy.kind,
+                    task.state,
+                    (task.attempts, "", NO_ATTEMPT, reason, now_ms),
                 )
 
     def latest(self, limit: int) -> Failures:
-        return Failures(tuple(islice(reversed(self._kept), limit)))
+        return Failures(tuple(islice(reversed(self._failures), limit)))
 
     def load(self, store: Store, state: MachineState) -> None:
         """Seed the list with up to FAILURES_MAX stored dead letters."""
@@ -76,17 +76,17 @@ class RecentFailures:
             if row is not None:
                 attempt = unpack_attempt(row)
                 cause, error = attempt.cause, attempt.error
-            told = (record.attempts, record.worker_id, cause, error, record.ended_ms)
-            found.append((record.ended_ms, task_id, state.kinds_by_number[record.kind], told))
-        for _, task_id, kind, told in sorted(found, key=lambda one: one[0]):
-            self._add(task_id, kind, DEAD_LETTER, told)
+            details = (record.attempts, record.worker_id, cause, error, record.ended_ms)
+            found.append((record.ended_ms, task_id, state.kinds_by_number[record.kind], details))
+        for _, task_id, kind, details in sorted(found, key=lambda one: one[0]):
+            self._add(task_id, kind, DEAD_LETTER, details)
 
     def _add(
-        self, task_id: bytes, kind: ReadyQueue, task_state: int, told: tuple[int, str, int, str, int]
+        self, task_id: bytes, kind: ReadyQueue, task_state: int, details: tuple[int, str, int, str, int]
     ) -> None:
         """details: (attempt number, worker id, cause, error, timestamp)"""
-        number, worker_id, cause, error, at_ms = told
-        self._kept.append(
+        number, worker_id, cause, error, at_ms = details
+        self._failures.append(
             Failure(
                 at_ms,
                 task_id,

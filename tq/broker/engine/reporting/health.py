@@ -78,7 +78,7 @@ class HealthReporter:
         health, leader = self._health(), self._cluster.leader
         health = health._replace(problems=(*health.problems, *self._cluster.problems))
         if not leader:
-            waits = "no node is known to lead: writes wait for one"
+            waits = "no leader: writes are unavailable until one is elected"
             problems = (*health.problems, waits, *self._cluster.no_leader_reasons)
             health = health._replace(status="degraded", problems=problems, takes_tasks=False)
         answer(health._replace(leader=leader))

@@ -33,7 +33,7 @@ class EventPublisher:
         self,
         feed: Feed,
         state: MachineState,
-        roster: WorkerRegistry,
+        registry: WorkerRegistry,
         *,
         log_worker: Callable[[Session, str], None],
     ) -> None:
@@ -41,7 +41,7 @@ class EventPublisher:
         self._log_worker = log_worker
         self._feed = feed
         self._state = state
-        self._roster = roster
+        self._registry = registry
 
     def publish_task_updates(self, outcome: ApplyResult) -> None:
         """Publish the final status of each changed task. Call before the next entry is applied."""
@@ -49,8 +49,8 @@ class EventPublisher:
         if feed.is_wanted(now_ms):
             feed.publish(now_ms, "task_update", self._task_updates(outcome, outcome.changed))
         elif watched := feed.watched:
-            heads = [head for head in outcome.changed if head.task_id in watched]
-            feed.publish(now_ms, "task_update", self._task_updates(outcome, heads))
+            tasks = [task for task in outcome.changed if task.task_id in watched]
+            feed.publish(now_ms, "task_update", self._task_updates(outcome, tasks))
 
     def publish_worker_update(self, session_id: bytes, change: str) -> None:
         """Log and publish a worker's change. For GONE and LOST, call before the session is closed."""
@@ -61,7 +61,7 @@ class EventPublisher:
         self._log_worker(session, change)
         if not (self._feed.is_wanted(now_ms) or self._feed.is_followed):
             return
-        if change in (GONE, LOST) or not self._roster.is_connected(session_id):
+        if change in (GONE, LOST) or not self._registry.is_connected(session_id):
             status = "disconnected"
         else:
             status = "active" if session.slots else "draining"
@@ -85,30 +85,30 @@ class EventPublisher:
         fields = {**json_views.of_stats(stats), **json_views.of_latest(latest)}
         self._feed.publish(now_ms, "stats", (fields,))
 
-    def _task_updates(self, outcome: ApplyResult, heads: list[LiveTask]) -> Iterator[Fields]:
+    def _task_updates(self, outcome: ApplyResult, tasks: list[LiveTask]) -> Iterator[Fields]:
         index, archived = self._state.index, outcome.archived
-        failed = {head.seq: attempt for head, attempt in outcome.attempts}
-        for head in heads:
-            hold = head.lease
-            if hold is not None and head.state == IN_PROGRESS and hold.token != index:
+        failed = {task.seq: attempt for task, attempt in outcome.attempts}
+        for task in tasks:
+            lease = task.lease
+            if lease is not None and task.state == IN_PROGRESS and lease.token != index:
                 continue  # only its lease was extended
-            attempt = failed.get(head.seq)
+            attempt = failed.get(task.seq)
             worker_id, error = "", ""
-            if hold is not None:
-                worker_id = hold.worker_id
+            if lease is not None:
+                worker_id = lease.worker_id
             elif attempt is not None:
                 worker_id, error = attempt.worker_id, attempt.error
-            if head.state >= COMPLETED:
-                record = archived.get(head.task_id)
+            if task.state >= COMPLETED:
+                record = archived.get(task.task_id)
                 if record is not None:
                     worker_id, error = record.worker_id, error or record.reason
-            kind = head.policy.kind
+            kind = task.policy.kind
             yield {
-                "task_id": to_text(head.task_id),
+                "task_id": to_text(task.task_id),
                 "task_type": kind.task_type,
                 "queue": kind.queue,
-                "status": STATUS_OF_STATE[head.state],
+                "status": STATUS_OF_STATE[task.state],
                 "worker_id": worker_id or None,
-                "attempt": head.attempts,
+                "attempt": task.attempts,
                 "error": error or None,
             }

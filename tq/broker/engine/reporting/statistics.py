@@ -117,12 +117,12 @@ def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
     return max(now_ms - min(since), 0) if since else 0
 
 
-def build_worker_list(state: MachineState, roster: WorkerRegistry) -> Workers:
-    return Workers(tuple(_worker_view(session, roster) for session in state.sessions.values()))
+def build_worker_list(state: MachineState, registry: WorkerRegistry) -> Workers:
+    return Workers(tuple(_worker_view(session, registry) for session in state.sessions.values()))
 
 
-def _worker_view(session: Session, roster: WorkerRegistry) -> WorkerView:
-    presence = roster.presence(session.session_id)
+def _worker_view(session: Session, registry: WorkerRegistry) -> WorkerView:
+    presence = registry.presence(session.session_id)
     if presence is None or presence.peer is None:
         status = "disconnected"
     else:

@@ -17,35 +17,35 @@ from tq.telemetry.logs import LogThrottle, get_logger
 
 _log = get_logger("broker")
 
-_QUIET = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
+_INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 """Intentional outcomes, which are not logged."""
-_WORDS = {
-    "registered": "has registered",
-    "disconnected": "has disconnected; its tasks wait for it for the grace",
-    "draining": "takes no new work",
-    "gone": "has said goodbye",
-    "lost": "is lost; its tasks go back",
+_WORKER_MESSAGES = {
+    "registered": "registered",
+    "disconnected": "disconnected; it keeps its tasks for the grace period",
+    "draining": "is draining",
+    "gone": "shut down",
+    "lost": "was lost; requeuing its tasks",
 }
 
 
 class TaskLogger:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._flood = LogThrottle(_log, clock.monotonic_ms())
+        self._limiter = LogThrottle(_log, clock.monotonic_ms())
 
     def log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
         """notable: the entry's dead-lettered and slow tasks."""
         last: dict[int, Attempt] = {}
-        for head, attempt in outcome.attempts:
-            if head.state == DEAD_LETTER:
-                last[head.seq] = attempt
-            elif attempt.cause not in _QUIET and head.state < COMPLETED:
-                self._retried(head, attempt)
-        for head in notable:
-            if head.state == DEAD_LETTER:
-                self._failed(head, last.get(head.seq))
+        for task, attempt in outcome.attempts:
+            if task.state == DEAD_LETTER:
+                last[task.seq] = attempt
+            elif attempt.cause not in _INTENTIONAL and task.state < COMPLETED:
+                self._retried(task, attempt)
+        for task in notable:
+            if task.state == DEAD_LETTER:
+                self._failed(task, last.get(task.seq))
             else:
-                self._slow(head, outcome)
+                self._slow(task, outcome)
 
     def log_worker(self, session: Session, change: str) -> None:
         """change: as in a worker_update event."""
@@ -58,49 +58,49 @@ class TaskLogger:
             "pid": session.pid,
             "tasks": len(session.held),
         }
-        text = f"worker {session.worker_id} {_WORDS[change]}"
+        text = f"worker {session.worker_id} {_WORKER_MESSAGES[change]}"
         if change == LOST:
-            if self._flood.allows("error", event, session.host):
+            if self._limiter.allows("error", event, session.host):
                 _log.error(event, text, **fields)
-        elif self._flood.allows("warning", event, session.host):
+        elif self._limiter.allows("warning", event, session.host):
             (_log.warning if change == DISCONNECTED else _log.info)(event, text, **fields)
 
     def flush_suppressed(self) -> None:
         """Report how many lines were rate-limited. Call about once a second."""
-        self._flood.tick(self._clock.monotonic_ms())
+        self._limiter.tick(self._clock.monotonic_ms())
 
-    def _retried(self, head: LiveTask, attempt: Attempt) -> None:
-        kind = head.policy.kind
-        if self._flood.allows("warning", "task_retried", kind.task_type):
+    def _retried(self, task: LiveTask, attempt: Attempt) -> None:
+        kind = task.policy.kind
+        if self._limiter.allows("warning", "task_retried", kind.task_type):
             text = f"{kind.task_type}: attempt {attempt.number} ended by {cause_name(attempt.cause)}; it is tried again"
-            delay_ms = max(head.due_ms - attempt.ended_ms, 0)
-            _log.warning("task_retried", text, **_fields(head, attempt), delay_ms=delay_ms)
+            delay_ms = max(task.due_ms - attempt.ended_ms, 0)
+            _log.warning("task_retried", text, **_fields(task, attempt), delay_ms=delay_ms)
 
-    def _failed(self, head: LiveTask, attempt: Attempt | None) -> None:
-        kind = head.policy.kind
-        if not self._flood.allows("error", "task_failed", kind.task_type):
+    def _failed(self, task: LiveTask, attempt: Attempt | None) -> None:
+        kind = task.policy.kind
+        if not self._limiter.allows("error", "task_failed", kind.task_type):
             return
         if attempt is None:
-            text = f"{kind.task_type}: it cannot run, for a task it depends on did not complete; now in dead letter"
+            text = f"{kind.task_type}: dead-lettered because a dependency did not complete"
         else:
             text = f"{kind.task_type}: failed for good by {cause_name(attempt.cause)}; now in dead letter"
-        _log.error("task_failed", text, **_fields(head, attempt))
+        _log.error("task_failed", text, **_fields(task, attempt))
 
-    def _slow(self, head: LiveTask, outcome: ApplyResult) -> None:
-        record = outcome.archived.get(head.task_id)
-        kind = head.policy.kind
-        if record is not None and self._flood.allows("warning", "task_slow", kind.task_type):
+    def _slow(self, task: LiveTask, outcome: ApplyResult) -> None:
+        record = outcome.archived.get(task.task_id)
+        kind = task.policy.kind
+        if record is not None and self._limiter.allows("warning", "task_slow", kind.task_type):
             ms = record.ended_ms - record.started_ms
-            fields = {**_fields(head, None), "worker_id": record.worker_id, "duration_ms": ms}
+            fields = {**_fields(task, None), "worker_id": record.worker_id, "duration_ms": ms}
             _log.warning("task_slow", f"{kind.task_type}: took {ms / 1000:.1f} s", **fields)
 
 
-def _fields(head: LiveTask, attempt: Attempt | None) -> dict[str, object]:
+def _fields(task: LiveTask, attempt: Attempt | None) -> dict[str, object]:
     fields: dict[str, object] = {
-        "task_id": head.task_id,
-        "task_type": head.policy.kind.task_type,
-        "queue": head.policy.kind.queue,
-        "attempt": head.attempts,
+        "task_id": task.task_id,
+        "task_type": task.policy.kind.task_type,
+        "queue": task.policy.kind.queue,
+        "attempt": task.attempts,
     }
     if attempt is not None:
         fields["worker_id"] = attempt.worker_id

@@ -29,7 +29,7 @@ KINDS_SAMPLED_MAX = 5_000
 UNKNOWN = -1
 
 
-class _Moment(NamedTuple):
+class _Snapshot(NamedTuple):
     """Counters at the end of a minute, or now. tiers: pending tasks, low, normal and high."""
 
     total: CounterTotals
@@ -43,19 +43,19 @@ class _Sample(NamedTuple):
 
 
 class TimeSeries:
-    def __init__(self, state: MachineState, tallies: TaskCounters, now_ms: Callable[[], int]) -> None:
+    def __init__(self, state: MachineState, counters: TaskCounters, now_ms: Callable[[], int]) -> None:
         """now_ms: the entry clock."""
         self._state = state
-        self._tallies = tallies
+        self._counters = counters
         self._now_ms = now_ms
-        self._moments: dict[int, _Moment] = {}
+        self._snapshots: dict[int, _Snapshot] = {}
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
         self._minute = 0
 
     def finish_replay(self) -> None:
         """Take the first snapshot. Call after `TaskCounters.finish_replay`."""
         self._minute = self._now_ms() // MINUTE_MS
-        self._moments = {self._minute - 1: self._moment()}
+        self._snapshots = {self._minute - 1: self._snapshot()}
         self._samples.clear()
         self._sample(self._now_ms())
 
@@ -65,20 +65,22 @@ class TimeSeries:
         minute = now_ms // MINUTE_MS
         if minute > self._minute:
             # After a stall of several minutes, the first of them gets all the counts.
-            self._moments[self._minute] = self._moment()
+            self._snapshots[self._minute] = self._snapshot()
             for missed in range(max(self._minute, minute - HOUR_MINUTES) + 1, minute):
-                self._moments[missed] = self._moments[self._minute]
+                self._snapshots[missed] = self._snapshots[self._minute]
             self._minute = minute
-            self._moments = {at: one for at, one in self._moments.items() if at >= minute - HOUR_MINUTES}
+            self._snapshots = {at: one for at, one in self._snapshots.items() if at >= minute - HOUR_MINUTES}
         if now_ms - self._samples[-1].at_ms >= SAMPLE_MS:
             self._sample(now_ms)
 
     def series(self, minutes: int = HOUR_MINUTES) -> Series:
         """Return the last `minutes` minutes, including the current one."""
         now_ms = self._now_ms()
-        now, last = self._moment(), max(now_ms // MINUTE_MS, self._minute)
+        now, last = self._snapshot(), max(now_ms // MINUTE_MS, self._minute)
         first = last - minutes + 1
-        ends = [now if minute == last else self._moments.get(minute) for minute in range(first - 1, last + 1)]
+        ends = [
+            now if minute == last else self._snapshots.get(minute) for minute in range(first - 1, last + 1)
+        ]
         steps = list(zip(ends, ends[1:], strict=False))
         return Series(
             now_ms,
@@ -102,10 +104,10 @@ class TimeSeries:
         if passed_ms < SAMPLED_MS_MIN:
             return {}
         found = {}
-        for queue, (came, ended) in latest.queues.items():
-            came_before, ended_before = oldest.queues.get(queue, (0, 0))
+        for queue, (submitted, ended) in latest.queues.items():
+            submitted_before, ended_before = oldest.queues.get(queue, (0, 0))
             found[queue] = (
-                _per_minute(came - came_before, passed_ms),
+                _per_minute(submitted - submitted_before, passed_ms),
                 _per_minute(ended - ended_before, passed_ms),
             )
         return found
@@ -113,9 +115,9 @@ class TimeSeries:
     def _metered(self, minute: int) -> int:
         return self._state.meter.get(minute, MinuteCounts()).completed
 
-    def _latency(self, now: _Moment, last: int) -> Latency:
-        known = [minute for minute in self._moments if minute >= last - WINDOW_MINUTES]
-        before = self._moments[min(known)] if known else now
+    def _latency(self, now: _Snapshot, last: int) -> Latency:
+        known = [minute for minute in self._snapshots if minute >= last - WINDOW_MINUTES]
+        before = self._snapshots[min(known)] if known else now
         waits = _difference(before.total.waits, now.total.waits)
         runs = _difference(before.total.runs, now.total.runs)
         return Latency(
@@ -126,13 +128,13 @@ class TimeSeries:
             percentile(runs, 99),
         )
 
-    def _moment(self) -> _Moment:
+    def _snapshot(self) -> _Snapshot:
         low, normal, high = self._state.tiers
-        return _Moment(self._tallies.total(), (low, normal, high))
+        return _Snapshot(self._counters.total(), (low, normal, high))
 
     def _sample(self, now_ms: int) -> None:
         kinds = len(self._state.kinds)
-        queues = self._tallies.by_queue() if kinds <= KINDS_SAMPLED_MAX else {}
+        queues = self._counters.by_queue() if kinds <= KINDS_SAMPLED_MAX else {}
         self._samples.append(_Sample(now_ms, queues))
 
 

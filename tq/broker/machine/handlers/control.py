@@ -27,40 +27,40 @@ from tq.task import (
 
 def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     """Cancel a live task at once. If it is running, its slot stays in use until the worker settles it."""
-    head = state.live_tasks.get(command.task_id)
-    if head is None:
+    task = state.live_tasks.get(command.task_id)
+    if task is None:
         return _not_live(state, command.task_id, "cancelled")
-    if head.state != IN_PROGRESS:
-        finish_task(state, head, CANCELLED, reason="cancelled while it waited")
+    if task.state != IN_PROGRESS:
+        finish_task(state, task, CANCELLED, reason="cancelled while it waited")
         return TaskRef(command.task_id, CANCELLED)
     if not command.force:
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
-    hold = state.revoke(head, "cancelled")
+    lease = state.revoke(task, "cancelled")
     text = "cancelled while it ran"
-    record_attempt(state, head, hold, cause=Cause.CANCELLED, error=text)
-    finish_task(state, head, CANCELLED, reason=text, hold=hold)
+    record_attempt(state, task, lease, cause=Cause.CANCELLED, error=text)
+    finish_task(state, task, CANCELLED, reason=text, lease=lease)
     return TaskRef(command.task_id, CANCELLED)
 
 
 def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
     """Apply both changes or neither. `run_now` has no effect on a task that is already pending."""
     task_id = command.task_id
-    head = state.live_tasks.get(task_id)
-    if head is None:
+    task = state.live_tasks.get(task_id)
+    if task is None:
         return _not_live(state, task_id, "updated")
-    if head.state == IN_PROGRESS:
+    if task.state == IN_PROGRESS:
         return InvalidStatus(f"task {to_text(task_id)} is running; only waiting tasks can be updated")
-    if command.run_now and head.state == BLOCKED:
+    if command.run_now and task.state == BLOCKED:
         return InvalidStatus(f"task {to_text(task_id)} cannot run until its dependencies complete")
-    if command.priority is not None and command.priority != head.policy.priority:
-        state.set_priority(head, command.priority)
-        head = state.live_tasks[task_id]
-    if command.run_now and head.state in (SCHEDULED, RETRYING):
-        if head.extras is not None:
-            head.extras.schedule_at_ms = min(head.extras.schedule_at_ms, state.clock_ms)
-        state.make_ready(head)
+    if command.priority is not None and command.priority != task.policy.priority:
+        state.set_priority(task, command.priority)
+        task = state.live_tasks[task_id]
+    if command.run_now and task.state in (SCHEDULED, RETRYING):
+        if task.extras is not None:
+            task.extras.schedule_at_ms = min(task.extras.schedule_at_ms, state.clock_ms)
+        state.make_ready(task)
         state.timers.mark_stale()
-    return TaskRef(task_id, head.state)
+    return TaskRef(task_id, task.state)
 
 
 def _not_live(state: MachineState, task_id: bytes, done: str) -> TqError:
@@ -75,10 +75,11 @@ def _not_live(state: MachineState, task_id: bytes, done: str) -> TqError:
 def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
     """Requeue a dead-lettered or cancelled task, resetting its counters and keeping its history."""
     task_id = command.task_id
-    head = state.live_tasks.get(task_id)
-    if head is not None:
+    task = state.live_tasks.get(task_id)
+    if task is not None:
         return InvalidStatus(
-            f"task {to_text(task_id)} is {STATUS_OF_STATE[head.state]}; only dead-lettered and cancelled tasks"
+            f"task {to_text(task_id)} is {STATUS_OF_STATE[task.state]};"
+            " only dead-lettered and cancelled tasks"
             " can be retried"
         )
     record = state.find_ended(task_id)
@@ -86,38 +87,42 @@ def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
         return TaskNotFound(f"no task {to_text(task_id)}")
     if record.state not in (DEAD_LETTER, CANCELLED):
         return _not_live(state, task_id, "retried")
-    return _revive(state, task_id, record, command.max_retries)
+    return _resubmit(state, task_id, record, command.max_retries)
 
 
-def _revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
+def _resubmit(
+    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int
+) -> TaskRef | TqError:
     kind = state.kinds_by_number[record.kind]
     max_retries = record.max_retries if max_retries < 0 else max_retries
-    terms = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
+    policy = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
     extras = extras_from_record(record.extras)
-    head = LiveTask(task_id, record.seq, terms, PENDING, record.created_ms, extras)
+    task = LiveTask(task_id, record.seq, policy, PENDING, record.created_ms, extras)
     if extras is not None:
-        never = find_failed_dependency(state, head, extras)
-        if never:
-            return InvalidStatus(f"task {to_text(task_id)} cannot run: {never}; retry that one first")
-        if extras.unique_key and not _takes_key(state, task_id, extras.unique_key):
+        failed_dependency = find_failed_dependency(state, task, extras)
+        if failed_dependency:
+            return InvalidStatus(
+                f"task {to_text(task_id)} cannot run: {failed_dependency}; retry that one first"
+            )
+        if extras.unique_key and not _acquire_key(state, task_id, extras.unique_key):
             return _key_is_taken(state, task_id, extras.unique_key)
-        link_dependencies(state, head, extras)
+        link_dependencies(state, task, extras)
         # A manual retry ignores the original schedule and expiry.
         extras.expires_at_ms, extras.schedule_at_ms = 0, 0
         if extras.missing:
-            head.state = BLOCKED
-    head.order = state.next_sequence()
-    head.attempts = record.attempts
+            task.state = BLOCKED
+    task.order = state.next_sequence()
+    task.attempts = record.attempts
     # If the task finished in this same entry, its old index row is still in the store.
     earlier = state.touched.get(record.seq)
-    head.indexed_class = earlier.indexed_class if earlier is not None else 0
-    _unfile(state, task_id, record)
-    state.add_task(head)
-    head.updated_ms = state.clock_ms
-    return TaskRef(task_id, head.state)
+    task.indexed_class = earlier.indexed_class if earlier is not None else 0
+    _unarchive(state, task_id, record)
+    state.add_task(task)
+    task.updated_ms = state.clock_ms
+    return TaskRef(task_id, task.state)
 
 
-def _takes_key(state: MachineState, task_id: bytes, key: str) -> bool:
+def _acquire_key(state: MachineState, task_id: bytes, key: str) -> bool:
     """Keep or acquire the unique key for a retried task. Return False if another task owns it."""
     held = state.unique.get(key)
     if held is not None and held.task_id == task_id:
@@ -136,12 +141,13 @@ def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatu
     if other is not None:
         why = f"is {STATUS_OF_STATE[other.state]}"
     return InvalidStatus(
-        f"task {to_text(task_id)} has the unique key {key!r}, which now belongs to task {to_text(held.task_id)},"
+        f"task {to_text(task_id)} has the unique key {key!r},"
+        f" which now belongs to task {to_text(held.task_id)},"
         f" and that one {why}; retry this one later, or submit its work without the key"
     )
 
 
-def _unfile(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
+def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
     """Remove a finished task from the archive and its counts."""
     kind = state.kinds_by_number[record.kind]
     kind.counts[record.state] -= 1
@@ -160,7 +166,7 @@ def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
         record = state.find_ended(task_id)
         if record is None or command.state not in (0, record.state):
             continue
-        _unfile(state, task_id, record)
+        _unarchive(state, task_id, record)
         key = record.extras[2] if record.extras is not None else ""
         if key and key in state.unique and state.unique[key].task_id == task_id:
             del state.unique[key]

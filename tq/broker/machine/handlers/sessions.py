@@ -99,8 +99,8 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
     if session is None:
         return Done()
     text = _RELEASED if command.cause == Cause.RELEASED else f"worker {session.worker_id} fell silent"
-    for head in sorted((state.live_tasks[task_id] for task_id in session.held), key=_order):
-        resolve_attempt(state, head, state.release(head), cause=command.cause, error=text)
+    for task in sorted((state.live_tasks[task_id] for task_id in session.held), key=_order):
+        resolve_attempt(state, task, state.release(task), cause=command.cause, error=text)
     del state.sessions[command.session_id]
     _leave(state, session)
     state.changed_sessions.pop(command.session_id, None)
@@ -111,8 +111,8 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
 _RELEASED = "handed back by a worker that is stopping"
 
 
-def _order(head: LiveTask) -> int:
-    return head.order
+def _order(task: LiveTask) -> int:
+    return task.order
 
 
 def change_capacity(state: MachineState, command: ChangeCapacity) -> Done | LeaseLost:
@@ -152,7 +152,7 @@ def claim_tasks(state: MachineState, command: ClaimTasks) -> Done | LeaseLost:
     return Done()
 
 
-NO_SESSION = "this session is not open any more; register again"
+NO_SESSION = "this session is closed; register again"
 
 
 HANDLERS: CommandHandlers = {

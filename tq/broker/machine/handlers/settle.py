@@ -30,10 +30,10 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
     if session is None:
         return Settled(bytes([SETTLED_LEASE_LOST]) * len(command.items))
     codes = bytearray()
-    held, heads = session.held, state.live_tasks
+    held, tasks = session.held, state.live_tasks
     for item in command.items:
         if held.get(item[0]) == item[1]:
-            _settle(state, heads[item[0]], item)
+            _settle(state, tasks[item[0]], item)
             codes.append(SETTLED_OK)
             continue
         codes.append(SETTLED_LEASE_LOST)
@@ -45,70 +45,70 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
     return Settled(bytes(codes))
 
 
-def _settle(state: MachineState, head: LiveTask, item: SettleItem) -> None:
-    hold = state.release(head)
+def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
+    lease = state.release(task)
     if item.cause == DONE:
         if item.result:
-            state.writes.append((Table.RESULT, head.seq, item.result))
-        finish_task(state, head, COMPLETED, hold=hold)
+            state.writes.append((Table.RESULT, task.seq, item.result))
+        finish_task(state, task, COMPLETED, lease=lease)
     else:
-        resolve_attempt(state, head, hold, cause=item.cause, error=item.error, delay=item.delay_ms)
+        resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
 
 
 def resolve_attempt(
-    state: MachineState, head: LiveTask, hold: Lease, *, cause: int, error: str, delay: int = -1
+    state: MachineState, task: LiveTask, lease: Lease, *, cause: int, error: str, delay: int = -1
 ) -> None:
     """Retry, requeue or finish a task after an unsuccessful attempt. Its lease is already released.
 
     Only errors and timeouts count against max_retries. Crashes have their own limit, so a task survives one
     crash but cannot keep killing workers. Releasing a task counts against neither.
     """
-    record_attempt(state, head, hold, cause=cause, error=error)
-    head.counters = increment_counter(head.counters, cause)
+    record_attempt(state, task, lease, cause=cause, error=error)
+    task.counters = increment_counter(task.counters, cause)
     if cause in (ERROR, TIMEOUT):
-        _retry_or_bury(state, head, hold, error, delay)
+        _retry_or_dead_letter(state, task, lease, error, delay)
     elif cause in (CRASH, LEASE_LOST):
-        if head.counters.crashes + head.counters.leases_lost >= CRASH_LIMIT:
+        if task.counters.crashes + task.counters.leases_lost >= CRASH_LIMIT:
             reason = (
                 f"it crashed or lost its worker {CRASH_LIMIT} times; the last time: {error_summary(error)}"
             )
-            finish_task(state, head, DEAD_LETTER, reason=reason, hold=hold)
+            finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
         else:
-            _hand_back(state, head)
+            _requeue(state, task)
     elif cause == CANCEL:
         finish_task(
             state,
-            head,
+            task,
             CANCELLED,
             reason=error_summary(error) if error.strip() else "cancelled by its handler",
-            hold=hold,
+            lease=lease,
         )
     elif cause in (RELEASED, SNOOZED):
         if cause == SNOOZED and delay < 0:
             # Without a delay, the broker and worker would spin on this task.
-            delay = delay_ms(head.policy.retry_policy, head.counters.snoozes, head.task_id)
+            delay = delay_ms(task.policy.retry_policy, task.counters.snoozes, task.task_id)
         if delay > 0:
-            state.wait_until(head, SCHEDULED, state.clock_ms + delay)
+            state.wait_until(task, SCHEDULED, state.clock_ms + delay)
         else:
-            _hand_back(state, head)
+            _requeue(state, task)
     else:
-        finish_task(state, head, DEAD_LETTER, reason=f"fatal: {error_summary(error)}", hold=hold)
+        finish_task(state, task, DEAD_LETTER, reason=f"fatal: {error_summary(error)}", lease=lease)
 
 
-def _retry_or_bury(state: MachineState, head: LiveTask, hold: Lease, error: str, delay: int) -> None:
-    failures = head.counters.errors + head.counters.timeouts
-    if failures > head.policy.max_retries:
+def _retry_or_dead_letter(state: MachineState, task: LiveTask, lease: Lease, error: str, delay: int) -> None:
+    failures = task.counters.errors + task.counters.timeouts
+    if failures > task.policy.max_retries:
         reason = f"failed {failures} of {failures} times; the last time: {error_summary(error)}"
-        finish_task(state, head, DEAD_LETTER, reason=reason, hold=hold)
+        finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
         return
     if delay < 0:
-        delay = delay_ms(head.policy.retry_policy, failures, head.task_id)
-    state.wait_until(head, RETRYING, state.clock_ms + delay)
+        delay = delay_ms(task.policy.retry_policy, failures, task.task_id)
+    state.wait_until(task, RETRYING, state.clock_ms + delay)
 
 
-def _hand_back(state: MachineState, head: LiveTask) -> None:
-    state.transition(head, PENDING)
-    head.policy.kind.requeue(head, head.policy.priority)
+def _requeue(state: MachineState, task: LiveTask) -> None:
+    state.transition(task, PENDING)
+    task.policy.kind.requeue(task, task.policy.priority)
 
 
 def increment_counter(counters: Counters, cause: int) -> Counters:
@@ -135,15 +135,15 @@ def error_summary(text: str) -> str:
 def extend_leases(state: MachineState, command: ExtendLeases) -> Settled:
     codes = bytearray()
     for task_id, token, ms in command.items:
-        head = state.live_tasks.get(task_id)
-        hold = head.lease if head is not None else None
-        if head is None or hold is None or hold.token != token or hold.session_id != command.session_id:
+        task = state.live_tasks.get(task_id)
+        lease = task.lease if task is not None else None
+        if task is None or lease is None or lease.token != token or lease.session_id != command.session_id:
             codes.append(SETTLED_LEASE_LOST)
             continue
-        state.deadlines.remove(head, hold.deadline_ms)
-        head.lease = hold._replace(deadline_ms=state.clock_ms + ms)
-        state.deadlines.add(head, head.lease.deadline_ms)
-        state.touched[head.seq] = head
+        state.deadlines.remove(task, lease.deadline_ms)
+        task.lease = lease._replace(deadline_ms=state.clock_ms + ms)
+        state.deadlines.add(task, task.lease.deadline_ms)
+        state.touched[task.seq] = task
         codes.append(SETTLED_OK)
     return Settled(bytes(codes))
 

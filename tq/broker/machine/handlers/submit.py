@@ -35,18 +35,18 @@ _PAYLOAD = Table.PAYLOAD
 
 def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRequest:
     tasks = command.tasks
-    refusal = _refuse_dependencies(state, tasks) or check_kind_limit(state, tasks)
+    refusal = _check_dependencies(state, tasks) or check_kind_limit(state, tasks)
     if refusal is not None:
         return refusal
     states = bytearray()
     existing: list[Existing] = []
     aliases: dict[bytes, bytes] = {}
-    heads, ended_now = state.live_tasks, state.ended_records
-    known = state.archive.known([spec.task_id for spec in tasks if spec.task_id not in heads])
+    live, ended_now = state.live_tasks, state.ended_records
+    known = state.archive.known([spec.task_id for spec in tasks if spec.task_id not in live])
     for position, spec in enumerate(tasks):
         task_id = spec.task_id
         found = None
-        if task_id in heads or task_id in known or task_id in ended_now or spec.unique_key:
+        if task_id in live or task_id in known or task_id in ended_now or spec.unique_key:
             found = _existing(state, spec, position)
         if found is not None:
             existing.append(found[0])
@@ -62,7 +62,7 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
     return Submitted(state.clock_ms, bytes(states), tuple(existing))
 
 
-def _refuse_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
+def _check_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
     """Return an error if a dependency neither exists nor comes earlier in the batch."""
     if not any(spec.dependencies for spec in tasks):
         return None
@@ -73,8 +73,9 @@ def _refuse_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> Ba
             for dependency in spec.dependencies:
                 if dependency not in earlier and not exists(state, dependency):
                     return BadRequest(
-                        f"tasks[{position}].dependencies: no task {to_text(dependency)}; a dependency must exist or"
-                        " stand earlier in the same batch"
+                        f"tasks[{position}].dependencies: no task {to_text(dependency)};"
+                        " a dependency must exist or"
+                        " come earlier in the same batch"
                     )
         earlier[spec.task_id] = None
     return None
@@ -95,7 +96,7 @@ def check_kind_limit(
         return None
     return BadRequest(
         f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use, and"
-        f" {KINDS_MAX} are the limit; put what varies into the payload"
+        f" {KINDS_MAX} is the limit; put variable data in the payload, not in these names"
     )
 
 
@@ -116,9 +117,9 @@ def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Exist
 
 
 def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existing, int] | None:
-    head = state.live_tasks.get(task_id)
-    if head is not None:
-        return Existing(position, task_id, head.created_ms), head.state
+    task = state.live_tasks.get(task_id)
+    if task is not None:
+        return Existing(position, task_id, task.created_ms), task.state
     record = state.find_ended(task_id)
     if record is not None:
         return Existing(position, task_id, record.created_ms), record.state
@@ -128,55 +129,68 @@ def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existi
 def _add(state: MachineState, spec: TaskSpec) -> int:
     # Hot path: one unpacking is cheaper than reading the fields by name.
     (
-        task_id, task_type, payload, queue, priority, schedule_at_ms, delay_ms, timeout_ms, max_retries, retry,
-        dependencies, expires_at_ms, unique_key, _, metadata,
-    ) = spec  # fmt: skip
+        task_id,
+        task_type,
+        payload,
+        queue,
+        priority,
+        schedule_at_ms,
+        delay_ms,
+        timeout_ms,
+        max_retries,
+        retry,
+        dependencies,
+        expires_at_ms,
+        unique_key,
+        _,
+        metadata,
+    ) = spec
     kind = state.kinds.get((queue, task_type)) or state.new_kind(queue, task_type)
-    terms = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
+    policy = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
     seq = state.next_sequence()
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
     extras = None
     if due_ms or dependencies or expires_at_ms or unique_key or metadata:
         extras = TaskExtras(dependencies, expires_at_ms, unique_key, due_ms, has_metadata=bool(metadata))
-    head = LiveTask(task_id, seq, terms, PENDING, now_ms, extras)
+    task = LiveTask(task_id, seq, policy, PENDING, now_ms, extras)
     if extras is None:
-        state.add_task(head)
+        state.add_task(task)
     else:
-        _place_with_extras(state, head, extras, spec)
+        _place_with_extras(state, task, extras, spec)
     state.payloads[seq] = payload
     state.writes.append((_PAYLOAD, seq, payload))
     if metadata:
         state.metadata[seq] = metadata
         state.writes.append((Table.EXTRA, seq, metadata))
-    return head.state
+    return task.state
 
 
-def _place_with_extras(state: MachineState, head: LiveTask, extras: TaskExtras, spec: TaskSpec) -> None:
+def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, spec: TaskSpec) -> None:
     if extras.unique_key:
         until_ms = state.clock_ms + spec.unique_ttl_ms if spec.unique_ttl_ms else 0
-        state.unique[extras.unique_key] = UniqueKeyOwner(head.task_id, until_ms)
-        state.write(Table.UNIQUE, extras.unique_key, (head.task_id, until_ms))
-    never = find_failed_dependency(state, head, extras)
-    link_dependencies(state, head, extras)
-    if extras.missing or never:
-        head.state = BLOCKED
+        state.unique[extras.unique_key] = UniqueKeyOwner(task.task_id, until_ms)
+        state.write(Table.UNIQUE, extras.unique_key, (task.task_id, until_ms))
+    failed_dependency = find_failed_dependency(state, task, extras)
+    link_dependencies(state, task, extras)
+    if extras.missing or failed_dependency:
+        task.state = BLOCKED
     elif extras.schedule_at_ms > state.clock_ms:
-        head.state = SCHEDULED
-        head.due_ms = extras.schedule_at_ms
-    state.add_task(head)
-    if head.state == SCHEDULED:
-        state.timers.add(head.due_ms, head.seq, DUE, head)
-    if never:
-        finish_task(state, head, DEAD_LETTER, reason=never)
+        task.state = SCHEDULED
+        task.due_ms = extras.schedule_at_ms
+    state.add_task(task)
+    if task.state == SCHEDULED:
+        state.timers.add(task.due_ms, task.seq, DUE, task)
+    if failed_dependency:
+        finish_task(state, task, DEAD_LETTER, reason=failed_dependency)
     elif extras.expires_at_ms:
         if extras.expires_at_ms <= state.clock_ms:
-            finish_task(state, head, EXPIRED, reason=expired_reason())
+            finish_task(state, task, EXPIRED, reason=expired_reason())
         else:
-            state.timers.add(extras.expires_at_ms, head.seq, EXPIRY, head)
+            state.timers.add(extras.expires_at_ms, task.seq, EXPIRY, task)
 
 
-def find_failed_dependency(state: MachineState, head: LiveTask, extras: TaskExtras) -> str:
+def find_failed_dependency(state: MachineState, task: LiveTask, extras: TaskExtras) -> str:
     """Describe a dependency that finished without completing, or return an empty string."""
     for dependency in extras.dependencies:
         if dependency in state.live_tasks:
@@ -184,19 +198,19 @@ def find_failed_dependency(state: MachineState, head: LiveTask, extras: TaskExtr
         record = state.find_ended(dependency)
         # A purged dependency was resolved when it finished. A higher seq means that its id was reused by an
         # unrelated task.
-        if record is not None and record.state != COMPLETED and record.seq < head.seq:
+        if record is not None and record.state != COMPLETED and record.seq < task.seq:
             return failed_dependency_reason(dependency, record.state)
     return ""
 
 
-def link_dependencies(state: MachineState, head: LiveTask, extras: TaskExtras) -> None:
+def link_dependencies(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
     """Register the task as a dependent of each dependency that is still live."""
     extras.missing = 0
     for dependency in dict.fromkeys(extras.dependencies):
         found = state.live_tasks.get(dependency)
-        if found is not None and found.seq < head.seq:
+        if found is not None and found.seq < task.seq:
             extras.missing += 1
-            state.dependents.setdefault(dependency, {})[head.task_id] = head
+            state.dependents.setdefault(dependency, {})[task.task_id] = task
 
 
 _NO_REASON = "it had ended before it came here"
@@ -213,12 +227,12 @@ def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequ
     done = 0
     for task in command.tasks:
         if not exists(state, task.task_id):
-            _file(state, task)
+            _archive_imported(state, task)
             done += 1
     return Changed(done, len(command.tasks) - done, 0)
 
 
-def _file(state: MachineState, task: EndedTask) -> None:
+def _archive_imported(state: MachineState, task: EndedTask) -> None:
     kind = state.kinds.get((task.queue, task.task_type)) or state.new_kind(task.queue, task.task_type)
     seq = state.imported_seq = state.next_sequence()
     ended_ms = min(task.ended_ms or state.clock_ms, state.clock_ms)

@@ -16,17 +16,17 @@ from tq.task import EXPIRED, Cause
 def tick(state: MachineState, command: Tick) -> Done:
     """Process up to TICK_TASKS_MAX due items, leaving the rest to the next tick."""
     overrun = state.deadlines.due(state.clock_ms, TICK_TASKS_MAX)
-    for head in overrun:
-        _overrun(state, head)
+    for task in overrun:
+        _time_out(state, task)
     left = TICK_TASKS_MAX - len(overrun)
-    while left and (wait := state.timers.pop_due(state.clock_ms)) is not None:
-        subject = wait[3]
+    while left and (timer := state.timers.pop_due(state.clock_ms)) is not None:
+        subject = timer[3]
         if isinstance(subject, str):
             # Stale key timers must not count towards the limit, because a restored node does not have them.
-            left -= _free_unique(state, subject, wait[0])
+            left -= _free_unique(state, subject, timer[0])
             continue
         left -= 1
-        if wait[2] == DUE:
+        if timer[2] == DUE:
             state.make_ready(subject)
         else:
             finish_task(state, subject, EXPIRED, reason=expired_reason())
@@ -42,11 +42,14 @@ def _free_unique(state: MachineState, key: str, until_ms: int) -> bool:
     return True
 
 
-def _overrun(state: MachineState, head: LiveTask) -> None:
+def _time_out(state: MachineState, task: LiveTask) -> None:
     """Time out an attempt that its worker failed to stop. The slot stays in use until the worker settles."""
-    hold = state.revoke(head, "timeout")
-    text = f"still running {head.policy.timeout_ms / 1000:g} s after it started, and worker {hold.worker_id} did not end it"
-    resolve_attempt(state, head, hold, cause=Cause.TIMEOUT, error=text)
+    lease = state.revoke(task, "timeout")
+    text = (
+        f"still running {task.policy.timeout_ms / 1000:g} s after it started,"
+        f" and worker {lease.worker_id} did not end it"
+    )
+    resolve_attempt(state, task, lease, cause=Cause.TIMEOUT, error=text)
 
 
 HANDLERS: CommandHandlers = {Tick: tick}
