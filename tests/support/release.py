@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
 
 COMMIT = "96fd3da7c12f24f7fb679aab85b38e8d12ff1186"
 

@@ -1,1 +1,1 @@
-"""The operator's command line."""
+"""The `tq-admin` command-line tool."""

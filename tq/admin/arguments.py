@@ -1,11 +1,11 @@
-"""The command line's words, made into what commands take, before any of them runs."""
+"""Reorders the command line before Typer parses it."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 WATCH_SECONDS = 2.0
-"""What `--watch` without a number means."""
+"""Interval of `--watch` without a value."""
 
 GLOBAL_VALUES = frozenset(
     {"--broker-addr", "--api-key", "--format", "--tls-ca", "--tls-cert", "--tls-key", "--timeout"}
@@ -14,14 +14,14 @@ GLOBAL_SWITCHES = frozenset({"--tls-insecure", "--tls"})
 SWITCHES = frozenset(
     {"--help", "--version", "--wait", "--force", "--yes", "--dry-run", "--observer", "--cluster"}
 )
-"""Options of commands that take no value; a test keeps this the truth."""
+"""Command options that take no value. A test checks the list against the commands."""
 
 
 def hoist_global_options(arguments: Sequence[str]) -> list[str]:
-    """The same words with the options that every command has moved to the front, where Typer wants them.
+    """Move global options before the command name, where Typer requires them.
 
-    People write `tq-admin stats --format json` as often as `tq-admin --format json stats`. The value of another
-    option is left alone, even when it looks like one of these; so is everything after `--`.
+    This lets `tq-admin stats --format json` work. Values of other options stay in place even if they look
+    like global options, and so does everything after `--`.
     """
     front: list[str] = []
     rest: list[str] = []
@@ -33,7 +33,7 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
             rest += [word, *words]
             break
         if name == "--watch":
-            front.append(f"--watch={value if has_value else _number_taken(words)}")
+            front.append(f"--watch={value if has_value else _pop_interval(words)}")
         elif name in GLOBAL_SWITCHES:
             front.append(word)
         elif name in GLOBAL_VALUES:
@@ -45,8 +45,8 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
     return front + rest
 
 
-def _number_taken(words: list[str]) -> str:
-    """The next word when it is a number, taken; else what no number means."""
+def _pop_interval(words: list[str]) -> str:
+    """Pop and return the next argument if it is a number; otherwise return the default interval."""
     try:
         float(words[0])
     except (IndexError, ValueError):

@@ -1,9 +1,9 @@
-"""A backup on disk, looked at and copied without a broker.
+"""Reads, verifies and copies backups without a broker.
 
-    DIR/manifest.json   format, log index, and every file with its size and SHA-256; written last
-    DIR/store/...       the files
+    DIR/manifest.json   format, log index, and every file's size and SHA-256; written last
+    DIR/store/...       the RocksDB checkpoint
 
-A copy without a manifest is not a backup: the broker was stopped while it wrote it.
+A directory without a manifest is an interrupted backup and is rejected.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ MANIFEST = "manifest.json"
 FORMAT_MAX = 2
 """The newest backup format this release reads. A backup's format is the cluster version of its data."""
 MANIFEST_BYTES_MAX = 64 * 1024 * 1024
-"""Room for some hundred thousand files."""
+"""Enough for several hundred thousand files."""
 BLOCK_BYTES = 1 << 20
 
 OnProgress = Callable[[int], None]
-"""Told the bytes of each step."""
+"""Called with the number of bytes just processed."""
 
 
 class NotABackup(Exception):
-    """The directory is not a backup, or not one that this release can read; the text says which."""
+    """The directory is not a backup that this release can read."""
 
 
 class BackupFile(NamedTuple):
-    """One file of a backup. name: relative to it, with slashes."""
+    """A manifest entry. `name` is a POSIX path relative to the backup."""
 
     name: str
     size: int
@@ -39,7 +39,7 @@ class BackupFile(NamedTuple):
 
 
 class Backup(NamedTuple):
-    """What the manifest says. log_index: the entry the copy stands at."""
+    """A parsed manifest. `log_index` is the last log entry that the backup includes."""
 
     path: Path
     log_index: int
@@ -48,7 +48,7 @@ class Backup(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Bytes of all files."""
+        """Total size in bytes."""
         return sum(file.size for file in self.files)
 
 
@@ -57,7 +57,7 @@ def is_backup(path: Path) -> bool:
 
 
 def read_backup(path: Path) -> Backup:
-    """The backup in a directory. Raises NotABackup, OSError."""
+    """Parse a backup's manifest. Raises NotABackup or OSError."""
     if not is_backup(path):
         raise NotABackup(f"{path} has no {MANIFEST}: it is not a backup, or one that was never finished")
     try:
@@ -73,13 +73,13 @@ def read_backup(path: Path) -> Backup:
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise NotABackup(f"{path / MANIFEST} is damaged: {error}") from error
     for file in files:
-        if _leads_outside(file.name):
+        if _escapes_backup(file.name):
             raise NotABackup(f"{path / MANIFEST} names {file.name!r}, which is not inside the backup")
     return backup
 
 
 def verify_files(backup: Backup, advance: OnProgress) -> Iterator[str]:
-    """One sentence for each file that is missing, differs or does not belong; every byte is read."""
+    """Hash every file and yield a message for each one that is missing, changed or unexpected."""
     for file in backup.files:
         path = backup.path / file.name
         try:
@@ -98,10 +98,9 @@ def verify_files(backup: Backup, advance: OnProgress) -> Iterator[str]:
 
 
 def copy(backup: Backup, target: Path, advance: OnProgress) -> None:
-    """Copy the files below target, which must be empty or absent, and sync them to disk.
+    """Copy the files into `target`, which must be empty or missing, and fsync them.
 
-    What was read is hashed again on the way. Raises NotABackup for a file that changed since it was verified,
-    OSError.
+    Files are hashed again while they are copied. Raises NotABackup if one has changed, or OSError.
     """
     directories = {target}
     for file in backup.files:
@@ -114,7 +113,7 @@ def copy(backup: Backup, target: Path, advance: OnProgress) -> None:
         sync_directory(directory)
 
 
-def _leads_outside(name: str) -> bool:
+def _escapes_backup(name: str) -> bool:
     path = Path(name)
     return path.is_absolute() or ".." in path.parts or not path.parts
 
@@ -142,7 +141,7 @@ def _copy_file(source: Path, target: Path, advance: OnProgress) -> str:
 
 
 def sync_directory(path: Path) -> None:
-    """Return once the names in a directory are on disk."""
+    """Make the directory's entries durable."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -1,27 +1,25 @@
-"""The program `tq-admin`: its commands, the options they share, and how it ends.
+"""Entry point of `tq-admin`: global options, command registration and exit codes.
 
-Everything that is slow to import (Rich, the client, YAML) is imported where it is used: `--help` answers at once.
+Slow imports (Rich, the client, YAML) are deferred so that `--help` is fast.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, NamedTuple
+from collections.abc import Sequence
+from typing import Annotated
 
 import typer
 
 from tq.admin.arguments import hoist_global_options
-from tq.admin.commands import backup, brokers, keys, rustq, stackduck, tasks
-from tq.admin.commands import tasks as purging
-from tq.admin.commands import tasks as submitting
+from tq.admin.commands import Command, backup, brokers, keys, rustq, stackduck, tasks
 from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
 from tq.errors import TqError
 from tq.version import VERSION
 
 INTERVAL_SECONDS_MIN = 0.1
-"""A watch that asks more often is a load, not a look."""
+"""Lower bound on `--watch`, to limit the load on the broker."""
 
 HELP = """Look after a tq broker: submit and inspect tasks, watch queues and workers, make backups.
 
@@ -32,113 +30,11 @@ Exit codes: 0 done, 1 the broker said no, 2 usage, 3 cannot reach a broker, 4 ou
 """
 
 
-class Command(NamedTuple):
-    """One command. summary: its line in the list of commands, which Typer cuts at 50 characters."""
-
-    function: Callable[..., None]
-    summary: str
-    examples: tuple[str, ...]
-
-
-COMMANDS = {
-    "submit": Command(
-        submitting.submit,
-        "Put a task on a queue.",
-        (
-            "tq-admin submit --type echo --payload hello --wait",
-            "tq-admin submit --type resize --payload-file a.png --priority high",
-            "generate | tq-admin submit --type import - --schedule-at +5m",
-        ),
-    ),
-    "status": Command(tasks.status, "Show one task in full.", ("tq-admin status ID --format json",)),
-    "list": Command(
-        tasks.list_tasks, "List tasks, newest first.", ("tq-admin list --status dead_letter --limit 20",)
-    ),
-    "cancel": Command(tasks.cancel, "End a task before it has run.", ("tq-admin cancel ID --force",)),
-    "retry": Command(tasks.retry, "Run a dead-lettered task again.", ("tq-admin retry ID --max-retries 5",)),
-    "purge": Command(
-        purging.purge, "Forget old tasks for good.", ("tq-admin purge --status completed --older-than 7d",)
-    ),
-    "stats": Command(brokers.stats, "Show counts and ages.", ("tq-admin stats --watch 5",)),
-    "queue-depth": Command(
-        brokers.queue_depth, "Show waiting tasks as bars.", ("tq-admin queue-depth --watch",)
-    ),
-    "workers": Command(brokers.workers, "Show the connected workers.", ("tq-admin workers --format yaml",)),
-    "health": Command(brokers.health, "Say whether the broker is well.", ("tq-admin health || alert",)),
-    "pause": Command(
-        brokers.pause, "Hand out nothing from a queue.", ('tq-admin pause mail --reason "upgrade"',)
-    ),
-    "resume": Command(brokers.resume, "Hand out from a queue again.", ("tq-admin resume mail",)),
-    "drain-worker": Command(
-        brokers.drain_worker, "Have a worker finish and go.", ("tq-admin drain-worker host-4711",)
-    ),
-    "cluster-status": Command(
-        brokers.cluster_status, "Show the members and who leads.", ("tq-admin cluster-status",)
-    ),
-    "transfer-leadership": Command(
-        brokers.transfer_leadership, "Let another node lead.", ("tq-admin transfer-leadership node2",)
-    ),
-    "add-node": Command(
-        brokers.add_node,
-        "Take a node into a cluster.",
-        ("tq-admin add-node node4 host4:7379", "tq-admin add-node node4 host4:7379 --observer"),
-    ),
-    "remove-node": Command(
-        brokers.remove_node, "Take a node out of a cluster.", ("tq-admin remove-node node4",)
-    ),
-    "backup": Command(
-        backup.backup, "Copy all tasks while the broker works.", ("tq-admin backup /var/backups/tq/monday",)
-    ),
-    "restore": Command(
-        backup.restore,
-        "Make a data directory from a backup.",
-        (
-            "tq-admin restore /var/backups/tq/monday --data-dir /var/lib/tq",
-            "tq-admin restore /var/backups/tq/monday --data-dir /var/lib/tq --cluster",
-        ),
-    ),
-    "verify": Command(
-        backup.verify,
-        "Look for damage in a backup or data.",
-        ("tq-admin verify /var/backups/tq/monday", "tq-admin verify /var/lib/tq"),
-    ),
-    "hash-key": Command(keys.hash_key, "Make the hash of an API key.", ("tq-admin hash-key",)),
-}
+COMMANDS = (*tasks.COMMANDS, *brokers.COMMANDS, *backup.COMMANDS, *keys.COMMANDS)
 GROUPS = {
-    "rustq": (
-        "Take over queues of rustq.",
-        {
-            "adopt": Command(
-                rustq.adopt,
-                "Move a queue's jobs into the broker.",
-                (
-                    "tq-admin rustq adopt mail --dry-run",
-                    "tq-admin rustq adopt mail --redis-url redis://cache:6379 --amqp-url amqp://rabbit:5672",
-                ),
-            )
-        },
-    ),
-    "stackduck": (
-        "Take over StackDuck, or look for what is wrong in it.",
-        {
-            "adopt": Command(
-                stackduck.adopt,
-                "Move a deployment's jobs into the broker.",
-                (
-                    "tq-admin stackduck adopt --redis-url redis://cache:6379 --database-url postgres://u@db/duck --dry-run",
-                ),
-            ),
-            "check": Command(
-                stackduck.check,
-                "Compare Redis with PostgreSQL.",
-                (
-                    "tq-admin stackduck check --redis-url redis://cache:6379 --database-url postgres://u@db/duck",
-                ),
-            ),
-        },
-    ),
+    "rustq": ("Migrate from rustq.", rustq.COMMANDS),
+    "stackduck": ("Migrate from StackDuck, or check its stores.", stackduck.COMMANDS),
 }
-"""name -> (summary, commands): those that are two words."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -155,13 +51,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def make_app() -> typer.Typer:
-    """The command line as Typer knows it."""
     app = typer.Typer(
         help=HELP,
         add_completion=False,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
-        # Plain help: Rich's panels take 100 ms more, and break what a usage error says over lines.
+        # Rich's help panels add 100 ms and wrap usage errors across lines.
         rich_markup_mode=None,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
@@ -169,27 +64,26 @@ def make_app() -> typer.Typer:
     _add(app, COMMANDS)
     for group, (summary, commands) in GROUPS.items():
         inner = typer.Typer(help=summary, no_args_is_help=True, rich_markup_mode=None)
-        inner.callback()(_of_a_group)
-        _add(inner, commands)
+        inner.callback()(_group_callback)
+        _add(inner, commands, f"tq-admin {group}")
         app.add_typer(inner, name=group)
     return app
 
 
-def _of_a_group() -> None:
-    """With it Typer keeps the second word of a group that has one command only."""
+def _group_callback() -> None:
+    """Keeps Typer from collapsing a group that has only one command."""
 
 
-def _add(app: typer.Typer, commands: Mapping[str, Command]) -> None:
-    for name, command in commands.items():
-        examples = "\n".join(f"  {example}" for example in command.examples)
-        # \b keeps the lines as they are; without it the help would fill them up.
-        epilog = f"\b\nExamples:\n{examples}\n\nOptions of every command: tq-admin --help"
-        app.command(name, short_help=command.summary, epilog=epilog)(command.function)
+def _add(app: typer.Typer, commands: Sequence[Command], program: str = "tq-admin") -> None:
+    for command in commands:
+        examples = "\n".join(f"  {program} {command.name} {each}".rstrip() for each in command.examples)
+        # \b stops Click from rewrapping the paragraph.
+        epilog = f"\b\nExamples:\n{examples}\n\nGlobal options: tq-admin --help"
+        app.command(command.name, epilog=epilog)(command.function)
 
 
-def _say_version(asked: bool) -> None:
-    """Say which release this is, and exit."""
-    if asked:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         sys.stdout.write(f"tq-admin {VERSION}\n")
         raise typer.Exit(EXIT_DONE)
 
@@ -250,7 +144,7 @@ def global_options(
     ] = 30.0,
     version: Annotated[
         bool,
-        typer.Option("--version", is_eager=True, callback=_say_version, help="Say which release this is."),
+        typer.Option("--version", is_eager=True, callback=_print_version, help="Say which release this is."),
     ] = False,
 ) -> None:
     if format not in FORMATS:

@@ -1,7 +1,7 @@
-"""What only the broker's own code knows of a data directory, asked in a process of its own.
+"""Runs `tq.broker.offline` in a subprocess to work on a data directory.
 
-`tq.admin` does not import the broker: it talks to brokers of any release, and starts sooner without it. The program
-is `tq.broker.offline`, which prints one JSON object a line.
+`tq.admin` does not import the broker, which keeps it fast to start and independent of the broker's release.
+The subprocess prints one JSON object per line.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ PROGRAM = (sys.executable, "-m", "tq.broker.offline")
 
 
 class OfflineFailed(Exception):
-    """The broker's code could not do its part; the text is what it said."""
+    """The subprocess reported an error."""
 
 
 def verify_rows(directory: Path) -> list[str]:
-    """One sentence for each damage in a backup, or in the data directory of a stopped broker; every row is read.
+    """Read every row of a backup or a stopped broker's data directory; return the problems found.
 
-    Raises OfflineFailed when it cannot be looked at, because a broker uses it for example.
+    Raises OfflineFailed if the directory cannot be inspected, for example while a broker is using it.
     """
     rows: dict[object, int] = {}
     with (
@@ -56,10 +56,10 @@ def verify_rows(directory: Path) -> list[str]:
 
 
 def finish_restore(data_dir: Path, log_index: int, *, is_node: bool) -> None:
-    """Make a directory that holds a restored store a data directory, with a log that goes on after log_index.
+    """Turn a restored store into a data directory whose log continues after the backup.
 
-    The marker comes last and in one step: a broker refuses a directory with data and no marker, so a restore that
-    broke off is never taken for a whole one. is_node: it is one of a cluster's. Raises OfflineFailed, OSError.
+    The marker is moved into place last, atomically. A broker refuses data without a marker, so it never
+    starts on an interrupted restore. Set `is_node` for a cluster member. Raises OfflineFailed or OSError.
     """
     scratch = data_dir / SCRATCH
     command = [*PROGRAM, "begin-behind", str(scratch), str(log_index), *(["cluster"] if is_node else [])]
@@ -75,7 +75,7 @@ def finish_restore(data_dir: Path, log_index: int, *, is_node: bool) -> None:
 
 
 def _event(line: str) -> dict[str, Any]:
-    """A line of a program; what is not one of its own says nothing."""
+    """Parse an output line; anything but a JSON object gives an empty event."""
     try:
         document = json.loads(line)
     except ValueError:

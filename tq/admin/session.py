@@ -1,4 +1,4 @@
-"""One run of a command: what every command was told, the connection, and how failures end."""
+"""State shared by all commands: global options, the broker connection and exit codes."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ EXIT_INTERRUPTED = 130
 _Reply = TypeVar("_Reply", bound=messages.Reply)
 
 NO_LEADER_HINT_SECONDS = 3.0
-"""A person who has waited for so long wants to know for what."""
+"""After this long, a command that is waiting for a leader says so."""
 CONNECT_SECONDS = 3.0
-"""How long to look for a broker before saying that there is none: a person is waiting."""
+"""Total time allowed for finding a broker."""
 CONNECT_SECONDS_PER_ADDRESS = 1.0
-"""At least so much of it is for each address: one that is silent must leave time to ask the next."""
+"""Minimum time per address, so that an unresponsive one leaves time for the next."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """The options that every command has. watch_s: None = once. timeout_s: for one call."""
+    """The global options. `watch_s` is None without --watch; `timeout_s` applies to each request."""
 
     addresses: str
     api_key: str
@@ -58,24 +58,24 @@ def options_of(context: typer.Context) -> Options:
 
 @contextmanager
 def connected(options: Options) -> Iterator[Client]:
-    """A client that has found a broker. Raises BrokerUnavailable when none answers in time, AuthenticationFailed."""
+    """Yield a connected client. Raises BrokerUnavailable or AuthenticationFailed."""
     from tq.client.routing import parse_addresses
     from tq.client.sync import Client
 
     with usage_errors():
         address_count = len(parse_addresses(options.addresses))
-        reach_s = max(CONNECT_SECONDS, address_count * CONNECT_SECONDS_PER_ADDRESS)
+        connect_s = max(CONNECT_SECONDS, address_count * CONNECT_SECONDS_PER_ADDRESS)
         client = Client(
             options.addresses,
             api_key=options.api_key,
             timeout=options.timeout_s,
             tls=_tls(options),
             name="tq-admin",
-            connect_timeout=reach_s / address_count,
+            connect_timeout=connect_s / address_count,
         )
     try:
-        client.ping(call_timeout=reach_s)
-        hint = Timer(NO_LEADER_HINT_SECONDS, _tell_what_is_waited_for, (client,))
+        client.ping(call_timeout=connect_s)
+        hint = Timer(NO_LEADER_HINT_SECONDS, _report_missing_leader, (client,))
         hint.daemon = True
         if options.watch_s is None:
             hint.start()
@@ -89,7 +89,7 @@ def connected(options: Options) -> Iterator[Client]:
 
 @contextmanager
 def connected_for_write(options: Options) -> Iterator[Client]:
-    """The same for a command that changes something: it is done once, and Ctrl-C leaves its outcome unknown."""
+    """Like `connected`, but rejects --watch and reports Ctrl-C as an unknown outcome."""
     reject_watch(options)
     with connected(options) as client:
         try:
@@ -98,8 +98,8 @@ def connected_for_write(options: Options) -> Iterator[Client]:
             raise OutcomeUnknown("interrupted; it may have happened") from error
 
 
-def _tell_what_is_waited_for(client: Client) -> None:
-    """A request is tried again until there is a leader, and meanwhile nothing would be seen of it."""
+def _report_missing_leader(client: Client) -> None:
+    """Explain the delay while the client silently retries until there is a leader."""
     with suppress(TqError):
         health = client.health(call_timeout=CONNECT_SECONDS)
         if not health.leader:
@@ -107,15 +107,14 @@ def _tell_what_is_waited_for(client: Client) -> None:
 
 
 def reject_watch(options: Options) -> None:
-    """A command that changes something is done once."""
     if options.watch_s is not None:
         raise typer.BadParameter("--watch goes with commands that only look")
 
 
 def call(client: Client, request: messages.Request, reply_type: type[_Reply]) -> _Reply:
-    """One verb and the reply that belongs to it, for what the client has no method for."""
+    """Send a request and return its reply with a static type."""
     reply = client.call(request)
-    assert isinstance(reply, reply_type), reply  # the codec decodes by this very class
+    assert isinstance(reply, reply_type), reply  # guaranteed by the reply schema
     return reply
 
 
@@ -128,24 +127,23 @@ def has_task(client: Client, task_id: bytes) -> bool:
 
 
 def exit_code_of(error: TqError) -> int:
-    """What a failure means to a script."""
     if error.outcome is Outcome.UNKNOWN:
         return EXIT_UNKNOWN
     return EXIT_UNREACHABLE if isinstance(error, BrokerUnavailable) else EXIT_REFUSED
 
 
 def print_message(text: str) -> None:
-    """A message for people: to stderr, so that results stay clean."""
+    """Print to stderr, keeping stdout for results."""
     try:
         sys.stderr.write(f"{text}\n")
         sys.stderr.flush()
     except OSError:
-        # Nobody listens; the exit code still tells.
+        # stderr is closed; the exit code still reports the outcome.
         return
 
 
 def failure(text: str) -> typer.Exit:
-    """To be raised when the answer is no: the message is said, the exit code is 1."""
+    """Print an error and return the exception that exits with code 1."""
     print_message(f"tq-admin: {text}")
     return typer.Exit(EXIT_REFUSED)
 

@@ -1,4 +1,4 @@
-"""Values of options, read as people write them; a word that cannot be read is a usage error (exit code 2)."""
+"""Parsers for option values. An invalid value is a usage error (exit code 2)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def duration_ms(text: str) -> int:
 
 
 def start(text: str) -> tuple[datetime | None, str | None]:
-    """(schedule_at, delay), one of them None, from an ISO 8601 time (local unless it names a zone) or from `+5m`."""
+    """Parse a timestamp (local time unless it has a zone) or `+5m` into (schedule_at, delay)."""
     if text.startswith("+"):
         duration_ms(text[1:])
         return None, text[1:]
@@ -58,13 +58,13 @@ def start(text: str) -> tuple[datetime | None, str | None]:
 
 
 def payload(*, text: str | None, file: str | None, source: str | None) -> bytes:
-    """The payload from one of three places, at most PAYLOAD_BYTES_MAX bytes; none given is an empty one."""
+    """Read the payload, of at most PAYLOAD_BYTES_MAX bytes, from the one source given. Defaults to empty."""
     if sum(given is not None for given in (text, file, source)) > 1:
         raise typer.BadParameter("give one of --payload, --payload-file and -")
     if source not in (None, "-"):
         raise typer.BadParameter(f"{source!r} is not expected here; - reads the payload from stdin")
     if text is not None:
-        # What came in as bytes that are not text goes out as the same bytes.
+        # Preserve argument bytes that are not valid UTF-8.
         return _within_limit(text.encode(errors="surrogateescape"))
     if source == "-" or file == "-":
         return _read(sys.stdin.buffer)
@@ -89,7 +89,7 @@ def _within_limit(content: bytes) -> bytes:
 
 @contextmanager
 def usage_errors() -> Iterator[None]:
-    """What the client refuses before anything was sent is a mistake on the command line."""
+    """Report client-side validation errors as usage errors."""
     try:
         yield
     except (BadRequest, PayloadTooLarge) as error:

@@ -21,7 +21,8 @@ from typing import Any
 
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, read_openapi, serving
-from tests.support.release import ROOT, extract_release
+from tests.support.paths import ROOT
+from tests.support.release import extract_release
 from tq import AsyncClient, Cause, RetryPolicy, State, verbs
 from tq.clock import ManualClock
 from tq.task import EndedTask, TaskSpec
@@ -128,7 +129,7 @@ async def write_tasks(client: AsyncClient, queue: str) -> None:
 async def record_data() -> None:
     """Write three directories with the same contents: `stopped`, `backup` and `crashed`.
 
-    `crashed` is what a power failure leaves: queue `one` is in its store, and queue `two` only in its journal.
+    `crashed` is what a power failure leaves: queue `one` is in its store, queue `two` only in its journal.
     """
     stopped, crashed = Path("stopped"), Path("crashed")
     for queue in ("one", "two"):
@@ -136,7 +137,7 @@ async def record_data() -> None:
             await write_tasks(client, queue)
             if queue == "two":
                 shutil.copytree(stopped / "journal", crashed / "journal")
-                await client.backup(str(Path("backup").absolute()))
+                await client.backup(str(Path.cwd() / "backup"))
                 surface.save("contents", await read_contents(client))
         if queue == "one":
             shutil.copytree(stopped, crashed, ignore=shutil.ignore_patterns("journal"))

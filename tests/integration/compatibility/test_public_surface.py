@@ -12,13 +12,13 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
-from tq.broker.replication.messages import _NUMBERS
-from tq.protocol.frame_types import TYPE_OF
 
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import read_openapi
-from tests.support.release import ROOT
+from tests.support.paths import ROOT
 from tq.broker.machine.commands import CODE_OF
+from tq.broker.replication.raft.messages import _NUMBERS
+from tq.protocol.operations import TYPE_OF
 
 
 def describe_python() -> surface.Surface:

@@ -1,1 +1,14 @@
-"""The commands, one function each; its docstring is its help."""
+"""The commands. Each module exports a `COMMANDS` table, and a function's docstring is its help text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+
+class Command(NamedTuple):
+    """A subcommand. Each example holds the arguments that follow its name."""
+
+    name: str
+    function: Callable[..., None]
+    examples: Sequence[str] = ("",)

@@ -1,4 +1,4 @@
-"""backup, restore, verify. A backup is made by the broker; the other two work on a disk without one."""
+"""Backup commands. The broker writes a backup; `verify` and `restore` work on local files."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ import typer
 
 from tq import json_views
 from tq.admin import backups, offline
+from tq.admin.commands import Command
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.output.progress import progress
 from tq.admin.session import Options, connected_for_write, failure, options_of, print_message, reject_watch
 
-DAMAGES_SHOWN_MAX = 100
+PROBLEMS_SHOWN_MAX = 100
 
 
 def backup(
@@ -25,10 +26,13 @@ def backup(
         str, typer.Argument(metavar="DIR", help="A directory on the broker's disk that is not there yet.")
     ],
 ) -> None:
-    """Write a consistent copy of all tasks, on the broker's own disk, while it works."""
+    """Back up a running broker.
+
+    The broker writes a consistent copy of all tasks to its own disk.
+    """
     options = options_of(context)
     with connected_for_write(options) as client:
-        # The broker's working directory is nobody's business; with the broker elsewhere the path is still its own.
+        # A relative path must not depend on the broker's working directory.
         reply = client.backup(os.path.abspath(directory))
     show(Result(json_views.of_backup(reply), tables.of_backup(reply)), options)
 
@@ -39,14 +43,17 @@ def verify(
         Path, typer.Argument(metavar="DIR", help="A backup, or the data directory of a stopped broker.")
     ],
 ) -> None:
-    """Read every byte of a backup or of a data directory and say what is damaged. Exit code 1 if anything is."""
+    """Check a backup or data directory for corruption.
+
+    Reads every byte, and exits with 1 if anything is corrupt.
+    """
     options = options_of(context)
     reject_watch(options)
     if not directory.is_dir():
         raise failure(f"{directory} is not a directory")
-    # Hashes show that nothing changed since the backup was made, the rows that it was whole when it was made.
-    found = _damages(_read(directory)) if backups.is_backup(directory) else []
-    found = found or _damages_of_rows(directory)
+    # Hashes detect changes since the backup; reading the rows detects corruption from before it.
+    found = _verify_files(_read(directory)) if backups.is_backup(directory) else []
+    found = found or _verify_rows(directory)
     _show_verdict(directory, found, options)
     if found:
         raise failure(f"{directory} is damaged")
@@ -66,7 +73,10 @@ def restore(
         ),
     ] = False,
 ) -> None:
-    """Make a data directory from a backup, after checking it. A broker started on it has the backup's tasks."""
+    """Create a data directory from a backup.
+
+    The backup is verified first and is not modified.
+    """
     options = options_of(context)
     reject_watch(options)
     found = _read(directory)
@@ -74,9 +84,9 @@ def restore(
         raise failure(
             f"{data_dir} is not empty; nothing was changed. Name a directory that is empty or not there yet"
         )
-    damages = _damages(found)
-    if damages:
-        _show_verdict(directory, damages, options)
+    problems = _verify_files(found)
+    if problems:
+        _show_verdict(directory, problems, options)
         raise failure(f"{directory} is damaged; nothing was restored")
     try:
         with progress("copying", found.size) as advance:
@@ -106,30 +116,44 @@ def _read(directory: Path) -> backups.Backup:
         raise failure(str(error)) from error
 
 
-def _damages(backup: backups.Backup) -> list[str]:
+def _verify_files(backup: backups.Backup) -> list[str]:
     with progress("verifying", backup.size) as advance:
         return list(backups.verify_files(backup, advance))
 
 
-def _damages_of_rows(directory: Path) -> list[str]:
+def _verify_rows(directory: Path) -> list[str]:
     try:
         return offline.verify_rows(directory)
     except offline.OfflineFailed as error:
         raise failure(str(error)) from error
 
 
-def _show_verdict(directory: Path, damages: list[str], options: Options) -> None:
-    shown = damages[:DAMAGES_SHOWN_MAX]
-    if len(damages) > len(shown):
-        print_message(f"tq-admin: {len(damages) - len(shown)} more damages are not shown")
+def _show_verdict(directory: Path, problems: list[str], options: Options) -> None:
+    shown = problems[:PROBLEMS_SHOWN_MAX]
+    if len(problems) > len(shown):
+        print_message(f"tq-admin: {len(problems) - len(shown)} more damages are not shown")
     parts: list[Part] = [
-        KeyValues([("directory", str(directory)), ("verdict", "damaged" if damages else "good")])
+        KeyValues([("directory", str(directory)), ("verdict", "damaged" if problems else "good")])
     ]
     if shown:
         parts.append(TextBlock("\n".join(shown), "damages"))
     document: json_views.Document = {
         "directory": str(directory),
-        "status": "damaged" if damages else "good",
+        "status": "damaged" if problems else "good",
         "damages": list(shown),
     }
     show(Result(document, parts), options)
+
+
+COMMANDS = (
+    Command("backup", backup, ["/var/backups/tq/monday"]),
+    Command(
+        "restore",
+        restore,
+        [
+            "/var/backups/tq/monday --data-dir /var/lib/tq",
+            "/var/backups/tq/monday --data-dir /var/lib/tq --cluster",
+        ],
+    ),
+    Command("verify", verify, ["/var/backups/tq/monday", "/var/lib/tq"]),
+)

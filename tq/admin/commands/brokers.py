@@ -1,4 +1,4 @@
-"""Commands about queues, workers, the broker and its cluster."""
+"""Commands for queues, workers and the cluster."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tq import json_views
+from tq.admin.commands import Command
 from tq.admin.output import tables
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -27,7 +28,10 @@ def pause(
         str, typer.Option(metavar="TEXT", help="Why; shown to whoever asks why tasks wait.")
     ] = "",
 ) -> None:
-    """Hand out nothing from a queue until it is resumed. Running tasks go on."""
+    """Stop dispatching tasks from a queue.
+
+    Running tasks continue.
+    """
     options = options_of(context)
     with connected_for_write(options) as client:
         client.pause_queue(queue, reason)
@@ -35,7 +39,7 @@ def pause(
 
 
 def resume(context: typer.Context, queue: Queue) -> None:
-    """Hand out from a paused queue again."""
+    """Resume a paused queue."""
     options = options_of(context)
     with connected_for_write(options) as client:
         client.resume_queue(queue)
@@ -43,7 +47,7 @@ def resume(context: typer.Context, queue: Queue) -> None:
 
 
 def workers(context: typer.Context) -> None:
-    """Show the connected workers: what they serve, how busy they are, when they were last heard."""
+    """List workers with their queues and load."""
     run_query(options_of(context), lambda client: _workers(Workers(client.workers())))
 
 
@@ -53,7 +57,10 @@ def drain_worker(
         str, typer.Argument(metavar="ID", help="The worker's id, or one of its sessions' as UUID.")
     ],
 ) -> None:
-    """Have a worker finish what it runs and go. It is handed nothing more; `workers` shows it draining till it is gone."""
+    """Shut a worker down gracefully.
+
+    The worker gets no new tasks, finishes the running ones and exits. Until then it is listed as draining.
+    """
     options = options_of(context)
     with connected_for_write(options) as client:
         sessions = client.drain_worker(worker)
@@ -62,25 +69,28 @@ def drain_worker(
 
 
 def stats(context: typer.Context) -> None:
-    """Show counts and ages, in all and queue by queue."""
+    """Show task counts, in total and per queue."""
     run_query(options_of(context), lambda client: _stats(client.stats()))
 
 
 def queue_depth(context: typer.Context) -> None:
-    """Show waiting tasks as bars, by priority and by queue."""
+    """Chart pending tasks by priority and by queue."""
     run_query(options_of(context), lambda client: _depths(client.stats()))
 
 
 def health(context: typer.Context) -> None:
-    """Say whether the broker is well; exit code 1 when it is not."""
+    """Check the broker's health.
+
+    Exits with 1 if the broker is degraded.
+    """
     result = run_query(options_of(context), lambda client: _health(client.health()))
     if not result.is_healthy:
         raise typer.Exit(EXIT_REFUSED)
 
 
 def cluster_status(context: typer.Context) -> None:
-    """Show the members, who leads and who lags."""
-    run_query(options_of(context), _standing)
+    """Show members, roles, lag and versions."""
+    run_query(options_of(context), _cluster_status)
 
 
 def transfer_leadership(
@@ -89,7 +99,7 @@ def transfer_leadership(
         str, typer.Argument(metavar="[NODE]", help="Who is to lead; else the member that is furthest on.")
     ] = "",
 ) -> None:
-    """Hand the lead of a cluster to another node."""
+    """Transfer leadership to another node."""
     _change(context, TransferLeadership(node))
 
 
@@ -101,10 +111,10 @@ def add_node(
         bool, typer.Option("--observer", help="Keep it an observer: it holds a copy and does not vote.")
     ] = False,
 ) -> None:
-    """Take a node into a cluster: it learns everything first, and then votes.
+    """Add a node to the cluster.
 
-    Start it before, with raft.join: true. With the name of a member: give that another address, make it an observer, or
-    let it vote again.
+    Start the node with raft.join: true first. It becomes a voter once it has caught up. For an existing
+    member, this changes its address or switches it between observer and voter.
     """
     _change(context, AddNode(node, address, votes=not observer))
 
@@ -112,12 +122,15 @@ def add_node(
 def remove_node(
     context: typer.Context, node: Annotated[str, typer.Argument(metavar="NODE", help="The node's id.")]
 ) -> None:
-    """Take a node out of a cluster; a leader hands over first. Stop the node then: it is not heard any more."""
+    """Remove a node from the cluster.
+
+    A leader transfers leadership first. Stop the node afterwards; its peers now ignore it.
+    """
     _change(context, RemoveNode(node))
 
 
 def _change(context: typer.Context, request: AddNode | RemoveNode | TransferLeadership) -> None:
-    """Ask for it and show the cluster as it is then."""
+    """Send the request and print the resulting membership."""
     options = options_of(context)
     with connected_for_write(options) as client:
         reply = call(client, request, Cluster)
@@ -141,8 +154,8 @@ def _depths(reply: Stats) -> Result:
     return Result(json_views.of_depths(reply), tables.of_depths(reply))
 
 
-def _standing(client: Client) -> Result:
-    """The members, and, where nobody leads, what the node that answers knows of the reasons."""
+def _cluster_status(client: Client) -> Result:
+    """Return the membership and, if there is no leader, the reasons that the node reports."""
     reply = client.cluster()
     result = _cluster(reply)
     if reply.leader:
@@ -158,3 +171,18 @@ def _cluster(reply: Cluster) -> Result:
 
 def _health(reply: Health) -> Result:
     return Result(json_views.of_health(reply), tables.of_health(reply), is_healthy=reply.status == "healthy")
+
+
+COMMANDS = (
+    Command("stats", stats, ["--watch 5"]),
+    Command("queue-depth", queue_depth, ["--watch"]),
+    Command("workers", workers, ["--format yaml"]),
+    Command("health", health, ["|| alert"]),
+    Command("pause", pause, ['mail --reason "upgrade"']),
+    Command("resume", resume, ["mail"]),
+    Command("drain-worker", drain_worker, ["host-4711"]),
+    Command("cluster-status", cluster_status),
+    Command("transfer-leadership", transfer_leadership, ["node2"]),
+    Command("add-node", add_node, ["node4 host4:7379", "node4 host4:7379 --observer"]),
+    Command("remove-node", remove_node, ["node4"]),
+)

@@ -1,4 +1,4 @@
-"""hash-key: the bcrypt hash that the broker's configuration keeps instead of a key."""
+"""The `hash-key` command."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from typing import Annotated
 
 import typer
 
+from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import options_of, reject_watch
 
 KEY_BYTES_MAX = 72
-"""bcrypt ignores what comes after."""
+"""bcrypt ignores further bytes."""
 COST = 12
-"""About a quarter of a second per check: dear to guess, cheap enough for a hello."""
+"""About 250 ms per check: slow for brute force, acceptable for a handshake."""
 
 
 def hash_key(
@@ -27,9 +28,9 @@ def hash_key(
     ] = None,
     cost: Annotated[int, typer.Option(metavar="N", min=4, max=16, help="One more doubles the work.")] = COST,
 ) -> None:
-    """Make the bcrypt hash of an API key, for `auth.api_keys` in the broker's configuration.
+    """Print the bcrypt hash of an API key.
 
-    The key is never shown.
+    Put the hash under auth.api_keys in the broker's configuration. The key itself is never printed.
     """
     options = options_of(context)
     reject_watch(options)
@@ -42,7 +43,7 @@ def hash_key(
 
 def _key(given: str | None) -> bytes:
     if given is None:
-        given = _asked() if sys.stdin.isatty() else sys.stdin.readline(KEY_BYTES_MAX * 8).rstrip("\r\n")
+        given = _prompt() if sys.stdin.isatty() else sys.stdin.readline(KEY_BYTES_MAX * 8).rstrip("\r\n")
     content = given.encode(errors="surrogateescape")
     if not content:
         raise typer.BadParameter("the key is empty")
@@ -55,5 +56,8 @@ def _key(given: str | None) -> bytes:
     return content
 
 
-def _asked() -> str:
+def _prompt() -> str:
     return str(typer.prompt("Key", hide_input=True, confirmation_prompt=True, err=True))
+
+
+COMMANDS = (Command("hash-key", hash_key),)

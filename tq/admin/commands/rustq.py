@@ -1,4 +1,4 @@
-"""rustq adopt: take a queue of a rustq deployment over into a broker."""
+"""The `rustq adopt` command, which migrates a rustq queue into a broker."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tq import ids, messages
+from tq.admin.commands import Command
 from tq.admin.output import humanize
 from tq.admin.output.model import KeyValues, TextBlock
 from tq.admin.output.printer import Result, show
@@ -50,19 +51,19 @@ def adopt(
         bool, typer.Option("--force", help="Although workers are still connected to the queue.")
     ] = False,
 ) -> None:
-    """Make every job of a rustq queue a task of the broker, with its id, and take its messages away.
+    """Move a rustq queue's jobs into the broker.
 
-    Stop rustq's workers first. May be interrupted and run again: nothing is moved twice. Jobs that wait in a delay
-    queue are moved with what is left of their delay; their messages arrive later, so run it once more after the
-    longest delay.
+    Jobs keep their ids, and their RabbitMQ messages are removed. Stop the rustq workers first. The command is
+    idempotent, so it is safe to interrupt and repeat. Delayed jobs keep their remaining delay; run the
+    command again after the longest delay to remove their messages.
     """
     options = options_of(context)
     with connected_for_write(options) as client:
         adoption = _adoption(client, queue, redis_url, amqp_url, types, is_dry=dry_run)
         try:
-            import asyncio  # brings in the TLS library, which `--help` does without
+            import asyncio  # imports ssl, which would slow down --help
 
-            asyncio.run(_run(adoption, may_share=force or dry_run))
+            asyncio.run(_run(adoption, allow_consumers=force or dry_run))
         except (TqError, KeyboardInterrupt):
             if not dry_run:
                 moved = humanize.number(adoption.counts["moved"])
@@ -92,10 +93,10 @@ def _adoption(
         from tq.integrations.rustq.plugins import storage_of
 
         async def submit(tasks: Sequence[Task]) -> int:
-            return await to_thread(_known if is_dry else _submit, client, tasks)
+            return await to_thread(_count_existing if is_dry else _submit, client, tasks)
 
         async def bring_in(tasks: Sequence[EndedTask]) -> int:
-            return await to_thread(_known if is_dry else _import, client, tasks)
+            return await to_thread(_count_existing if is_dry else _import, client, tasks)
 
         return Adoption(
             names=names_of(queue),
@@ -109,7 +110,7 @@ def _adoption(
         )
 
 
-async def _run(adoption: Adoption, *, may_share: bool) -> None:
+async def _run(adoption: Adoption, *, allow_consumers: bool) -> None:
     try:
         consumers = await adoption.consumers()
         if consumers is None and not adoption.job_types:
@@ -117,7 +118,7 @@ async def _run(adoption: Adoption, *, may_share: bool) -> None:
                 f"RabbitMQ has no queue {adoption.names.main!r}; `rabbitmqctl list_queues` shows those it has."
                 " If it was deleted, name its job types with --types"
             )
-        if consumers and not may_share:
+        if consumers and not allow_consumers:
             raise failure(
                 f"{consumers} consumers are connected to {adoption.names.main!r}; stop them first, or add --force"
             )
@@ -142,8 +143,8 @@ def _import(client: Client, tasks: Sequence[EndedTask]) -> int:
     return sum(call(client, request, messages.Changed).skipped for request in chunk_imports(tasks))
 
 
-def _known(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
-    """How many of them the broker has."""
+def _count_existing(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
+    """Count the tasks that the broker already has."""
     from tq.client.task import Task
 
     specs = (task.spec_with(b"") if isinstance(task, Task) else task for task in tasks)
@@ -156,9 +157,21 @@ def _show(context: typer.Context, adoption: Adoption) -> None:
     counts = {count.name: adoption.counts[count.name] for count in COUNTS}
     refused = dict(islice(adoption.refused.items(), REFUSED_SHOWN_MAX))
     document = {
-        "queue": adoption.names.main, "dry_run": adoption.is_dry, **counts, "refused_jobs": refused,
-    }  # fmt: skip
+        "queue": adoption.names.main,
+        "dry_run": adoption.is_dry,
+        **counts,
+        "refused_jobs": refused,
+    }
     facts = [(count.name, f"{humanize.number(counts[count.name]):>8}  {count.meaning}") for count in COUNTS]
     heading = TextBlock("nothing was changed; this is what would be done" if adoption.is_dry else "", "")
     parts = [KeyValues([("queue", adoption.names.main), *facts]), *refused_jobs(refused)]
     show(Result(document, [heading, *parts] if adoption.is_dry else parts), options_of(context))
+
+
+COMMANDS = (
+    Command(
+        "adopt",
+        adopt,
+        ["mail --dry-run", "mail --redis-url redis://cache:6379 --amqp-url amqp://rabbit:5672"],
+    ),
+)

@@ -1,6 +1,6 @@
-"""stackduck adopt, stackduck check: take a StackDuck deployment over into a broker, and look for what is wrong in one.
+"""Commands that migrate a StackDuck deployment into a broker and check its consistency.
 
-Only the broker's code reads StackDuck's stores, in a process of its own: `tq.broker.stackduck.backend.inspection`.
+The stores are read by `tq.broker.stackduck.backend.inspection` in a subprocess.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from tq import ids, messages
+from tq.admin.commands import Command
 from tq.admin.output import humanize
 from tq.admin.output.model import KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
@@ -30,7 +31,7 @@ from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, Ended
 if TYPE_CHECKING:
     from tq.client.sync import Client
 
-Each = TypeVar("Each", TaskSpec, EndedTask)
+_Task = TypeVar("Each", TaskSpec, EndedTask)
 PROGRAM = (sys.executable, "-m", "tq.broker.stackduck.backend.inspection")
 BATCH_MAX = 200
 QUEUE = "stackduck"
@@ -53,7 +54,7 @@ COUNT_DESCRIPTIONS = {
     "already_there": "jobs that were tasks before",
 }
 MANUAL_FINDINGS = ("misused_keys", "rows_nobody_runs", "payloads_stackduck_cannot_read")
-"""Findings that no broker puts right."""
+"""Findings that a broker does not repair."""
 RedisUrl = Annotated[
     str, typer.Option("--redis-url", envvar="TQ_STACKDUCK_REDIS_URL", metavar="U", help="Its Redis.")
 ]
@@ -69,17 +70,17 @@ def adopt(
     database_url: DatabaseUrl,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Count everything, change nothing.")] = False,
 ) -> None:
-    """Make every job of a StackDuck deployment a task of the broker, with its id.
+    """Copy a deployment's jobs into the broker.
 
-    Stop StackDuck's servers first; its stores are read and left as they are. May be interrupted and run again: a job that
-    is a task already stays as it is. What has ended keeps how and when: dead letters with their error, completed jobs with
-    their result. It is forgotten when the broker's retention says so.
+    Jobs keep their ids. Stop the StackDuck servers first; their stores are only read. The command is
+    idempotent, so it is safe to interrupt and repeat. Finished jobs keep their timestamps and their result or
+    error, and the broker's retention applies to them.
     """
     options = options_of(context)
     counts: Counter[str] = Counter()
     with connected_for_write(options) as client, progress("adopting", None) as advance:
         adopter = Adopter(client, counts, is_dry=dry_run)
-        for batch in _batches(_lines("read", redis_url, database_url, counts)):
+        for batch in _batches(_inspect("read", redis_url, database_url, counts)):
             adopter.adopt_batch(batch)
             advance(len(batch))
     shown = {name: counts[name] for name in COUNT_DESCRIPTIONS}
@@ -95,12 +96,15 @@ def adopt(
 
 
 def check(context: typer.Context, redis_url: RedisUrl, database_url: DatabaseUrl) -> None:
-    """Compare StackDuck's Redis with its PostgreSQL and name what one has and the other has not. Exit code 1 if anything."""
+    """Compare StackDuck's Redis with its PostgreSQL.
+
+    Lists the inconsistencies, and exits with 1 if there are any.
+    """
     options = options_of(context)
     reject_watch(options)
     counts: Counter[str] = Counter()
     document: dict[str, Any] = {}
-    for line in _lines("check", redis_url, database_url, counts):
+    for line in _inspect("check", redis_url, database_url, counts):
         document = line
     findings: dict[str, list[str]] = document.get("findings", {})
     named = [f"{name.replace('_', ' ')}: {job_id}" for name, found in findings.items() for job_id in found]
@@ -120,20 +124,20 @@ def check(context: typer.Context, redis_url: RedisUrl, database_url: DatabaseUrl
 
 
 class Adopter:
-    """Submits jobs that wait, imports those that have ended. Each step may be done again."""
+    """Submits waiting jobs and imports finished ones. Every step is idempotent."""
 
     def __init__(self, client: Client, counts: Counter[str], *, is_dry: bool) -> None:
         self._client = client
         self._counts = counts
         self._is_dry = is_dry
         self.refused: dict[str, str] = {}
-        """Job id -> why no task can be it; REFUSED_SHOWN_MAX of them."""
+        """Why each job could not be converted, by job id; at most REFUSED_SHOWN_MAX entries."""
 
     def adopt_batch(self, jobs: Sequence[dict[str, Any]]) -> None:
         from tq.client.chunking import chunk_imports, chunk_submits
 
-        waiting = self._fitting([_waiting(job) for job in jobs if job["kind"] == WAITING])
-        ended = self._fitting([_ended(job) for job in jobs if job["kind"] in STATE_OF_KIND])
+        waiting = self._valid([_waiting(job) for job in jobs if job["kind"] == WAITING])
+        ended = self._valid([_ended(job) for job in jobs if job["kind"] in STATE_OF_KIND])
         for job in jobs:
             if job["kind"] == IDLE:
                 self._refuse(
@@ -149,17 +153,17 @@ class Adopter:
             changed = call(self._client, request, messages.Changed)
             self._count(changed.done, changed.skipped)
 
-    def _fitting(self, tasks: list[Each]) -> list[Each]:
+    def _valid(self, tasks: list[_Task]) -> list[_Task]:
         from tq.client.chunking import validation_problem
 
-        fitting = []
+        valid = []
         for task in tasks:
             reason = validation_problem(task)
             if not reason:
-                fitting.append(task)
+                valid.append(task)
                 continue
             self._refuse(ids.to_text(task.task_id), reason)
-        return fitting
+        return valid
 
     def _refuse(self, job_id: str, reason: str) -> None:
         self._counts["refused"] += 1
@@ -167,8 +171,10 @@ class Adopter:
             self.refused[job_id] = reason
 
     def _submit(self, submit: messages.Submit) -> None:
-        """In halves, if the broker never takes so many at once; what it refuses a single one for, which could be a task,
-        concerns them all and is raised."""
+        """Submit a batch, splitting it if the broker rejects its size.
+
+        The tasks are already validated, so the rejection of a single task applies to all and is raised.
+        """
         try:
             existing = len(call(self._client, submit, messages.Submitted).existing)
         except BadRequest:
@@ -197,7 +203,7 @@ def _waiting(job: dict[str, Any]) -> TaskSpec:
         job["priority"],
         schedule_at_ms=max(job["schedule_at_ms"], 0),
         timeout_ms=LEASE_MS,
-        # Those that are used up stay used up.
+        # Retries already used still count.
         max_retries=max(job["max_retries"] - job["retry_count"], 0),
         retry=_retry(job),
         metadata=metadata,
@@ -218,7 +224,7 @@ def _ended(job: dict[str, Any]) -> EndedTask:
         timeout_ms=LEASE_MS,
         max_retries=max(job["max_retries"], 0),
         retry=_retry(job),
-        # Its last run failed as well, and no retry followed.
+        # A dead letter's last failure was not followed by a retry.
         failures=job["retry_count"] + (state == DEAD_LETTER),
         created_ms=job["created_ms"],
         started_ms=job["started_ms"],
@@ -236,8 +242,10 @@ def _retry(job: dict[str, Any]) -> RetryPolicy:
     return RetryPolicy(EXPONENTIAL, base_ms, 2_000, DELAY_MS_MAX, jitter_permille=0)
 
 
-def _lines(command: str, redis_url: str, database_url: str, counts: Counter[str]) -> Iterator[dict[str, Any]]:
-    """What the program says: jobs, or the last line of a check. The last line's counts are added to `counts`."""
+def _inspect(
+    command: str, redis_url: str, database_url: str, counts: Counter[str]
+) -> Iterator[dict[str, Any]]:
+    """Run the inspection and yield its jobs, or a check's summary. Adds its totals to `counts`."""
     env = os.environ | {"REDIS_URL": redis_url, "DATABASE_URL": database_url}
     with subprocess.Popen(
         [*PROGRAM, command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env
@@ -245,15 +253,15 @@ def _lines(command: str, redis_url: str, database_url: str, counts: Counter[str]
         assert tool.stdout is not None
         assert tool.stderr is not None
         for line in tool.stdout:
-            said = json.loads(line)
-            if said["event"] == "refused":
-                raise failure(said["text"])
-            if said["event"] == "done":
-                counts.update(said["counts"])
+            event = json.loads(line)
+            if event["event"] == "refused":
+                raise failure(event["text"])
+            if event["event"] == "done":
+                counts.update(event["counts"])
                 if command == "check":
-                    yield said
+                    yield event
                 return
-            yield said
+            yield event
         last = tool.stderr.read().strip().splitlines()[-1:]
         reason = last[0] if last else "the stores could not be read"
         if not last or "ModuleNotFoundError" in reason:
@@ -270,3 +278,9 @@ def _batches(lines: Iterator[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
             batch = []
     if batch:
         yield batch
+
+
+COMMANDS = (
+    Command("adopt", adopt, ["--redis-url redis://cache:6379 --database-url postgres://u@db/duck --dry-run"]),
+    Command("check", check, ["--redis-url redis://cache:6379 --database-url postgres://u@db/duck"]),
+)

@@ -1,9 +1,4 @@
-"""status, list, cancel, retry: what becomes of tasks.
-
-submit: one task from the command line.
-
-purge: forget tasks, after a look at how many and a question.
-"""
+"""Commands that submit, inspect, change and delete tasks."""
 
 from __future__ import annotations
 
@@ -14,6 +9,7 @@ import typer
 
 from tq import ids, json_views, messages
 from tq.admin import values
+from tq.admin.commands import Command
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -42,11 +38,18 @@ from tq.task import (
     TaskView,
 )
 
+if TYPE_CHECKING:
+    from tq.client.sync import Client
+
+PURGE_REQUESTS_MAX = 1_000_000
+"""Maximum requests per purge. Each deletes up to 1,000 tasks."""
+PRIORITY_HELP = "0-255 (higher runs first), or high, normal or low."
+
 TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id, a UUID.")]
 
 
 def status(context: typer.Context, task_id: TaskId) -> None:
-    """Show one task: where it stands and why, its attempts, its payload and its result."""
+    """Show a task with its attempts and result."""
     request = messages.GetTask(task_id, with_payload=True)
     run_query(options_of(context), lambda client: _task(call(client, request, TaskView)))
 
@@ -83,11 +86,14 @@ def cancel(
         bool, typer.Option("--force", help="A running task too: its worker is told to stop.")
     ] = False,
 ) -> None:
-    """End a task that waits; with --force one that runs too."""
+    """Cancel a task.
+
+    A running task is cancelled only with --force.
+    """
     options = options_of(context)
     with connected_for_write(options) as client:
-        word = client.cancel_task(ids.to_text(task_id), force=force)
-    show(_changed(task_id, word), options)
+        new_status = client.cancel_task(ids.to_text(task_id), force=force)
+    show(_changed(task_id, new_status), options)
 
 
 def retry(
@@ -98,11 +104,37 @@ def retry(
         typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="Retries from now on; else as before."),
     ] = None,
 ) -> None:
-    """Put a dead-lettered or cancelled task back on its queue, its counters reset."""
+    """Requeue a dead-lettered or cancelled task.
+
+    Its retry counters are reset.
+    """
     options = options_of(context)
     with connected_for_write(options) as client:
-        word = client.retry_task(ids.to_text(task_id), max_retries=max_retries)
-    show(_changed(task_id, word), options)
+        new_status = client.retry_task(ids.to_text(task_id), max_retries=max_retries)
+    show(_changed(task_id, new_status), options)
+
+
+def set_priority(
+    context: typer.Context,
+    task_id: TaskId,
+    priority: Annotated[int, typer.Argument(metavar="PRIORITY", parser=values.priority, help=PRIORITY_HELP)],
+) -> None:
+    """Change the priority of a waiting task."""
+    options = options_of(context)
+    with connected_for_write(options) as client:
+        new_status = client.set_priority(ids.to_text(task_id), priority)
+    show(_changed(task_id, new_status), options)
+
+
+def run_now(context: typer.Context, task_id: TaskId) -> None:
+    """Make a scheduled or retrying task ready now.
+
+    A task that is blocked by its dependencies is rejected.
+    """
+    options = options_of(context)
+    with connected_for_write(options) as client:
+        new_status = client.run_now(ids.to_text(task_id))
+    show(_changed(task_id, new_status), options)
 
 
 def _task(task: TaskView) -> Result:
@@ -113,15 +145,12 @@ def _page(page: messages.TaskPage) -> Result:
     return Result(json_views.of_page(page), tables.of_page(page, SystemClock().now_ms()))
 
 
-def _changed(task_id: bytes, word: str) -> Result:
+def _changed(task_id: bytes, new_status: str) -> Result:
     name = ids.to_text(task_id)
     return Result(
-        {"task_id": name, "status": word}, [KeyValues([("task", name), ("status", tables.status(word))])]
+        {"task_id": name, "status": new_status},
+        [KeyValues([("task", name), ("status", tables.status(new_status))])],
     )
-
-
-if TYPE_CHECKING:
-    from tq.client.sync import Client
 
 
 def submit(
@@ -168,7 +197,10 @@ def submit(
         bool, typer.Option("--wait", help="Wait for its end; exit code 1 unless it completed.")
     ] = False,
 ) -> None:
-    """Put a task on a queue and print its id once the broker has it on disk."""
+    """Submit a task.
+
+    Prints the task id once the broker has stored the task durably.
+    """
     from tq.client.task import task_spec
 
     options = options_of(context)
@@ -199,12 +231,12 @@ def submit(
 
 
 def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool) -> str:
-    """Submit it and return its id, or that of the task that exists."""
+    """Submit the task and return its id, or the id of the existing duplicate."""
     name = ids.to_text(spec.task_id)
     try:
         submitted = call(client, messages.Submit((spec,)), messages.Submitted)
     except (OutcomeUnknown, KeyboardInterrupt) as error:
-        # With its id a second try is safe; without it, it could become a second task.
+        # A retry is idempotent only with the same id.
         text = error.text if isinstance(error, TqError) else "interrupted"
         raise OutcomeUnknown(f"{text}; submit again with --task-id {name}, which is safe") from error
     task_id, created_ms, state = spec.task_id, submitted.created_ms, submitted.states[0]
@@ -217,9 +249,7 @@ def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool)
         try:
             show(Result(json_views.of_submitted(task_id, state, created_ms), [facts]), options)
         except typer.Exit:
-            print_message(
-                f"tq-admin: the task is {name}"
-            )  # stdout did not take it, and without its id it is lost
+            print_message(f"tq-admin: the task is {name}")  # stdout failed, and the caller needs the id
             raise
     return name
 
@@ -234,13 +264,6 @@ def _wait(client: Client, task_id: str, options: Options) -> None:
     show(Result(json_views.of_task(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
     if task.view.state != COMPLETED:
         raise failure(f"task {task_id} is {task.status}")
-
-
-if TYPE_CHECKING:
-    from tq.client.sync import Client
-
-STEPS_MAX = 1_000_000
-"""Requests one purge may take; each forgets up to a thousand tasks."""
 
 
 def purge(
@@ -258,7 +281,10 @@ def purge(
     ] = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
-    """Forget tasks for good; those that wait are cancelled first. Counts them and asks before it does."""
+    """Permanently delete tasks.
+
+    Shows a count and asks for confirmation. Waiting tasks are cancelled first.
+    """
     options = options_of(context)
     request = messages.Purge(status, older_than, queue, task_type)
     with connected_for_write(options) as client:
@@ -294,10 +320,10 @@ def _confirm(question: str) -> None:
 
 
 def _purge(client: Client, request: messages.Purge, count: int) -> int:
-    """Step by step; what was purged before a failure is said."""
+    """Purge in batches. On failure, report how many tasks were already deleted."""
     purged = 0
     with progress("purging", count) as advance:
-        for _ in range(STEPS_MAX):
+        for _ in range(PURGE_REQUESTS_MAX):
             try:
                 step = call(client, request, messages.Purged)
             except (TqError, KeyboardInterrupt):
@@ -308,3 +334,23 @@ def _purge(client: Client, request: messages.Purge, count: int) -> int:
             if not step.more:
                 break
     return purged
+
+
+COMMANDS = (
+    Command(
+        "submit",
+        submit,
+        [
+            "--type echo --payload hello --wait",
+            "--type resize --payload-file a.png --priority high",
+            "--type import --schedule-at +5m - < rows.csv",
+        ],
+    ),
+    Command("status", status, ["ID --format json"]),
+    Command("list", list_tasks, ["--status dead_letter --limit 20"]),
+    Command("cancel", cancel, ["ID --force"]),
+    Command("retry", retry, ["ID --max-retries 5"]),
+    Command("set-priority", set_priority, ["ID high", "ID 220"]),
+    Command("run-now", run_now, ["ID"]),
+    Command("purge", purge, ["--status completed --older-than 7d"]),
+)

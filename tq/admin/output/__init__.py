@@ -1,1 +1,1 @@
-"""The output package."""
+"""Formats command results as tables, JSON or YAML."""

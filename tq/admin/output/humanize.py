@@ -1,11 +1,11 @@
-"""Numbers and bytes as people read them. Pure text in, text out; nothing here knows a terminal."""
+"""Pure functions that format durations, sizes and payloads for display."""
 
 from __future__ import annotations
 
 import json
 
 BYTES_SHOWN_MAX = 4096
-"""More of a payload or result than this does not help on a screen; `--format json` has all of it."""
+"""Tables truncate payloads and results here; `--format json` prints them in full."""
 BAR_CELLS = 40
 
 _UNITS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000))
@@ -25,7 +25,7 @@ def duration(ms: int) -> str:
 
 
 def age(then_ms: int, now_ms: int) -> str:
-    """How long ago; `-` for never, `in 5m` for what lies ahead."""
+    """Format the time since `then_ms`: `-` if it is unset, `in 5m` if it is in the future."""
     if not then_ms:
         return "-"
     return duration(now_ms - then_ms) if then_ms <= now_ms else f"in {duration(then_ms - now_ms)}"
@@ -47,31 +47,31 @@ def number(count: int) -> str:
 
 
 def escape_line(text: str) -> str:
-    """The text on one line, without control characters: a task's name must not move the reader's cursor."""
+    """Escape control characters, so that task data cannot send escape sequences to the terminal."""
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
 
 
 def escape_lines(text: str) -> str:
-    """The same for text of several lines, such as a traceback."""
+    """Like `escape_line`, but keeps line breaks."""
     return "\n".join(escape_line(line.expandtabs()) for line in text.splitlines())
 
 
 def data(content: bytes) -> str:
-    """A payload or result: JSON laid out, text as it is, anything else in hexadecimal; cut when long."""
+    """Format a payload or result as indented JSON, text or hexadecimal, truncated if long."""
     shown, more = content[:BYTES_SHOWN_MAX], len(content) - BYTES_SHOWN_MAX
     tail = f"\n... {number(more)} bytes more" if more > 0 else ""
     try:
-        # A cut may go through a character; up to three bytes of it are left out.
+        # Truncation may split a multi-byte character.
         text = shown.decode(errors="strict" if not tail else "ignore")
     except UnicodeDecodeError:
         return _hexadecimal(shown) + tail
     if any(not (letter.isprintable() or letter in "\n\r\t") for letter in text):
         return _hexadecimal(shown) + tail
-    return escape_lines(text if tail else _laid_out(text)) + tail
+    return escape_lines(text if tail else _indent_json(text)) + tail
 
 
 def bar(part: int, whole: int) -> str:
-    """A bar of up to BAR_CELLS cells; what is not nothing gets at least a sliver."""
+    """Draw a bar of up to BAR_CELLS cells. Any positive value is visible."""
     if part <= 0 or whole <= 0:
         return ""
     eighths = max(1, part * BAR_CELLS * 8 // whole)
@@ -79,7 +79,7 @@ def bar(part: int, whole: int) -> str:
     return "█" * full + (" ▏▎▍▌▋▊▉"[rest] if rest else "")
 
 
-def _laid_out(text: str) -> str:
+def _indent_json(text: str) -> str:
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):

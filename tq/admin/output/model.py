@@ -1,4 +1,4 @@
-"""What a table shows, as plain data: made without Rich, painted with it."""
+"""Table output as plain data, so that building it does not import Rich."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple, TypeAlias
 
 
 class Styled(NamedTuple):
-    """A text in a colour (a Rich style); on terminals only."""
+    """Text with a Rich style, which applies only on terminals."""
 
     text: str
     style: str = ""
@@ -17,20 +17,20 @@ Cell: TypeAlias = str | Styled
 
 
 class KeyValues(NamedTuple):
-    """Name and value, one a line; those without a value are left out."""
+    """One name and value per line. Empty values are omitted."""
 
     pairs: Sequence[tuple[str, Cell]]
 
 
 class Grid(NamedTuple):
-    """Rows under heads. A head that begins with `>` aligns its column to the right. The first column is never cut."""
+    """A table. A header starting with `>` right-aligns its column. The first column never wraps."""
 
     headers: Sequence[str]
     rows: Sequence[Sequence[Cell]]
 
 
 class TextBlock(NamedTuple):
-    """Text as it is, under a heading when there is one."""
+    """Verbatim text with an optional heading."""
 
     text: str
     heading: str = ""
@@ -38,4 +38,4 @@ class TextBlock(NamedTuple):
 
 Part: TypeAlias = KeyValues | Grid | TextBlock | Styled
 View: TypeAlias = Sequence[Part]
-"""Parts from top to bottom, a blank line between them."""
+"""Parts from top to bottom, separated by blank lines."""

@@ -1,4 +1,4 @@
-"""Results on stdout: as a table for people, as JSON or YAML for programs, once or again and again."""
+"""Writes results to stdout as a table, JSON or YAML, once or repeatedly."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 FORMATS = ("table", "json", "yaml")
 PIPE_COLUMNS = 10_000
-"""Where nobody looks, no line is broken or cut."""
+"""Output width for pipes, large enough that lines are not wrapped or truncated."""
 
 
 class Result(NamedTuple):
-    """What a command found, for programs and for people. is_well: False makes the exit code 1."""
+    """A command's result in machine-readable and table form. An unhealthy result exits with 1."""
 
     document: Document
     view: View
@@ -36,7 +36,6 @@ class Result(NamedTuple):
 
 
 def show(result: Result, options: Options) -> None:
-    """Write one result."""
     if options.format == "json":
         _write(json.dumps(result.document, indent=2, ensure_ascii=False) + "\n")
     elif options.format == "yaml":
@@ -45,73 +44,73 @@ def show(result: Result, options: Options) -> None:
         _print(result)
 
 
-def run_query(options: Options, find: Callable[[Client], Result]) -> Result:
-    """Ask and show, or with --watch go on asking and showing until Ctrl-C. Returns the last result.
+def run_query(options: Options, query: Callable[[Client], Result]) -> Result:
+    """Run a query and print the result; with --watch, repeat until Ctrl-C. Returns the last result.
 
-    On a terminal each result is painted over the one before; elsewhere each is one more document: JSON on one
-    line, YAML after `---`, tables one after the other. A broker that goes away is waited for.
+    A terminal is redrawn in place. Elsewhere results are appended: one JSON document per line, YAML documents
+    after `---`, or consecutive tables. Watching continues through a broker outage.
     """
     with connected(options) as client:
         if options.watch_s is None:
-            result = find(client)
+            result = query(client)
             show(result, options)
             return result
         if options.format == "table" and sys.stdout.isatty():
-            return _repaint(client, find, options.watch_s)
-        return _follow(client, find, options)
+            return _watch_terminal(client, query, options.watch_s)
+        return _watch_stream(client, query, options)
 
 
 def _write(text: str) -> None:
-    """Ends the program when stdout takes no more. What was asked for has been done by now."""
+    """Write to stdout, and exit if that fails. The request has already taken effect."""
     try:
         sys.stdout.write(text)
         sys.stdout.flush()
     except OSError as error:
-        # Python would complain once more when it flushes at exit.
+        # Avoid a second error when Python flushes stdout at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        if isinstance(error, BrokenPipeError):  # the reader had enough (`| head`)
+        if isinstance(error, BrokenPipeError):  # the reader closed the pipe, as `head` does
             raise typer.Exit(EXIT_DONE) from error
         print_message(f"tq-admin: it was done, but the answer could not be written: {error.strerror}")
-        # Not "done": a script would go on with an answer that it does not have.
+        # Exit code 0 would let a script continue without the output.
         raise typer.Exit(EXIT_UNKNOWN) from error
 
 
 def _print(result: Result) -> None:
     if sys.stdout.isatty():
-        _console().print(_painted(result))
+        _console().print(_render(result))
         return
     page = StringIO()
-    _console(page).print(_painted(result))
-    # Rich fills the last column; whoever reads a pipe does not want its blanks.
+    _console(page).print(_render(result))
+    # Strip the padding that Rich adds to the last column.
     _write("".join(f"{line.rstrip()}\n" for line in page.getvalue().splitlines()))
 
 
-def _painted(result: Result) -> RenderableType:
-    # Rich takes as long to import as everything else; a program that reads JSON need not wait for it.
+def _render(result: Result) -> RenderableType:
+    # Importing Rich doubles the start-up time, and JSON output does not need it.
     from tq.admin.output.rich_renderer import render
 
     return render(result.view)
 
 
 def _console(page: StringIO | None = None) -> Console:
-    """page: instead of the terminal."""
+    """Return a console that writes to `page`, or to the terminal."""
     from rich.console import Console
 
     return Console(file=page, highlight=False, width=None if page is None else PIPE_COLUMNS)
 
 
-def _repaint(client: Client, find: Callable[[Client], Result], interval_s: float) -> Result:
+def _watch_terminal(client: Client, query: Callable[[Client], Result], interval_s: float) -> Result:
     from rich.live import Live
     from rich.text import Text
 
-    result = find(client)
-    screen = Live(_painted(result), console=_console(), auto_refresh=False, screen=True)
+    result = query(client)
+    screen = Live(_render(result), console=_console(), auto_refresh=False, screen=True)
     try:
         with screen:
             while not _pause(interval_s):
                 try:
-                    result = find(client)
-                    screen.update(_painted(result), refresh=True)
+                    result = query(client)
+                    screen.update(_render(result), refresh=True)
                 except BrokerUnavailable as error:
                     screen.update(Text(f"{error.text}\nwaiting for it ...", style="red"), refresh=True)
     except KeyboardInterrupt:
@@ -119,24 +118,24 @@ def _repaint(client: Client, find: Callable[[Client], Result], interval_s: float
     return result
 
 
-def _follow(client: Client, find: Callable[[Client], Result], options: Options) -> Result:
-    result = find(client)
-    _show_in_series(result, options)
+def _watch_stream(client: Client, query: Callable[[Client], Result], options: Options) -> Result:
+    result = query(client)
+    _append(result, options)
     assert options.watch_s is not None
     try:
         while not _pause(options.watch_s):
             try:
-                result = find(client)
+                result = query(client)
             except BrokerUnavailable as error:
                 print_message(f"tq-admin: {error.text}; waiting for it")
                 continue
-            _show_in_series(result, options)
+            _append(result, options)
     except KeyboardInterrupt:
         return result
     return result
 
 
-def _show_in_series(result: Result, options: Options) -> None:
+def _append(result: Result, options: Options) -> None:
     if options.format == "json":
         _write(json.dumps(result.document, ensure_ascii=False) + "\n")
         return
@@ -146,7 +145,7 @@ def _show_in_series(result: Result, options: Options) -> None:
 
 
 def _pause(seconds: float) -> bool:
-    """Wait; Ctrl-C ends it by KeyboardInterrupt. False, always: nobody sets the event."""
+    """Sleep and return False. Ctrl-C raises KeyboardInterrupt."""
     return Event().wait(seconds)
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def progress(text: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """Gives the function to call with each step's size. total: what all steps should come to; None = nobody knows."""
+    """Yield a function that advances the bar. `total` is None if unknown."""
     if not sys.stderr.isatty():
         yield lambda step: None
         return

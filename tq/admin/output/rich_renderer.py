@@ -1,4 +1,4 @@
-"""Layouts painted with Rich. Texts are shown as they are: never as markup, links or escape codes."""
+"""Renders views with Rich. Text is never interpreted as markup, links or escape codes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, View
 
 
 def render(view: View) -> RenderableType:
-    """The parts below each other, a blank line between them."""
     parts: list[RenderableType] = []
     for position, part in enumerate(view):
         parts += [Text(), _part(part)] if position else [_part(part)]
@@ -20,7 +19,7 @@ def render(view: View) -> RenderableType:
 
 def _part(part: Part) -> RenderableType:
     if isinstance(part, KeyValues):
-        return _facts(part)
+        return _key_values(part)
     if isinstance(part, Grid):
         return _grid(part)
     if isinstance(part, Styled):
@@ -29,7 +28,7 @@ def _part(part: Part) -> RenderableType:
     return Group(Text(part.heading, style="bold"), body) if part.heading else body
 
 
-def _facts(part: KeyValues) -> Table:
+def _key_values(part: KeyValues) -> Table:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(style="dim", no_wrap=True)
     table.add_column(overflow="fold")
@@ -41,9 +40,9 @@ def _facts(part: KeyValues) -> Table:
 
 def _grid(part: Grid) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for position, head in enumerate(part.headers):
-        side = "right" if head.startswith(">") else "left"
-        table.add_column(head.lstrip(">"), justify=side, no_wrap=position == 0)  # type: ignore[arg-type]
+    for position, header in enumerate(part.headers):
+        side = "right" if header.startswith(">") else "left"
+        table.add_column(header.lstrip(">"), justify=side, no_wrap=position == 0)  # type: ignore[arg-type]
     for row in part.rows:
         table.add_row(*(_text(cell) for cell in row))
     return table

@@ -1,4 +1,4 @@
-"""Replies laid out for people."""
+"""Table views of broker replies."""
 
 from __future__ import annotations
 
@@ -27,12 +27,13 @@ STYLES = {
     "healthy": "green",
     "degraded": "red",
 }
-"""status word -> colour"""
+"""Rich style by status."""
+LABELS = {"in_progress": "running", "failed": "retrying", "dead_letter": "dead-lettered"}
+"""Display names that differ from the API status. The dashboard uses the same ones."""
 
 
 def of_task(task: TaskView, now_ms: int) -> View:
-    """One task in full: facts, attempts, error, payload and result."""
-    parts: list[Part] = [KeyValues([*_identity(task), *_course(task, now_ms), *_terms(task)])]
+    parts: list[Part] = [KeyValues([*_identity(task), *_timeline(task, now_ms), *_policy(task)])]
     if task.attempts:
         parts.append(_attempts(task.attempts, now_ms))
     if task.error:
@@ -44,7 +45,6 @@ def of_task(task: TaskView, now_ms: int) -> View:
 
 
 def of_page(page: TaskPage, now_ms: int) -> View:
-    """A list of tasks, one a line."""
     rows = [
         (
             ids.to_text(task.task_id),
@@ -58,14 +58,13 @@ def of_page(page: TaskPage, now_ms: int) -> View:
         )
         for task in page.tasks
     ]
-    heads = ("TASK", "TYPE", "QUEUE", "STATUS", ">PRIO", ">AGE", ">RETRIES", "WORKER OR REASON")
+    headers = ("TASK", "TYPE", "QUEUE", "STATUS", ">PRIO", ">AGE", ">RETRIES", "WORKER OR REASON")
     more = f"; the next page: --cursor {page.next_cursor}" if page.next_cursor else ""
     summary = Styled(f"{len(rows)} of {number(page.total)} tasks{more}", "dim")
-    return [Grid(heads, rows), summary] if rows else [summary]
+    return [Grid(headers, rows), summary] if rows else [summary]
 
 
 def of_workers(workers: Workers, now_ms: int) -> View:
-    """Who works, on what, how hard."""
     rows = [
         (
             worker.worker_id,
@@ -81,7 +80,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
         )
         for worker in workers.workers
     ]
-    heads = (
+    headers = (
         "WORKER",
         "HOST",
         ">PID",
@@ -93,11 +92,10 @@ def of_workers(workers: Workers, now_ms: int) -> View:
         ">LAST BEAT",
         ">CONNECTED",
     )
-    return [Grid(heads, rows)] if rows else [Styled("no worker is connected")]
+    return [Grid(headers, rows)] if rows else [Styled("no worker is connected")]
 
 
 def of_stats(stats: Stats) -> View:
-    """The whole in counts and ages, then queue by queue."""
     facts = KeyValues(
         [
             ("pending", number(stats.pending_count)),
@@ -123,7 +121,7 @@ def of_stats(stats: Stats) -> View:
 
 
 def of_depths(stats: Stats) -> View:
-    """Bars: pending tasks by priority and by queue."""
+    """Bar charts of pending tasks by priority and by queue."""
     tiers = [("high", stats.depth_high), ("normal", stats.depth_normal), ("low", stats.depth_low)]
     queues = [(queue.queue, queue.pending) for queue in stats.queues]
     paused = {queue.queue: "paused" for queue in stats.queues if queue.paused}
@@ -134,7 +132,6 @@ def of_depths(stats: Stats) -> View:
 
 
 def of_cluster(cluster: Cluster) -> View:
-    """The members and who leads."""
     rows = [
         (
             f"{member.node_id}{' *' if member.is_self else ''}",
@@ -147,12 +144,11 @@ def of_cluster(cluster: Cluster) -> View:
         )
         for member in cluster.members
     ]
-    heads = ("NODE", "ADDRESS", "ROLE", ">TERM", ">COMMITTED", ">APPLIED", ">LAG")
-    return [Grid(heads, rows), Styled("* the node that answered", "dim")]
+    headers = ("NODE", "ADDRESS", "ROLE", ">TERM", ">COMMITTED", ">APPLIED", ">LAG")
+    return [Grid(headers, rows), Styled("* the node that answered", "dim")]
 
 
 def of_health(health: Health) -> View:
-    """Well or not, and what is wrong."""
     facts: list[tuple[str, Cell]] = [
         ("status", status(health.status)),
         ("leads", "yes" if health.is_leader else "no"),
@@ -165,7 +161,6 @@ def of_health(health: Health) -> View:
 
 
 def of_backup(backup: BackedUp) -> View:
-    """What was written where."""
     return [
         KeyValues(
             [
@@ -179,16 +174,16 @@ def of_backup(backup: BackedUp) -> View:
 
 
 def status(text: str) -> Styled:
-    """A status in its colour."""
-    return Styled(text, STYLES.get(text, ""))
+    """Return the label and colour for an API status."""
+    return Styled(LABELS.get(text, text), STYLES.get(text, ""))
 
 
 REFUSED_SHOWN_MAX = 100
-"""Jobs that are named with their reasons when others are adopted."""
+"""Maximum number of unconvertible jobs that an `adopt` command lists."""
 
 
 def refused_jobs(reasons: Mapping[str, str]) -> list[Part]:
-    """reasons: job id -> why no task can be it."""
+    """List the jobs that could not be converted, given the reasons by job id."""
     text = "\n".join(f"{job_id}: {reason}" for job_id, reason in reasons.items())
     return [TextBlock(text, "refused")] if text else []
 
@@ -204,8 +199,7 @@ def _identity(task: TaskView) -> list[tuple[str, Cell]]:
     ]
 
 
-def _course(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
-    """When what happened."""
+def _timeline(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
     ran_ms = task.ended_ms - task.started_ms if task.started_ms and task.ended_ms else 0
     return [
         ("created", _when(task.created_ms, now_ms)),
@@ -219,7 +213,7 @@ def _course(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
     ]
 
 
-def _terms(task: TaskView) -> list[tuple[str, Cell]]:
+def _policy(task: TaskView) -> list[tuple[str, Cell]]:
     return [
         ("time limit", duration(task.timeout_ms)),
         ("retries", f"{task.retry_count} of {task.max_retries}"),
@@ -272,16 +266,16 @@ def _note(queue: QueueStats) -> str:
     return "; ".join(notes)
 
 
-def _bars(head: str, counts: Sequence[tuple[str, int]], notes: dict[str, str]) -> Grid:
+def _bars(header: str, counts: Sequence[tuple[str, int]], notes: dict[str, str]) -> Grid:
     most = max((count for _, count in counts), default=0)
     rows = [
         (name, number(count), Styled(bar(count, most), "cyan"), notes.get(name, "")) for name, count in counts
     ]
-    return Grid((head, ">PENDING", "", ""), rows)
+    return Grid((header, ">PENDING", "", ""), rows)
 
 
 def _when(then_ms: int, now_ms: int) -> str:
-    """`2026-01-02T03:04:05.678Z (3m 12s ago)`; empty for never."""
+    """Format as `2026-01-02T03:04:05.678Z (3m 12s ago)`, or empty if unset."""
     if not then_ms:
         return ""
     ago = age(then_ms, now_ms)
