@@ -60,7 +60,7 @@ class EngineSettings(NamedTuple):
 
     grace_ms: how long a disconnected worker keeps its leases.
     retention_ms, dead_letter_retention_ms: how long finished tasks are kept; 0 for ever.
-    wal_sync_interval_ms: how long an idle log waits for more commands before proposing.
+    wal_sync_interval_ms: an upper bound on how long a command waits for an idle log.
     durability: `strict` or `relaxed`; only reported.
     recovery_pause_s: see `Applier.recover`.
     max_cluster_version: do not raise the cluster version above this; 0 for no limit.

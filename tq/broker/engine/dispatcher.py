@@ -148,7 +148,7 @@ class TaskDispatcher:
             unsent[task.task_id, task.lease.token] = task
 
     def _settle_unsent(self, revoke: RevokeLease) -> bool:
-        """Settle a revoked lease that was never sent, since its worker cannot. Return whether it was unsent."""
+        """Settle a revoked lease that was never sent, since its worker cannot. Return False if sent."""
         peer = self._registry.peer_of(revoke.session_id)
         unsent = self._unsent.get(peer) if peer is not None else None
         if unsent is None or unsent.pop((revoke.task_id, revoke.token), None) is None:

@@ -60,7 +60,7 @@ class Proposer:
 
         proposed: called after an append starts, when the loop would otherwise wait.
         act: performs an entry's effects, after its replies.
-        wait_ms: how long an idle log waits for more commands.
+        wait_ms: an upper bound on lingering; 0 for the default. Other commands never wait.
         version: returns the current cluster version.
         elapsed_ns: a monotonic clock for `commits`.
         """
@@ -72,7 +72,7 @@ class Proposer:
         self._on_proposed = proposed
         self._on_applied = act
         self._on_fatal = on_fatal
-        self._wait_ms = wait_ms
+        self._linger_s = min(LINGER_SECONDS, wait_ms / 1000) if wait_ms else LINGER_SECONDS
         self._waiting: deque[_Waiting] = deque()
         self._in_flight: tuple[bytes, int, list[Command], list[Answer]] | None = None
         self._is_due = False
@@ -133,15 +133,12 @@ class Proposer:
         )
 
     def _schedule(self) -> None:
-        """Schedule a proposal on an idle log: for the next loop iteration, or after the applicable wait."""
+        """Schedule a proposal on an idle log: for the next loop iteration, or after lingering."""
         if self._is_urgent:
             self._is_due = True
-            if self._wait_ms:
-                self._loop.call_later(self._wait_ms / 1000, self._propose)
-            else:
-                self._loop.call_soon(self._propose)
+            self._loop.call_soon(self._propose)
         elif self._timer is None:
-            self._timer = self._loop.call_at(self._proposed_s + LINGER_SECONDS, self._propose)
+            self._timer = self._loop.call_at(self._proposed_s + self._linger_s, self._propose)
 
     def _propose(self) -> None:
         self._is_due = False

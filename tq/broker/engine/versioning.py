@@ -82,7 +82,7 @@ class VersionManager:
             self._record_digest()
 
     def digest_if_idle(self) -> None:
-        """Record a digest if nothing was applied since the last call, so that the last entries are covered."""
+        """Record a digest if nothing was applied since the last call, to cover the last entries."""
         index = self._state.index
         if index == self._polled_index and index not in self._digests:
             self._record_digest()

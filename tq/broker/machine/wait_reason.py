@@ -22,7 +22,8 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
         return f"scheduled: due at {_format_time(task.due_ms)}"
     if task.state == RETRYING:
         failures = task.counters.errors + task.counters.timeouts
-        return f"failed {failures} of {task.policy.max_retries + 1} times; next attempt at {_format_time(task.due_ms)}"
+        allowed = task.policy.max_retries + 1
+        return f"failed {failures} of {allowed} times; next attempt at {_format_time(task.due_ms)}"
     if task.state == BLOCKED:
         return _why_blocked(state, task)
     lease = task.lease

@@ -107,7 +107,7 @@ class OldTaskScanner:
             budget -= BUCKET_ROWS + self._advance(search, budget)
 
     def _advance(self, search: AgeSearch, rows_max: int) -> int:
-        """Scan the next span that may hold old tasks, or past the last span. Return the number of rows read."""
+        """Scan the next span that may hold old tasks, or past the last span. Return the row count."""
         bucket = search.buckets[-1]
         spans = self._spans.setdefault(bucket, [])
         at = bisect_right(spans, search.above, key=_last_seq)
@@ -298,7 +298,7 @@ class Purger:
         delete_from(0, 0)
 
     def _newest_first(self, task_ids: list[bytes]) -> list[bytes]:
-        """Order live tasks so that dependents are cancelled before their dependencies can dead-letter them."""
+        """Order live tasks so that dependents are cancelled before their dependencies dead-letter them."""
         tasks = [task for task_id in task_ids if (task := self._state.live_tasks.get(task_id)) is not None]
         tasks.sort(key=lambda task: task.seq, reverse=True)
         return [task.task_id for task in tasks]

@@ -124,7 +124,7 @@ class TaskReader:
             answer(Watching())
 
     def notify_waiters(self, outcome: ApplyResult) -> None:
-        """Notify the waiters of tasks that this entry finished. The read is queued after the entry's writes."""
+        """Notify the waiters of tasks that this entry finished. The read is queued after its writes."""
         awaited = {task.task_id: task for task in outcome.ended if self._waiters.is_awaited(task.task_id)}
         if not awaited:
             return

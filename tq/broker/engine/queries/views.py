@@ -103,7 +103,7 @@ class ViewReader:
         self._kinds = kinds
 
     def complete(self, view: TaskView, seq: int, *, whole: bool, with_payload: bool = False) -> TaskView:
-        """Add past attempts and the last error to a live view; with `whole`, also metadata and payload size."""
+        """Add past attempts and the last error to a live view; `whole` adds metadata and payload size."""
         if has_past_attempts(view):
             past = self._attempts(seq)
             error = past[-1].error if past else ""

@@ -72,7 +72,9 @@ class TaskLogger:
     def _retried(self, task: LiveTask, attempt: Attempt) -> None:
         kind = task.policy.kind
         if self._limiter.allows("warning", "task_retried", kind.task_type):
-            text = f"{kind.task_type}: attempt {attempt.number} ended by {cause_name(attempt.cause)}; it is tried again"
+            text = (
+                f"{kind.task_type}: attempt {attempt.number} failed ({cause_name(attempt.cause)}); retrying"
+            )
             delay_ms = max(task.due_ms - attempt.ended_ms, 0)
             _log.warning("task_retried", text, **_fields(task, attempt), delay_ms=delay_ms)
 
@@ -83,7 +85,7 @@ class TaskLogger:
         if attempt is None:
             text = f"{kind.task_type}: dead-lettered because a dependency did not complete"
         else:
-            text = f"{kind.task_type}: failed for good by {cause_name(attempt.cause)}; now in dead letter"
+            text = f"{kind.task_type}: dead-lettered ({cause_name(attempt.cause)})"
         _log.error("task_failed", text, **_fields(task, attempt))
 
     def _slow(self, task: LiveTask, outcome: ApplyResult) -> None:
