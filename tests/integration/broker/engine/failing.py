@@ -1,4 +1,4 @@
-"""Tasks that fail for good, for tests of what is shown of them."""
+"""Creates dead letters for tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tq.task import Cause, TaskSpec
 
 
 async def fail(engine: Engine, *specs: TaskSpec, error: str = "it broke") -> list[bytes]:
-    """Submit tasks and let a worker fail each for good."""
+    """Submit tasks and fail each one fatally."""
     ids = await engine.submit(*specs)
     worker = await engine.worker(capacity=len(ids), types=tuple(sorted({one.task_type for one in specs})))
     tasks = await worker.delivered(len(ids))

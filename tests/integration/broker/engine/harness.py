@@ -1,4 +1,4 @@
-"""A whole native backend on memory and a manual clock, driven through its port."""
+"""A native backend with an in-memory store and log, and a manual clock."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ class Engine:
 
 
 def start_request(backend: Backend, peer: Peer, request: Request) -> asyncio.Future[Reply]:
-    """Its answer, when it has one; which is once."""
+    """Return a future for the reply, asserting that there is only one."""
     future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
     def answer(reply: Reply | TqError) -> None:

@@ -1,4 +1,4 @@
-"""What operators ask the engine: the last hour, what failed, who runs what, and draining a worker."""
+"""Operator requests: time series, recent failures, task lists and draining."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ MINUTE_MS = 60_000
 # ---------------------------------------------------------------- the last hour
 
 
-def test_a_minute_has_what_came_ended_and_failed_in_it() -> None:
+def test_series_counts_submitted_completed_and_failed_per_minute() -> None:
     clock = ManualClock()
 
     async def scenario(engine: Engine) -> Series:
@@ -75,11 +75,11 @@ def test_a_minute_has_what_came_ended_and_failed_in_it() -> None:
     assert found.latency.wait_p50_ms == 0 or found.latency.wait_p50_ms <= 1
 
 
-def test_each_minute_stands_for_itself_and_a_standstill_counts_as_one() -> None:
+def test_minutes_are_separate_and_a_stall_counts_as_one() -> None:
     clock = ManualClock()
 
     async def scenario(engine: Engine) -> None:
-        turn = engine.backend._operating.sample
+        turn = engine.backend._admin.sample
         turn()
         await engine.submit(spec(), spec())
         clock.advance(MINUTE_MS)
@@ -100,7 +100,7 @@ def test_each_minute_stands_for_itself_and_a_standstill_counts_as_one() -> None:
     with_engine(scenario, clock=clock)
 
 
-def test_queues_say_how_quick_they_fill_and_empty() -> None:
+def test_queues_report_in_and_out_rates() -> None:
     clock = ManualClock()
 
     async def scenario(engine: Engine) -> None:
@@ -112,7 +112,7 @@ def test_queues_say_how_quick_they_fill_and_empty() -> None:
         assert (first.queues[0].in_per_minute, first.queues[0].out_per_minute) == (-1, -1)
         for _ in range(4):
             clock.advance(5_000)
-            engine.backend._operating.sample()
+            engine.backend._admin.sample()
         later = await engine.call(GetStats())
         assert isinstance(later, Stats)
         assert (later.queues[0].in_per_minute, later.queues[0].out_per_minute) == (30, 0)
@@ -120,7 +120,7 @@ def test_queues_say_how_quick_they_fill_and_empty() -> None:
     with_engine(scenario, clock=clock)
 
 
-def test_queues_tell_who_serves_each_type() -> None:
+def test_queues_report_workers_per_type() -> None:
     async def scenario(engine: Engine) -> None:
         await engine.worker()
         await engine.submit(spec("echo", delay_ms=1_000), spec("nobody"), spec("nobody"))
@@ -151,7 +151,7 @@ def test_a_percentile_lies_within_its_step(counts: list[int], percent: int, valu
 # ---------------------------------------------------------------- failures
 
 
-def test_failures_are_told_newest_first_with_what_became_of_their_tasks() -> None:
+def test_failures_are_listed_newest_first_with_task_state() -> None:
     async def scenario(engine: Engine) -> None:
         first = spec()
         (failed,) = await fail(engine, first, error="Traceback (most recent call last):\n  ...\nOSError: {}")
@@ -171,7 +171,7 @@ def test_failures_are_told_newest_first_with_what_became_of_their_tasks() -> Non
     with_engine(scenario)
 
 
-def test_handing_back_is_no_failure() -> None:
+def test_release_is_not_a_failure() -> None:
     async def scenario(engine: Engine) -> None:
         worker = await engine.worker()
         await engine.submit(spec())
@@ -202,7 +202,7 @@ def test_after_a_restart_failures_begin_with_the_newest_dead_letters() -> None:
     [("", ""), ("boom\n at 3", "boom"), ("Traceback (most\n  x\nKeyError: 'a'", "KeyError: 'a'")],
     ids=["empty", "first", "traceback"],
 )
-def test_the_telling_line_of_an_error(text: str, line: str) -> None:
+def test_summary_line_of_an_error(text: str, line: str) -> None:
     assert summary_line(text) == line
 
 
@@ -242,7 +242,7 @@ def test_what_a_worker_runs_is_listed() -> None:
     with_engine(scenario)
 
 
-def test_a_result_is_left_out_when_it_is_not_wanted_and_its_length_is_told() -> None:
+def test_a_result_is_left_out_when_it_is_not_wanted_and_its_length_is_reported() -> None:
     async def scenario(engine: Engine) -> None:
         worker = await engine.worker()
         (task_id,) = await engine.submit(spec())
@@ -259,7 +259,7 @@ def test_a_result_is_left_out_when_it_is_not_wanted_and_its_length_is_told() -> 
 # ---------------------------------------------------------------- draining
 
 
-def test_a_drained_worker_is_told_shown_and_handed_nothing_more() -> None:
+def test_drained_worker_is_notified_listed_and_gets_no_leases() -> None:
     async def scenario(engine: Engine) -> None:
         worker = await engine.worker(session_id=b"s" * 16)
         assert await engine.call(DrainWorker("w1")) == Drained((b"s" * 16,))
@@ -281,7 +281,7 @@ def test_a_drained_worker_is_told_shown_and_handed_nothing_more() -> None:
     with_engine(scenario)
 
 
-def test_draining_a_worker_nobody_knows_is_refused() -> None:
+def test_draining_an_unknown_worker_fails() -> None:
     async def scenario(engine: Engine) -> None:
         with pytest.raises(WorkerNotFound, match="'w9'"):
             await engine.call(DrainWorker("w9"))

@@ -1,4 +1,4 @@
-"""When what entries write reaches the store, and what is seen of it before."""
+"""Write buffering: when rows reach the store, and reads before they do."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class CountingStore(MemoryStore):
         return super().prepare(batch)
 
 
-def test_entries_that_follow_each_other_closely_reach_the_store_in_fewer_batches_all_of_their_rows() -> None:
+def test_consecutive_entries_share_store_batches() -> None:
     store = CountingStore()
 
     async def run(engine: Engine) -> None:
@@ -37,24 +37,24 @@ def test_entries_that_follow_each_other_closely_reach_the_store_in_fewer_batches
         assert len(store.batches) < 50
         rows = [row for batch in store.batches for row in batch]
         assert len([row for row in rows if row[0] is Table.PAYLOAD]) == 100
-        # One index a batch, its last row: the batch is whole or not there.
+        # Each atomic batch ends with its only META row.
         assert all(batch[-1][0] is Table.META for batch in store.batches)
         assert len([row for row in rows if row[0] is Table.META]) == len(store.batches)
 
     with_engine(run, store=store)
 
 
-def test_what_was_written_last_reaches_the_store_though_nothing_follows() -> None:
+def test_buffer_is_flushed_when_idle() -> None:
     async def run(engine: Engine) -> None:
         loop, written = asyncio.get_running_loop(), asyncio.Event()
 
-        class TellingStore(MemoryStore):
+        class NotifyingStore(MemoryStore):
             def write(self, batch: Sequence[Any]) -> None:
                 super().write(batch)
                 if any(row[0] is Table.LIVE for row in batch):
                     loop.call_soon_threadsafe(written.set)
 
-        engine.store.__class__ = TellingStore
+        engine.store.__class__ = NotifyingStore
         await engine.submit(spec())
         await asyncio.wait_for(written.wait(), WAIT_SECONDS)
         assert list(engine.store.scan(Table.LIVE))
@@ -79,7 +79,7 @@ def test_task_that_has_ended_is_known_by_its_id_before_its_row_is_in_the_store()
     with_engine(run)
 
 
-def test_task_that_comes_and_goes_within_a_batch_leaves_only_its_end_in_the_store() -> None:
+def test_short_lived_task_writes_only_its_final_rows() -> None:
     store = CountingStore()
 
     async def run(engine: Engine) -> None:
@@ -96,7 +96,7 @@ def test_task_that_comes_and_goes_within_a_batch_leaves_only_its_end_in_the_stor
     with_engine(run, store=store)
 
 
-def test_task_of_an_earlier_start_that_ends_in_company_is_taken_out_of_the_store() -> None:
+def test_compaction_deletes_rows_from_before_a_restart() -> None:
     store, log = MemoryStore(), MemoryLog()
     task = spec("early")
 

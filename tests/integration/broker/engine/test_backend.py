@@ -1,4 +1,4 @@
-"""The native backend through its port: verbs in, replies and pushes out."""
+"""The native backend, tested through the Backend interface."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tq.messages import (
 from tq.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, TaskView
 
 
-def test_a_submitted_task_is_delivered_settled_and_told_to_who_watches() -> None:
+def test_task_is_delivered_settled_and_reported_to_watchers() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec(payload=b"hello", metadata={"trace": "1"}))
         assert await engine.call(Watch((task_id,))) == Watching()
@@ -96,7 +96,7 @@ def test_task_that_ended_came_back_and_ended_again_counts_as_one_that_exists() -
             failed = SettleItem(task.task_id, delivery.token, Cause.ERROR, error="no")
             await engine.call(Settle((failed,)), worker)
             if is_first:
-                # Looking at it brings its end into the store; the second one is kept back for a moment.
+                # The read flushes the first ending; the second stays buffered.
                 await engine.call(GetTask(task.task_id))
                 await engine.call(Retry(task.task_id))
         assert engine.backend.new_among([task, spec(), spec()]) == 2
@@ -113,12 +113,12 @@ def test_what_arrives_while_an_entry_commits_shares_the_next() -> None:
         engine.log.commit_held()
         replies = await asyncio.gather(first, *rest)
         assert all(isinstance(reply, Submitted) for reply in replies)
-        assert engine.log.last_index == 2
+        assert engine.log.last_index == 3  # the first entry raised the cluster version
 
     with_engine(run)
 
 
-def test_an_entry_whose_fate_the_log_does_not_know_is_answered_unknown() -> None:
+def test_unknown_commit_outcome_is_reported_as_unknown() -> None:
     async def run(engine: Engine) -> None:
         engine.log.fails_next = True
         with pytest.raises(OutcomeUnknown):
@@ -188,13 +188,13 @@ def test_a_due_task_runs_when_its_time_comes() -> None:
         [task_id] = await engine.submit(spec(delay_ms=30))
         assert (await engine.call(GetTask(task_id))).state == SCHEDULED
         engine.clock.advance(31)
-        engine.backend._timekeeper.reschedule()
+        engine.backend._ticker.reschedule()
         assert (await worker.delivered(1))[0].task_id == task_id
 
     with_engine(run)
 
 
-def test_a_failed_attempt_is_retried_and_then_buried_with_its_history() -> None:
+def test_a_failed_attempt_is_retried_and_then_dead_lettered_with_its_history() -> None:
     async def run(engine: Engine) -> None:
         worker = await engine.worker()
         [task_id] = await engine.submit(spec(max_retries=1))
@@ -206,7 +206,7 @@ def test_a_failed_attempt_is_retried_and_then_buried_with_its_history() -> None:
         view = await engine.call(GetTask(task_id))
         assert (view.state, view.status, view.error) == (RETRYING, "failed", "Traceback\nValueError: one")
         engine.clock.advance(20)
-        engine.backend._timekeeper.reschedule()
+        engine.backend._ticker.reschedule()
         [second] = await worker.delivered(1)
         waiting = engine.begin(GetTask(task_id, wait_ms=10_000))
         await engine.call(
@@ -227,7 +227,7 @@ def test_a_failed_attempt_is_retried_and_then_buried_with_its_history() -> None:
     with_engine(run)
 
 
-def test_waiting_for_a_task_ends_with_its_time() -> None:
+def test_long_poll_times_out() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         view = await engine.call(GetTask(task_id, wait_ms=10))
@@ -237,7 +237,7 @@ def test_waiting_for_a_task_ends_with_its_time() -> None:
     with_engine(run)
 
 
-def test_a_stop_answers_those_who_wait() -> None:
+def test_stop_completes_long_polls() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         waiting = engine.begin(GetTask(task_id, wait_ms=60_000))
@@ -260,7 +260,7 @@ def test_an_unknown_task_is_not_found_and_watching_it_says_so() -> None:
     with_engine(run)
 
 
-def test_watching_a_task_that_has_ended_tells_its_result_at_once() -> None:
+def test_watching_a_task_that_has_ended_reports_its_result_at_once() -> None:
     async def run(engine: Engine) -> None:
         worker = await engine.worker()
         [task_id] = await engine.submit(spec())

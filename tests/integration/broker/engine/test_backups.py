@@ -1,4 +1,4 @@
-"""Backups at the backend, while it goes on working."""
+"""Online backups."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.errors import BadRequest, BrokerUnavailable
 from tq.messages import BackedUp, Backup, GetTask, ListTasks
 
 ENDLESS_BYTES = 16 * 1024**3
-"""Of a file that is one hole: no disk is needed for it, and hashing it takes far longer than any test."""
+"""The size of a sparse file that needs no disk and takes longer to hash than any test runs."""
 
 
 class CopiedStore(MemoryStore):
@@ -51,7 +51,7 @@ def test_disk_thread_is_free_while_a_backup_is_hashed(tmp_path: Path) -> None:
     with_engine(run, store=CopiedStore(ENDLESS_BYTES))
 
 
-def test_broker_that_stops_leaves_no_half_of_a_backup(tmp_path: Path) -> None:
+def test_stop_leaves_no_partial_backup(tmp_path: Path) -> None:
     async def run(engine: Engine) -> None:
         backups = [engine.begin(Backup(str(tmp_path / name))) for name in ("first", "second")]
         while not is_copied(tmp_path / "first"):
@@ -64,7 +64,7 @@ def test_broker_that_stops_leaves_no_half_of_a_backup(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_backup_is_made_to_the_end_when_whoever_asked_is_gone(tmp_path: Path) -> None:
+def test_backup_completes_after_the_client_disconnects(tmp_path: Path) -> None:
     async def run(engine: Engine) -> None:
         backup = engine.begin(Backup(str(tmp_path / "copy")))
         engine.backend.disconnected(engine.peer)

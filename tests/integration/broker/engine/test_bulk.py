@@ -1,4 +1,4 @@
-"""Dead letters by what went wrong, and changes of many tasks at once."""
+"""Dead-letter groups and bulk operations."""
 
 from __future__ import annotations
 
@@ -82,24 +82,24 @@ def test_groups_are_of_the_type_and_queue_that_was_asked_for() -> None:
 
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seven are many: steps of two rows, four looked at before the first answer."""
+    """Scan two rows per step, and four before the first reply."""
     for module in (dead_letters, dead_groups, dead_rows):
         monkeypatch.setattr(module, "STEP_ROWS", 2)
     monkeypatch.setattr(dead_groups, "QUICK_ROWS", 4)
     monkeypatch.setattr(dead_letters, "SEARCHED_ROWS_MAX", 2)
 
 
-async def surveyed(engine: Engine, scanned: int) -> DeadLetters:
-    """The groups, once so many were looked at."""
+async def fully_scanned(engine: Engine, scanned: int) -> DeadLetters:
+    """Return the groups once `scanned` rows are covered."""
     async with asyncio.timeout(WAIT_S):
-        # Nobody is told when a survey is through: asking shows it.
+        # A full scan has no completion signal, so poll.
         while (found := await groups(engine)).scanned != scanned:  # noqa: ASYNC110
             await asyncio.sleep(0)
     return found
 
 
 async def walked(engine: Engine, request: RetryMany | ForgetMany) -> None:
-    """The change made to all that match, step by step."""
+    """Run a bulk request to the end of its cursor."""
     cursor = 0
     for _ in range(WALK_STEPS_MAX):
         step = await engine.call(request._replace(cursor=cursor))
@@ -110,7 +110,7 @@ async def walked(engine: Engine, request: RetryMany | ForgetMany) -> None:
 
 
 @pytest.mark.usefixtures("few")
-def test_of_very_many_dead_letters_the_newest_are_told_at_once_and_all_after_a_while() -> None:
+def test_first_reply_covers_the_newest_and_a_full_scan_follows() -> None:
     async def scenario(engine: Engine) -> None:
         await fail(engine, *[spec() for _ in range(3)], error="rare")
         await fail(engine, *[spec() for _ in range(4)], error="usual")
@@ -119,7 +119,7 @@ def test_of_very_many_dead_letters_the_newest_are_told_at_once_and_all_after_a_w
         assert (first.total, first.scanned) == (7, 4)
         assert [one.tasks for one in first.groups] == [4]
 
-        found = await surveyed(engine, 7)
+        found = await fully_scanned(engine, 7)
         assert found.total == 7
         assert [(one.tasks, one.error) for one in found.groups] == [(4, "fatal: usual"), (3, "fatal: rare")]
 
@@ -127,29 +127,29 @@ def test_of_very_many_dead_letters_the_newest_are_told_at_once_and_all_after_a_w
 
 
 @pytest.mark.usefixtures("few")
-def test_what_leaves_while_all_are_looked_at_is_not_among_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    for bound in ("REST_S_MIN", "REST_S_MAX"):
+def test_removals_during_a_full_scan_are_subtracted(monkeypatch: pytest.MonkeyPatch) -> None:
+    for bound in ("PAUSE_SECONDS_MIN", "PAUSE_SECONDS_MAX"):
         monkeypatch.setattr(dead_groups, bound, 0.2)
 
     async def scenario(engine: Engine) -> None:
         await fail(engine, *[spec() for _ in range(6)], error="rare")
         await fail(engine, *[spec() for _ in range(4)], error="usual")
-        (usual,) = (await groups(engine)).groups  # and begins to look at all of them, with rests in between
+        (usual,) = (await groups(engine)).groups  # also starts the throttled full scan
 
         await walked(engine, ForgetMany(state=DEAD_LETTER, fingerprint=usual.fingerprint, limit=10))
 
-        found = await surveyed(engine, 6)
+        found = await fully_scanned(engine, 6)
         assert [(one.tasks, one.error) for one in found.groups] == [(6, "fatal: rare")]
 
     with_engine(scenario)
 
 
 @pytest.mark.usefixtures("few")
-def test_a_group_that_was_retried_or_forgotten_shrinks_at_once_and_the_total_is_as_of_now() -> None:
+def test_a_group_that_was_retried_or_deleted_shrinks_at_once_and_the_total_is_as_of_now() -> None:
     async def scenario(engine: Engine) -> None:
         await fail(engine, *[spec() for _ in range(3)], error="rare")
         await fail(engine, *[spec() for _ in range(4)], error="usual")
-        usual, rare = (await surveyed(engine, 7)).groups
+        usual, rare = (await fully_scanned(engine, 7)).groups
 
         await walked(engine, RetryMany(state=DEAD_LETTER, fingerprint=rare.fingerprint, limit=10))
         found = await groups(engine)
@@ -189,7 +189,7 @@ def test_a_group_is_found_at_once_under_many_dead_letters_of_other_types() -> No
     async def scenario(engine: Engine) -> None:
         rare = await fail(engine, *[spec() for _ in range(2)], error="rare")
         await fail(engine, *[spec("other") for _ in range(6)], error="usual")
-        found = await surveyed(engine, 8)
+        found = await fully_scanned(engine, 8)
         (group,) = [one.fingerprint for one in found.groups if one.task_type == "echo"]
 
         page = await engine.call(ListTasks(fingerprint=group, limit=10))
@@ -200,7 +200,7 @@ def test_a_group_is_found_at_once_under_many_dead_letters_of_other_types() -> No
     with_engine(scenario)
 
 
-def test_askers_at_one_time_share_the_looking() -> None:
+def test_concurrent_requests_share_one_scan() -> None:
     async def scenario(engine: Engine) -> None:
         await fail(engine, spec())
         found = await asyncio.gather(*(engine.begin(GroupDeadLetters(), FakePeer()) for _ in range(5)))
@@ -220,7 +220,7 @@ def test_askers_at_one_time_share_the_looking() -> None:
     ],
     ids=["numbers", "quotes", "uuids", "addresses", "words"],
 )
-def test_errors_are_alike_but_for_what_varies(one: str, other: str, alike: bool) -> None:
+def test_fingerprint_ignores_variable_parts(one: str, other: str, alike: bool) -> None:
     assert (fingerprint_of(1, one) == fingerprint_of(1, other)) is alike
     assert fingerprint_of(1, one) != fingerprint_of(2, one)
 
@@ -285,7 +285,7 @@ def test_a_group_is_retried_with_more_retries_and_only_it() -> None:
     with_engine(scenario)
 
 
-def test_ended_tasks_are_forgotten_and_live_ones_are_not() -> None:
+def test_ended_tasks_are_deleted_and_live_ones_are_not() -> None:
     async def scenario(engine: Engine) -> None:
         failed = await fail(engine, spec(), spec(), error="old")
         (live,) = await engine.submit(spec("nobody"))

@@ -1,4 +1,4 @@
-"""The groups of dead letters by themselves, over rows that come and go between two steps."""
+"""The dead-letter grouper, with rows that change between scan steps."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ ROWS = [DeadLetterRow(seq, bytes(16), 1, 1_000, "fatal: x", "fatal: x") for seq 
 
 
 class Rows:
-    """`DeadRows` in memory, answered at once. left: what is there; surveyed: the kinds of each step of a survey."""
+    """A synchronous in-memory DeadLetterScanner that records the kinds of each full-scan step."""
 
     def __init__(self, left: list[DeadLetterRow]) -> None:
         self.left = left
-        self.surveyed: list[list[int]] = []
+        self.fully_scanned: list[list[int]] = []
         self.after_walk: Callable[[], None] = lambda: None
 
     def kinds(self, task_type: str, queue: str) -> tuple[list[int], int]:
@@ -45,13 +45,13 @@ class Rows:
         done: Callable[[list[DeadLetterRow] | TqError], None],
         peer: None,
     ) -> None:
-        self.surveyed.append(list(kinds))
+        self.fully_scanned.append(list(kinds))
         done([row for row in self.left if not cursor or row.seq < cursor])
 
 
 @pytest.fixture(autouse=True)
 def _few(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two are a step, and as many as are looked at before the first answer."""
+    """Scan two rows per step and before the first reply."""
     monkeypatch.setattr(dead_letters, "STEP_ROWS", 2)
     monkeypatch.setattr(dead_letters, "QUICK_ROWS", 2)
 
@@ -69,25 +69,25 @@ def groups_over(rows: Rows) -> DeadLetterGrouper:
     return DeadLetterGrouper(rows, kinds, lambda: 0, lambda seconds, then: then())  # type: ignore[arg-type]
 
 
-def test_nothing_is_surveyed_when_all_have_gone_since_the_survey_whose_answer_is_told() -> None:
+def test_no_full_scan_when_all_rows_were_removed_since_the_last() -> None:
     rows = Rows(ROWS)
     groups = groups_over(rows)
     asked(groups)
     assert asked(groups).total == 2
-    assert rows.surveyed
-    rows.left, rows.surveyed = [], []
+    assert rows.fully_scanned
+    rows.left, rows.fully_scanned = [], []
 
     assert asked(groups) == DeadLetters((), 0, 0)
-    assert rows.surveyed == []
+    assert rows.fully_scanned == []
 
     rows.left = ROWS
     asked(groups)
-    assert rows.surveyed, "what came later is surveyed again"
+    assert rows.fully_scanned, "what came later is surveyed again"
 
 
-def test_nothing_is_surveyed_when_all_went_while_the_newest_were_looked_at() -> None:
+def test_no_full_scan_when_all_rows_are_removed_during_the_quick_scan() -> None:
     rows = Rows(ROWS)
     rows.after_walk = lambda: setattr(rows, "left", [])
 
     assert asked(groups_over(rows)).scanned == 2
-    assert rows.surveyed == []
+    assert rows.fully_scanned == []

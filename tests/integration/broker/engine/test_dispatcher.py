@@ -1,4 +1,4 @@
-"""Leases that come to more than a worker reads at a time: they are sent in portions, and nothing of them is lost."""
+"""Large deliveries are sent in chunks, with backpressure and without loss."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tq.messages import (
 from tq.task import lease_ms
 
 LONG = b"p" * CHUNK_BYTES
-"""One fills a portion."""
+"""One such payload fills a chunk."""
 SESSION = new_id()
 
 
@@ -33,7 +33,7 @@ def ids(tasks: list[Delivery]) -> list[bytes]:
 
 
 class Reader(FakePeer):
-    """It has all to read that nobody has taken off."""
+    """A peer that is behind while it has unread pushes."""
 
     @property
     def is_behind(self) -> bool:
@@ -41,13 +41,13 @@ class Reader(FakePeer):
 
 
 async def turns(engine: Engine) -> None:
-    """Time enough for anything that would be sent now."""
+    """Let pending sends run."""
     for _ in range(5):
         await engine.call(ResumeQueue("default"))
 
 
 async def leased(engine: Engine, count: int, **fields: object) -> tuple[Reader, list[bytes]]:
-    """A worker that is sent the first of so many long tasks and has not read it; and their ids."""
+    """Return a worker that has not read the first of `count` large tasks, and their ids."""
     task_ids = await engine.submit(*[spec(payload=LONG, **fields) for _ in range(count)])
     worker = Reader()
     await engine.worker(capacity=count, peer=worker, session_id=SESSION, heartbeat_ms=3_600_000)
@@ -57,7 +57,7 @@ async def leased(engine: Engine, count: int, **fields: object) -> tuple[Reader, 
 
 
 @pytest.mark.parametrize("small", [0, 1, 40], ids=["long", "one-small", "many-small"])
-def test_a_large_lease_comes_in_portions_and_in_order(small: int) -> None:
+def test_a_large_lease_comes_in_chunks_and_in_order(small: int) -> None:
     async def run(engine: Engine) -> None:
         sizes = [1] * small + [CHUNK_BYTES // 2] * 20
         task_ids = await engine.submit(*[spec(payload=b"p" * size) for size in sizes])
@@ -83,7 +83,7 @@ def test_others_are_answered_while_a_large_lease_is_sent() -> None:
     with_engine(run)
 
 
-def test_what_is_leased_to_a_worker_that_does_not_read_waits_until_it_does() -> None:
+def test_delivery_waits_for_a_slow_worker() -> None:
     async def run(engine: Engine) -> None:
         worker = Reader()
         await engine.worker(capacity=3, peer=worker)
@@ -106,7 +106,7 @@ def test_a_task_that_is_cancelled_before_it_is_sent_is_not_sent_and_its_slot_is_
     with_engine(run)
 
 
-def test_what_was_not_sent_comes_when_the_worker_comes_back() -> None:
+def test_unsent_tasks_are_delivered_after_a_reconnect() -> None:
     async def run(engine: Engine) -> None:
         worker, task_ids = await leased(engine, 4)
         [first] = await worker.delivered(1)
@@ -122,7 +122,7 @@ def test_what_was_not_sent_comes_when_the_worker_comes_back() -> None:
     with_engine(run)
 
 
-def test_what_was_not_sent_goes_to_others_when_the_worker_says_goodbye() -> None:
+def test_unsent_tasks_are_requeued_on_shutdown() -> None:
     async def run(engine: Engine) -> None:
         worker, task_ids = await leased(engine, 3)
         await engine.call(Deregister(), worker)
@@ -135,8 +135,7 @@ def test_what_was_not_sent_goes_to_others_when_the_worker_says_goodbye() -> None
     with_engine(run)
 
 
-def test_tasks_that_wait_for_a_slow_line_keep_their_whole_time() -> None:
-    """It ran from the lease on: the last ones failed without ever having been sent."""
+def test_time_spent_unsent_does_not_count_as_run_time() -> None:
 
     async def run(engine: Engine) -> None:
         worker, task_ids = await leased(engine, 5, timeout_ms=1_000)
@@ -150,8 +149,7 @@ def test_tasks_that_wait_for_a_slow_line_keep_their_whole_time() -> None:
     with_engine(run)
 
 
-def test_tasks_that_wait_behind_one_that_is_read_for_long_keep_their_leases() -> None:
-    """They ran out, and the tasks had spent an attempt without ever having been sent."""
+def test_leases_are_renewed_while_sending_is_blocked() -> None:
 
     async def run(engine: Engine) -> None:
         worker, task_ids = await leased(engine, 3, timeout_ms=1_000)
@@ -159,7 +157,7 @@ def test_tasks_that_wait_behind_one_that_is_read_for_long_keep_their_leases() ->
             known = engine.log.last_index
             engine.clock.advance(lease_ms(1_000) // 2)
             async with asyncio.timeout(WAIT_SECONDS):
-                while engine.log.last_index == known:  # noqa: ASYNC110  the log tells nobody
+                while engine.log.last_index == known:  # noqa: ASYNC110  the log has no signal
                     await asyncio.sleep(0)
             await engine.backend.catch_up()
         await worker.next()
@@ -172,14 +170,14 @@ def test_tasks_that_wait_behind_one_that_is_read_for_long_keep_their_leases() ->
 
 
 async def claimed(engine: Engine, worker: FakePeer, limit: int) -> list[bytes]:
-    """What the answer to a claim brings."""
+    """Return the task ids in a claim's reply."""
     reply = await engine.call(Claim(limit), worker)
     assert isinstance(reply, Claimed)
     return ids(list(reply.tasks))
 
 
-def test_a_claim_brings_a_portion_and_the_rest_is_pushed() -> None:
-    """All of it was the answer, read in one step: a thousand payloads of 10 MB ended the broker."""
+def test_a_claim_brings_a_chunk_and_the_rest_is_pushed() -> None:
+    """A single reply with 1,000 payloads of 10 MB would exhaust the broker's memory."""
 
     async def run(engine: Engine) -> None:
         task_ids = await engine.submit(*[spec(payload=LONG) for _ in range(3)])
@@ -190,7 +188,7 @@ def test_a_claim_brings_a_portion_and_the_rest_is_pushed() -> None:
     with_engine(run)
 
 
-def test_a_claim_brings_what_was_leased_before_and_not_sent() -> None:
+def test_claim_returns_unsent_leases_first() -> None:
     async def run(engine: Engine) -> None:
         task_ids = await engine.submit(*[spec() for _ in range(2)], *[spec(payload=LONG) for _ in range(4)])
         worker = Reader()
@@ -204,7 +202,7 @@ def test_a_claim_brings_what_was_leased_before_and_not_sent() -> None:
     with_engine(run)
 
 
-def test_what_a_claim_did_not_bring_comes_when_the_worker_comes_back() -> None:
+def test_remainder_of_a_claim_is_delivered_after_a_reconnect() -> None:
     async def run(engine: Engine) -> None:
         task_ids = await engine.submit(*[spec(payload=LONG) for _ in range(3)])
         worker = await engine.worker(capacity=0, session_id=SESSION)
@@ -221,7 +219,7 @@ def test_what_a_claim_did_not_bring_comes_when_the_worker_comes_back() -> None:
 
 @pytest.mark.parametrize("capacity", [0, 1])
 def test_a_claim_ends_when_its_worker_registers_again(capacity: int) -> None:
-    """It stayed open at the connection before, and the next lease was the answer to it: nobody read that."""
+    """Otherwise the next lease would go to the old connection."""
 
     async def run(engine: Engine) -> None:
         session_id = new_id()
@@ -236,7 +234,7 @@ def test_a_claim_ends_when_its_worker_registers_again(capacity: int) -> None:
     with_engine(run)
 
 
-def test_a_claim_that_waits_is_not_ended_by_what_the_one_before_it_left() -> None:
+def test_waiting_claim_survives_cleanup_of_the_previous_claim() -> None:
     async def run(engine: Engine) -> None:
         worker = await engine.worker(capacity=0)
         before = engine.begin(Claim(), worker)

@@ -9,7 +9,7 @@ from tq.broker.engine.entry_clock import EntryClock
 from tq.clock import ManualClock
 
 
-def test_stamps_follow_the_clock() -> None:
+def test_timestamps_follow_the_clock() -> None:
     clock = ManualClock(1_000_000)
     stamps = EntryClock(clock)
     clock.advance(5)
@@ -18,7 +18,7 @@ def test_stamps_follow_the_clock() -> None:
     assert stamps.now_ms(may_jump=False) == 1_000_505
 
 
-def test_a_wall_clock_set_forward_moves_stamps_at_once_when_nothing_runs() -> None:
+def test_a_wall_clock_set_forward_moves_timestamps_at_once_when_nothing_runs() -> None:
     clock = ManualClock(1_000_000)
     stamps = EntryClock(clock)
     clock.step_wall(3_600_000)
@@ -34,7 +34,7 @@ def test_a_wall_clock_set_forward_is_caught_up_with_by_a_tenth_while_a_task_runs
     assert stamps.now_ms(may_jump=False) == 1_000_110
 
 
-def test_a_wall_clock_set_back_slows_stamps_down_and_never_turns_them() -> None:
+def test_a_wall_clock_set_back_slows_timestamps_down_and_never_turns_them() -> None:
     clock = ManualClock(1_000_000)
     stamps = EntryClock(clock)
     clock.step_wall(-3_600_000)
@@ -42,7 +42,7 @@ def test_a_wall_clock_set_back_slows_stamps_down_and_never_turns_them() -> None:
     assert stamps.now_ms(may_jump=True) == 1_000_090
 
 
-def test_stamps_begin_above_the_last_one_in_the_log() -> None:
+def test_timestamps_begin_above_the_last_one_in_the_log() -> None:
     assert EntryClock(ManualClock(1_000), floor_ms=5_000).now_ms(may_jump=True) == 5_000
 
 
@@ -52,7 +52,9 @@ steps = st.lists(
 
 
 @given(steps)
-def test_stamps_never_go_back_and_keep_the_pace_while_tasks_run(moves: list[tuple[int, int, bool]]) -> None:
+def test_timestamps_never_go_back_and_keep_the_pace_while_tasks_run(
+    moves: list[tuple[int, int, bool]],
+) -> None:
     clock = ManualClock()
     stamps = EntryClock(clock)
     before = stamps.now_ms(may_jump=False)

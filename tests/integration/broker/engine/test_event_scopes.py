@@ -1,70 +1,70 @@
-"""Listeners who leave tasks out, as dashboards do: they cost nothing for each task."""
+"""Subscribers that exclude task events, like the dashboard, cost nothing per task."""
 
 from __future__ import annotations
 
-from tests.integration.broker.engine.test_events import Bell, name
+from tests.integration.broker.engine.test_events import CallCounter, name
 from tq.broker.events import Feed
 
 
-def say(feed: Feed, kind: str, **fields: object) -> None:
+def publish_one(feed: Feed, kind: str, **fields: object) -> None:
     feed.publish(0, kind, [fields])  # type: ignore[arg-type]
 
 
-def test_with_only_such_listeners_no_event_of_a_task_is_wanted_and_the_others_are_heard() -> None:
-    feed, bell = Feed(10), Bell()
+def test_no_task_events_are_built_for_such_subscribers() -> None:
+    feed, bell = Feed(10), CallCounter()
     listener = feed.subscribe(on_ready=bell, leaves_tasks_out=True)
 
     assert not feed.is_wanted(0)
     assert feed.is_followed and feed.has_listeners
-    say(feed, "stats", pending_count=1)
-    say(feed, "worker_update", worker_id="w")
+    publish_one(feed, "stats", pending_count=1)
+    publish_one(feed, "worker_update", worker_id="w")
 
     assert [event.type for event in listener.take(10)] == ["stats", "worker_update"]
     assert bell.rings == 1
 
 
-def test_beside_a_listener_of_everything_they_still_hear_of_no_task() -> None:
+def test_they_get_no_task_events_beside_a_full_subscriber() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(on_ready=Bell(), leaves_tasks_out=True)
-    everything = feed.subscribe(on_ready=Bell())
+    listener = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
+    everything = feed.subscribe(on_ready=CallCounter())
 
-    say(feed, "task_update", task_id=name(1))
-    say(feed, "worker_update")
+    publish_one(feed, "task_update", task_id=name(1))
+    publish_one(feed, "worker_update")
 
     assert [event.type for event in listener.take(10)] == ["worker_update"]
     assert len(everything.take(10)) == 2
-    late = feed.subscribe(on_ready=Bell(), leaves_tasks_out=True, since=0)
+    late = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True, since=0)
     assert [event.type for event in late.take(10)] == ["worker_update"]
 
 
-def test_what_only_they_heard_is_a_gap_for_one_who_asks_for_it_later() -> None:
+def test_their_events_are_a_gap_for_a_later_resume() -> None:
     feed = Feed(10)
-    feed.subscribe(on_ready=Bell(), leaves_tasks_out=True)
+    feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
     before = feed.last_seq
-    say(feed, "stats")
+    publish_one(feed, "stats")
 
-    later = feed.subscribe(on_ready=Bell(), since=before)
+    later = feed.subscribe(on_ready=CallCounter(), since=before)
 
     assert later.missed and later.take(10) == []
 
 
-def test_one_that_closes_hears_no_more() -> None:
+def test_closed_subscription_receives_nothing() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(on_ready=Bell(), leaves_tasks_out=True)
+    listener = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
     listener.close()
 
-    say(feed, "stats")
+    publish_one(feed, "stats")
 
     assert listener.take(10) == [] and not feed.has_listeners
 
 
-def test_a_subscription_goes_on_with_what_the_one_before_has_not_taken() -> None:
+def test_new_subscription_inherits_unread_events() -> None:
     feed = Feed(10)
-    before = feed.subscribe(on_ready=Bell())
-    say(feed, "task_update", task_id=name(1))
-    after = feed.subscribe(on_ready=Bell(), leaves_tasks_out=True)
+    before = feed.subscribe(on_ready=CallCounter())
+    publish_one(feed, "task_update", task_id=name(1))
+    after = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
     after.take_over(before)
     before.close()
-    say(feed, "stats")
+    publish_one(feed, "stats")
 
     assert [event.type for event in after.take(10)] == ["task_update", "stats"]

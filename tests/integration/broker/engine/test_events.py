@@ -1,4 +1,4 @@
-"""The feed: what listeners of tasks and workers are told, and what becomes of those who do not keep up."""
+"""Task and worker events: ordering, resuming and slow subscribers."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def number_of(event: FeedEvent) -> int:
     return int(str(event.fields["task_id"]).replace("-", ""), 16)
 
 
-def told(subscription: Subscription, most: int = 1_000) -> list[int]:
+def received(subscription: Subscription, most: int = 1_000) -> list[int]:
     return [number_of(event) for event in subscription.take(most)]
 
 
-class Bell:
+class CallCounter:
     def __init__(self) -> None:
         self.rings = 0
 
@@ -43,7 +43,7 @@ class Bell:
 
 def test_events_are_numbered_one_after_the_other_and_come_in_order() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(on_ready=Bell())
+    listener = feed.subscribe(on_ready=CallCounter())
 
     publish(feed, 1, 2)
     publish(feed, 3)
@@ -52,80 +52,80 @@ def test_events_are_numbered_one_after_the_other_and_come_in_order() -> None:
     assert feed.last_seq == 3
 
 
-def test_a_listener_is_called_once_for_what_it_has_not_taken_yet() -> None:
-    feed, bell = Feed(10), Bell()
+def test_a_subscriber_is_called_once_for_what_it_has_not_taken_yet() -> None:
+    feed, bell = Feed(10), CallCounter()
     listener = feed.subscribe(on_ready=bell)
 
     publish(feed, 1, 2)
     publish(feed, 3)
     assert bell.rings == 1
-    assert told(listener, 2) == [1, 2]
+    assert received(listener, 2) == [1, 2]
     publish(feed, 4)
     assert bell.rings == 1
-    assert told(listener) == [3, 4]
+    assert received(listener) == [3, 4]
     publish(feed, 5)
     assert bell.rings == 2
 
 
-def test_a_listener_hears_only_what_it_wants() -> None:
+def test_a_subscriber_receives_only_what_it_wants() -> None:
     feed = Feed(10)
-    even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=Bell())
-    one = feed.subscribe(task_id=name(3), on_ready=Bell())
+    even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter())
+    one = feed.subscribe(task_id=name(3), on_ready=CallCounter())
 
     publish(feed, 1, 2, 3, 4)
 
-    assert told(even) == [2, 4]
-    assert told(one) == [3]
+    assert received(even) == [2, 4]
+    assert received(one) == [3]
 
 
-def test_a_listener_that_comes_back_hears_what_it_missed() -> None:
+def test_a_subscriber_that_reconnects_receives_what_it_missed() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(on_ready=Bell())
+    listener = feed.subscribe(on_ready=CallCounter())
     publish(feed, 1, 2, 3)
     listener.close()
     publish(feed, 4)
 
-    again = feed.subscribe(on_ready=Bell(), since=2)
-    even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=Bell(), since=0)
-    one = feed.subscribe(task_id=name(4), on_ready=Bell(), since=1)
+    again = feed.subscribe(on_ready=CallCounter(), since=2)
+    even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter(), since=0)
+    one = feed.subscribe(task_id=name(4), on_ready=CallCounter(), since=1)
     publish(feed, 5)
 
-    assert (told(again), again.missed) == ([3, 4, 5], False)
-    assert (told(even), even.missed) == ([2, 4], False)
-    assert (told(one), one.missed) == ([4], False)
+    assert (received(again), again.missed) == ([3, 4, 5], False)
+    assert (received(even), even.missed) == ([2, 4], False)
+    assert (received(one), one.missed) == ([4], False)
 
 
 @pytest.mark.parametrize(("since", "missed"), [(0, True), (6, True), (7, False), (10, False), (11, True)])
-def test_a_number_that_is_not_kept_any_more_is_said_to_be_missed(since: int, missed: bool) -> None:
+def test_resuming_from_an_evicted_event_reports_a_gap(since: int, missed: bool) -> None:
     feed = Feed(3)
-    feed.subscribe(on_ready=Bell())
+    feed.subscribe(on_ready=CallCounter())
     publish(feed, *range(1, 11))
 
-    late = feed.subscribe(on_ready=Bell(), since=since)
+    late = feed.subscribe(on_ready=CallCounter(), since=since)
 
     assert late.missed is missed
     expected = [] if since >= 10 else list(range(max(since + 1, 8), 11))
-    assert told(late) == expected
+    assert received(late) == expected
 
 
-def test_a_listener_that_falls_behind_is_dropped_and_the_others_are_not() -> None:
-    feed, bell = Feed(3), Bell()
+def test_a_subscriber_that_falls_behind_is_dropped_and_the_others_are_not() -> None:
+    feed, bell = Feed(3), CallCounter()
     slow = feed.subscribe(on_ready=bell)
-    quick = feed.subscribe(on_ready=Bell())
+    quick = feed.subscribe(on_ready=CallCounter())
 
     publish(feed, 1, 2, 3)
     assert not slow.is_lagged
-    assert told(quick) == [1, 2, 3]
+    assert received(quick) == [1, 2, 3]
     publish(feed, 4)
     publish(feed, 5)
 
     assert slow.is_lagged
     assert slow.take(10) == []
     assert bell.rings == 2
-    assert told(quick) == [4, 5]
+    assert received(quick) == [4, 5]
 
 
-def test_nothing_is_made_or_kept_while_nobody_listens() -> None:
+def test_no_events_are_built_without_subscribers() -> None:
     feed = Feed(10)
 
     assert not feed.is_wanted(0)
@@ -134,9 +134,9 @@ def test_nothing_is_made_or_kept_while_nobody_listens() -> None:
     assert feed.last_seq == 0
 
 
-def test_the_feed_goes_on_for_a_while_after_its_last_listener_and_then_shows_the_gap() -> None:
+def test_the_feed_continues_for_a_while_after_its_last_subscriber_and_then_shows_the_gap() -> None:
     feed = Feed(10)
-    first = feed.subscribe(on_ready=Bell())
+    first = feed.subscribe(on_ready=CallCounter())
     publish(feed, 1)
     first.close()
     first.close()
@@ -145,14 +145,14 @@ def test_the_feed_goes_on_for_a_while_after_its_last_listener_and_then_shows_the
     assert feed.is_wanted(1_000)
     assert feed.is_wanted(1_000 + LINGER_MS - 1)
     assert not feed.is_wanted(1_000 + LINGER_MS)
-    late = feed.subscribe(on_ready=Bell(), since=1)
+    late = feed.subscribe(on_ready=CallCounter(), since=1)
 
     assert late.missed
     publish(feed, 2)
     assert [event.seq for event in late.take(10)] == [3]
 
 
-def test_a_listener_may_close_when_it_is_called() -> None:
+def test_a_subscriber_may_close_when_it_is_called() -> None:
     feed = Feed(10)
     listeners: list[Subscription] = []
     for _ in range(2):
@@ -163,44 +163,44 @@ def test_a_listener_may_close_when_it_is_called() -> None:
     assert [each.take(10) for each in listeners] == [[], []]
 
 
-def test_who_listens_to_one_task_hears_of_it_and_makes_nobody_tell_of_others() -> None:
+def test_single_task_subscriber_causes_no_other_events() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(task_id=name(3), on_ready=Bell())
+    listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
 
     assert not feed.is_wanted(0)
     assert list(feed.watched) == [(3).to_bytes(16)]
     publish(feed, 1, 2, 3)
-    assert told(listener) == [3]
+    assert received(listener) == [3]
     listener.close()
     assert list(feed.watched) == []
 
 
-def test_what_only_listeners_of_single_tasks_heard_is_a_gap_for_others() -> None:
+def test_single_task_events_are_a_gap_for_other_subscribers() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(task_id=name(3), on_ready=Bell())
+    listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
     publish(feed, 3)
     [event] = listener.take(10)
 
-    late = feed.subscribe(since=event.seq, on_ready=Bell())
+    late = feed.subscribe(since=event.seq, on_ready=CallCounter())
     assert late.missed
     publish(feed, 3, 4)
-    assert told(late) == [3, 4]
-    assert told(listener) == [3]
+    assert received(late) == [3, 4]
+    assert received(listener) == [3]
 
 
-def test_who_comes_back_to_one_task_that_nobody_followed_meanwhile_learns_of_the_gap() -> None:
+def test_resuming_an_unwatched_task_reports_a_gap() -> None:
     feed = Feed(10)
-    listener = feed.subscribe(task_id=name(3), on_ready=Bell())
+    listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
     publish(feed, 3)
     [event] = listener.take(10)
     listener.close()
     publish(feed, 3)
 
-    again = feed.subscribe(task_id=name(3), since=event.seq, on_ready=Bell())
+    again = feed.subscribe(task_id=name(3), since=event.seq, on_ready=CallCounter())
 
     assert again.missed
     publish(feed, 3)
-    assert told(again) == [3]
+    assert received(again) == [3]
 
 
 # ---------------------------------------------------------------- what the engine tells
@@ -228,9 +228,9 @@ async def settle(engine: Engine, worker: FakePeer, cause: Cause, error: str = ""
     await engine.call(Settle((item,)), worker)
 
 
-def test_a_task_is_told_of_with_each_status_it_comes_to() -> None:
+def test_every_status_change_is_published() -> None:
     async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=Bell())
+        listener = engine.feed.subscribe(on_ready=CallCounter())
         [task_id] = await engine.submit(spec(max_retries=1))
         name = to_text(task_id)
         worker = await engine.worker()
@@ -249,9 +249,9 @@ def test_a_task_is_told_of_with_each_status_it_comes_to() -> None:
     with_engine(run)
 
 
-def test_a_task_that_is_buried_or_cancelled_says_why() -> None:
+def test_a_task_that_is_dead_lettered_or_cancelled_says_why() -> None:
     async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=Bell())
+        listener = engine.feed.subscribe(on_ready=CallCounter())
         [buried] = await engine.submit(spec(max_retries=0))
         worker = await engine.worker()
         await settle(engine, worker, Cause.ERROR, "ValueError: no")
@@ -272,7 +272,7 @@ def test_a_lease_that_is_extended_is_not_an_event() -> None:
         await engine.submit(spec())
         worker = await engine.worker()
         [delivery] = await worker.delivered(1)
-        listener = engine.feed.subscribe(on_ready=Bell())
+        listener = engine.feed.subscribe(on_ready=CallCounter())
         await engine.call(Extend(((delivery.task_id, delivery.token, 60_000),)), worker)
 
         assert updates(listener) == []
@@ -280,9 +280,9 @@ def test_a_lease_that_is_extended_is_not_an_event() -> None:
     with_engine(run)
 
 
-def test_a_worker_is_told_of_from_its_registration_to_its_end() -> None:
+def test_worker_lifecycle_is_published() -> None:
     async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=Bell())
+        listener = engine.feed.subscribe(on_ready=CallCounter())
         worker = await engine.worker(capacity=2)
         await engine.call(SetCapacity(3), worker)
         await engine.call(SetCapacity(0), worker)
@@ -306,26 +306,26 @@ def test_a_worker_is_told_of_from_its_registration_to_its_end() -> None:
     with_engine(run)
 
 
-def test_listeners_get_the_numbers_of_the_whole() -> None:
+def test_subscribers_receive_statistics() -> None:
     async def run(engine: Engine) -> None:
         heard: list[FeedEvent] = []
-        engine.backend._tell_stats()
-        listener = engine.feed.subscribe(lambda event: event.type == "stats", on_ready=Bell())
+        engine.backend._publish_stats()
+        listener = engine.feed.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
         await engine.submit(spec(), spec())
         engine.clock.advance(100_000)
-        engine.backend._tell_stats()
+        engine.backend._publish_stats()
         heard = listener.take(10)
 
         assert [event.fields["pending_count"] for event in heard] == [2]
-        # An idle broker applies nothing; its numbers are those of the moment they are told.
+        # Statistics carry the current time even when no entry is applied.
         assert heard[0].at_ms >= engine.clock.now_ms()
 
     with_engine(run)
 
 
-def test_a_large_batch_marks_the_listener_that_cannot_hold_it_and_is_taken_all_the_same() -> None:
+def test_large_batch_overflows_a_subscriber_and_is_still_accepted() -> None:
     async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=Bell())
+        listener = engine.feed.subscribe(on_ready=CallCounter())
         await engine.call(Submit(tuple(spec() for _ in range(FEED_EVENTS + 1))))
 
         assert listener.is_lagged
@@ -334,27 +334,27 @@ def test_a_large_batch_marks_the_listener_that_cannot_hold_it_and_is_taken_all_t
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_listener_that_resumes_gets_each_event_once_or_learns_of_a_gap(seed: int) -> None:
+def test_a_subscriber_that_resumes_gets_each_event_once_or_learns_of_a_gap(seed: int) -> None:
     """A reader that goes and comes back at random, against the list of all that was published."""
     print(f"seed {seed}")
     rng = random.Random(seed)
     feed, capacity = Feed(8), 8
     published: list[FeedEvent] = []
-    witness = feed.subscribe(on_ready=Bell())
-    reader, last = feed.subscribe(on_ready=Bell()), 0
+    witness = feed.subscribe(on_ready=CallCounter())
+    reader, last = feed.subscribe(on_ready=CallCounter()), 0
     for _ in range(400):
         step = rng.randrange(4)
         if step == 0 and reader is not None:
             reader.close()
             reader = None
         elif step == 1 and reader is None:
-            reader = feed.subscribe(on_ready=Bell(), since=last)
+            reader = feed.subscribe(on_ready=CallCounter(), since=last)
             oldest = published[-capacity].seq if len(published) > capacity else 1
             assert reader.missed == (last < oldest - 1)
             last = max(last, oldest - 1)
         elif step == 2 and reader is not None:
             if reader.is_lagged:
-                reader, last = feed.subscribe(on_ready=Bell()), feed.last_seq
+                reader, last = feed.subscribe(on_ready=CallCounter()), feed.last_seq
             for event in reader.take(rng.randrange(6)):
                 assert event.seq == last + 1
                 assert event is published[event.seq - 1]
@@ -364,15 +364,15 @@ def test_a_listener_that_resumes_gets_each_event_once_or_learns_of_a_gap(seed: i
             published += witness.take(100)
 
 
-def test_a_listener_of_one_task_is_told_of_that_task_only() -> None:
+def test_single_task_subscriber_receives_only_that_task() -> None:
     async def run(engine: Engine) -> None:
         first, second = await engine.submit(spec(), spec())
-        listener = engine.feed.subscribe(task_id=to_text(second), on_ready=Bell())
+        listener = engine.feed.subscribe(task_id=to_text(second), on_ready=CallCounter())
         worker = await engine.worker(capacity=2)
         await worker.delivered(2)
         await engine.call(Cancel(first, force=True))
         await engine.call(Cancel(second, force=True))
-        engine.backend._tell_stats()
+        engine.backend._publish_stats()
 
         events = listener.take(100)
         assert {event.fields["task_id"] for event in events} == {to_text(second)}

@@ -1,4 +1,4 @@
-"""Registrations whose fate was unknown, and that come true."""
+"""Registrations that commit after their outcome was reported as unknown."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.task import PENDING
 
 
 class BelatedLog(MemoryLog):
-    """Its last entry whose fate was unknown can be committed after all."""
+    """A log that can commit its last failed proposal later."""
 
     def propose(self, data: bytes) -> asyncio.Future[int]:
         if self.fails_next:
@@ -27,8 +27,8 @@ class BelatedLog(MemoryLog):
         self._on_commit(len(self.entries), self._belated)
 
 
-def test_a_session_whose_registration_was_unknown_and_came_true_is_closed_after_the_grace() -> None:
-    """Nobody looked after it: what was leased to it failed by its time limit, for as long as the node led."""
+def test_late_committed_session_is_closed_after_the_grace_period() -> None:
+    """Otherwise every task leased to it would time out."""
     log = BelatedLog()
 
     async def run(engine: Engine) -> None:
@@ -43,7 +43,7 @@ def test_a_session_whose_registration_was_unknown_and_came_true_is_closed_after_
         assert (await engine.call(GetTask(task_id))).state == PENDING
         engine.clock.advance(5_000)
         engine.backend._sweep()
-        await engine.call(ResumeQueue("default"))  # behind the closing of the session, in the log
+        await engine.call(ResumeQueue("default"))  # commits after the session is closed
         assert (await engine.call(ListWorkers())).workers == ()
 
     with_engine(run, log=log)

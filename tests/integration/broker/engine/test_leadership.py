@@ -1,4 +1,4 @@
-"""A node that begins to lead, and one that leads no more."""
+"""Being elected and stepping down."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def test_lease_keeps_the_time_it_had_left_whatever_the_next_leaders_clock_says(a
     with_engine(test, clock=ManualClock())
 
 
-def test_a_crowd_of_leases_is_given_its_time_in_several_entries() -> None:
-    """In one, a hundred thousand would hold the loop for the better part of a second."""
+def test_many_leases_are_renewed_in_several_entries() -> None:
+    """A single entry would block the loop."""
 
     async def test(engine: Engine) -> None:
         await engine.submit(*[spec() for _ in range(LEASES_MAX + 1)])
@@ -61,7 +61,7 @@ def test_a_crowd_of_leases_is_given_its_time_in_several_entries() -> None:
     with_engine(test, clock=ManualClock())
 
 
-def test_workers_and_waiters_are_let_go_by_a_node_that_leads_no_more() -> None:
+def test_stepping_down_dismisses_workers_and_watchers() -> None:
     async def test(engine: Engine) -> None:
         (task_id,) = await engine.submit(spec("unserved"))
         worker, waiter = await engine.worker(), FakePeer()
@@ -76,10 +76,8 @@ def test_workers_and_waiters_are_let_go_by_a_node_that_leads_no_more() -> None:
 
 
 @pytest.mark.parametrize(("capacity", "state"), [(0, PENDING), (1, DEAD_LETTER)], ids=["claims", "has-slots"])
-def test_tasks_that_lost_their_broker_three_times_are_no_dead_letters_unless_a_worker_had_them(
-    capacity: int, state: int
-) -> None:
-    """A client that only claims cannot come back: what waited for it had crashed nobody."""
+def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacity: int, state: int) -> None:
+    """Such a client cannot resume, so its loss says nothing about the task."""
 
     async def test(engine: Engine) -> None:
         (task_id,) = await engine.submit(spec())
@@ -89,7 +87,7 @@ def test_tasks_that_lost_their_broker_three_times_are_no_dead_letters_unless_a_w
             leads_again(engine)
             engine.clock.advance(EngineSettings().grace_ms)
             engine.backend._sweep()
-            await engine.worker(types=("other",))  # behind the closing of the session, in the log
+            await engine.worker(types=("other",))  # commits after the session is closed
         task = await engine.call(GetTask(task_id))
         assert isinstance(task, TaskView)
         assert task.state == state

@@ -1,4 +1,4 @@
-"""Settles that nobody waits for: they share the next entry, and hold nobody up."""
+"""Non-urgent settles wait to share the next entry."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ Test = Callable[[Engine], Awaitable[None]]
 
 
 @pytest.fixture(autouse=True)
-def _endless_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is patient waits longer than any test: what ends without company was not patient."""
+def _linger_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linger longer than any test, so that a settle that commits alone must have been urgent."""
     monkeypatch.setattr(proposer, "LINGER_SECONDS", 3_600.0)
 
 
@@ -31,7 +31,7 @@ def _done(*deliveries: Delivery) -> Settle:
     return Settle(tuple(SettleItem(each.task_id, each.token, Cause.DONE) for each in deliveries))
 
 
-def test_a_settle_that_nobody_waits_for_shares_the_entry_of_the_next_submit() -> None:
+def test_non_urgent_settle_shares_the_next_submits_entry() -> None:
     async def run(engine: Engine) -> None:
         worker, [delivery] = await _running(engine)
         before = engine.log.last_index
@@ -45,13 +45,13 @@ def test_a_settle_that_nobody_waits_for_shares_the_entry_of_the_next_submit() ->
     with_engine(run)
 
 
-def test_a_settle_behind_an_entry_in_flight_waits_for_company_too() -> None:
+def test_settle_behind_an_in_flight_entry_also_lingers() -> None:
     async def run(engine: Engine) -> None:
         worker, [delivery] = await _running(engine)
         engine.log.holds = True
         submitted = engine.begin(Submit((spec("other"),)))
         await asyncio.sleep(0)
-        # Before the other task waits: afterwards the slot is wanted.
+        # Settle before the other task is pending, which would make it urgent.
         settled = engine.begin(_done(delivery), worker)
         engine.log.commit_held()
         await submitted
@@ -81,7 +81,7 @@ def _with_a_task_that_depends_on_it() -> Test:
     return run
 
 
-def _with_somebody_who_watches() -> Test:
+def _with_a_watcher() -> Test:
     async def run(engine: Engine) -> None:
         worker, [delivery] = await _running(engine)
         await engine.call(Watch((delivery.task_id,)))
@@ -113,17 +113,17 @@ def _with_many_of_its_kind() -> Test:
     [
         _with_a_task_that_waits_for_the_slot(),
         _with_a_task_that_depends_on_it(),
-        _with_somebody_who_watches(),
+        _with_a_watcher(),
         _with_a_call_that_waits_for_the_result(),
         _with_many_of_its_kind(),
     ],
     ids=["slot", "dependency", "watch", "call", "many"],
 )
-def test_a_settle_that_matters_now_leaves_at_once(test: Test) -> None:
+def test_urgent_settle_is_proposed_at_once(test: Test) -> None:
     with_engine(test)
 
 
-def test_a_stop_sends_patient_settles_on_their_way() -> None:
+def test_stop_flushes_lingering_settles() -> None:
     async def run(engine: Engine) -> None:
         worker, [delivery] = await _running(engine)
         settled = engine.begin(_done(delivery), worker)
@@ -134,7 +134,7 @@ def test_a_stop_sends_patient_settles_on_their_way() -> None:
     with_engine(run)
 
 
-def test_patience_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lingering_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "LINGER_SECONDS", 0.003)
 
     async def run(engine: Engine) -> None:

@@ -1,4 +1,4 @@
-"""Questions that wait for a task to end: they are answered once, and end with the peer and with the broker."""
+"""Long polls get exactly one reply, including on disconnect and shutdown."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_every_wait_of_one_peer_is_answered_by_a_stop() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         waits = [engine.begin(GetTask(task_id, wait_ms=WAIT_MS)) for _ in range(500)]
-        # The doors close, and with them the disk thread, as soon as the backend says that it has stopped.
+        # The servers and the disk thread close as soon as the backend has stopped.
         await engine.stop()
         assert all(wait.done() for wait in waits)
         assert {wait.result().state for wait in waits} == {PENDING}  # type: ignore[union-attr]
@@ -38,7 +38,7 @@ def test_every_wait_of_one_peer_is_answered_by_a_stop() -> None:
     with_engine(run)
 
 
-def test_waits_of_a_peer_that_is_gone_are_over() -> None:
+def test_disconnect_fails_the_peers_polls() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         gone = FakePeer()
@@ -48,7 +48,7 @@ def test_waits_of_a_peer_that_is_gone_are_over() -> None:
         engine.backend.disconnected(gone)
 
         for wait in waits:
-            with pytest.raises(BrokerUnavailable, match="gone"):
+            with pytest.raises(BrokerUnavailable, match="disconnected"):
                 await asyncio.wait_for(wait, WAIT_SECONDS)
         assert not other.done()
         await engine.backend.stop()
@@ -58,7 +58,7 @@ def test_waits_of_a_peer_that_is_gone_are_over() -> None:
 
 
 @pytest.mark.parametrize("together", [True, False])
-def test_a_wait_goes_on_when_its_task_is_retried_before_its_end_is_told(together: bool) -> None:
+def test_poll_continues_if_the_task_is_retried_before_notification(together: bool) -> None:
     async def run(engine: Engine) -> None:
         worker = await engine.worker()
         [task_id] = await engine.submit(spec(max_retries=0))
@@ -85,7 +85,7 @@ def test_a_wait_goes_on_when_its_task_is_retried_before_its_end_is_told(together
     with_engine(run)
 
 
-def test_a_wait_ends_when_its_task_is_forgotten_before_its_end_is_told() -> None:
+def test_poll_ends_if_the_task_is_deleted_before_notification() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         wait = engine.begin(GetTask(task_id, wait_ms=WAIT_MS))
@@ -99,7 +99,7 @@ def test_a_wait_ends_when_its_task_is_forgotten_before_its_end_is_told() -> None
     with_engine(run)
 
 
-def test_a_wait_that_is_over_while_the_end_of_its_task_is_read_is_answered_once() -> None:
+def test_poll_that_times_out_during_the_read_gets_one_reply() -> None:
     async def run(engine: Engine) -> None:
         worker = await engine.worker()
         [task_id] = await engine.submit(spec())
@@ -119,7 +119,7 @@ def test_a_wait_that_is_over_while_the_end_of_its_task_is_read_is_answered_once(
     with_engine(run)
 
 
-def test_who_watches_a_task_that_is_purged_is_told_that_it_was_cancelled() -> None:
+def test_watcher_of_a_purged_task_sees_it_cancelled() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         await engine.call(Watch((task_id,)))

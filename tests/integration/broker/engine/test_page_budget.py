@@ -1,4 +1,4 @@
-"""A page of tasks with long results or errors: what has no room is left out, and the task itself tells all."""
+"""Pages omit results and attempts that exceed their byte budget."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskPage
 from tq.task import ERROR_CHARS_MAX, Cause, TaskView
 
 
-def test_a_page_leaves_out_results_that_have_no_room_and_tells_their_length() -> None:
+def test_page_omits_oversized_results_and_reports_their_size() -> None:
     sizes = [100, SHOWN_BYTES_MAX - 100, 1, SHOWN_BYTES_MAX + 1, READ_BYTES_MAX, 7]
 
     async def scenario(engine: Engine) -> None:
@@ -28,7 +28,7 @@ def test_a_page_leaves_out_results_that_have_no_room_and_tells_their_length() ->
     with_engine(scenario)
 
 
-def test_a_page_leaves_out_attempts_that_have_no_room() -> None:
+def test_page_omits_oversized_attempts() -> None:
     count = SHOWN_BYTES_MAX // ERROR_CHARS_MAX + 1
 
     async def scenario(engine: Engine) -> None:

@@ -1,4 +1,4 @@
-"""What a page costs: what was deleted lies behind the last row of a bucket, and walking backwards over it takes long."""
+"""Pages avoid slow reverse scans over tombstones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.task import COMPLETED, PENDING, Cause
 
 
 class OneWayStore(MemoryStore):
-    """Tells of scans that went backwards until there was nothing more."""
+    """Records reverse scans that ran to the end of their range."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -33,7 +33,7 @@ class OneWayStore(MemoryStore):
 
 
 @pytest.mark.parametrize("wanted", [0, PENDING, COMPLETED], ids=["all", "pending", "completed"])
-def test_a_page_that_shows_all_of_a_queue_does_not_walk_backwards_over_what_was_there(wanted: int) -> None:
+def test_page_of_a_whole_queue_scans_forwards(wanted: int) -> None:
     store = OneWayStore()
 
     async def run(engine: Engine) -> None:
@@ -50,7 +50,7 @@ def test_a_page_that_shows_all_of_a_queue_does_not_walk_backwards_over_what_was_
 
 
 def test_a_page_of_waiting_tasks_does_not_read_all_that_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are filed together; with 40,000 of them a page held the disk thread for a quarter of a second."""
+    """Running and pending tasks share an index class."""
     monkeypatch.setattr(pagination, "REVERSED_ROWS_MAX", 10)
     store = OneWayStore()
 

@@ -1,4 +1,4 @@
-"""Group commit: what shares an entry, and what becomes of the answers."""
+"""Group commit: entry limits, replies and encoding."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import msgpack
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.engine.proposer import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
 from tq.broker.machine.commands import COMMAND_CODES, DeleteTasks, SubmitTasks, Tick
@@ -17,6 +18,9 @@ from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged
 from tq.messages import Settle, SettleItem, Submit, Submitted
 from tq.retry import CUSTOM, RetryPolicy
 from tq.task import METADATA_BYTES_MAX, TaskSpec
+
+STARTUP_ENTRIES = 1
+"""The entry that raises the cluster version."""
 
 
 def test_an_entry_gathers_no_more_tasks_than_its_bound() -> None:
@@ -28,13 +32,13 @@ def test_an_entry_gathers_no_more_tasks_than_its_bound() -> None:
         rest = [engine.begin(Submit(tuple(spec() for _ in range(size)))) for _ in range(3)]
         engine.log.commit_held()
         await asyncio.gather(first, *rest)
-        counts = [len(unpack_entry(data)[1]) for data in engine.log.entries]
+        counts = [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]]
         assert counts == [1, 2, 1]
 
     with_engine(run)
 
 
-def test_what_tasks_depend_on_counts_against_the_bound_of_an_entry() -> None:
+def test_dependencies_count_towards_the_entry_limit() -> None:
     async def run(engine: Engine) -> None:
         [before] = await engine.submit(spec())
         engine.log.holds = True
@@ -44,7 +48,7 @@ def test_what_tasks_depend_on_counts_against_the_bound_of_an_entry() -> None:
         rest = [engine.begin(Submit((spec(dependencies=dependencies),))) for _ in range(3)]
         engine.log.commit_held()
         await asyncio.gather(first, *rest)
-        assert [len(unpack_entry(data)[1]) for data in engine.log.entries] == [1, 1, 2, 1]
+        assert [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]] == [1, 1, 2, 1]
 
     with_engine(run)
 
@@ -58,14 +62,13 @@ def test_an_entry_gathers_no_more_bytes_than_its_bound() -> None:
         rest = [engine.begin(Submit((spec(payload=big),))) for _ in range(3)]
         engine.log.commit_held()
         await asyncio.gather(first, *rest)
-        assert [len(unpack_entry(data)[1]) for data in engine.log.entries] == [1, 2, 1]
+        assert [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]] == [1, 2, 1]
 
     with_engine(run)
 
 
-def test_results_count_as_well_and_are_no_reason_to_refuse_anybody() -> None:
-    """Settles counted for nothing: five results of 10 MB made an entry that no log takes, and a small submit was refused
-    with them."""
+def test_results_count_towards_the_entry_size() -> None:
+    """Otherwise large results could get an unrelated submit in the same entry rejected."""
 
     async def run(engine: Engine) -> None:
         workers = [await engine.worker() for _ in range(3)]
@@ -86,7 +89,7 @@ def test_results_count_as_well_and_are_no_reason_to_refuse_anybody() -> None:
     with_engine(run)
 
 
-def test_an_entry_is_never_longer_than_the_log_takes_whatever_its_tasks_hold_beside_payloads() -> None:
+def test_entry_with_large_metadata_is_split_to_fit_the_log() -> None:
     async def run(engine: Engine) -> None:
         engine.log.holds = True
         first = engine.begin(Submit((spec(),)))
@@ -97,7 +100,7 @@ def test_an_entry_is_never_longer_than_the_log_takes_whatever_its_tasks_hold_bes
         engine.log.commit_held()
         await asyncio.gather(first, *rest)
         assert max(map(len, engine.log.entries)) <= messages.ENTRY_BYTES_MAX
-        assert sum(len(unpack_entry(data)[1]) for data in engine.log.entries) == 4
+        assert sum(len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]) == 4
 
     with_engine(run)
 
@@ -110,7 +113,7 @@ def test_a_submit_larger_than_an_entry_s_bound_goes_alone() -> None:
     with_engine(run)
 
 
-def test_what_was_taken_before_a_stop_is_answered_and_what_comes_after_is_refused() -> None:
+def test_stop_completes_accepted_commands_and_rejects_new_ones() -> None:
     async def run(engine: Engine) -> None:
         engine.log.holds = True
         taken = engine.begin(Submit((spec(),)))
@@ -128,7 +131,7 @@ def test_what_was_taken_before_a_stop_is_answered_and_what_comes_after_is_refuse
 
 
 class LateLog(MemoryLog):
-    """Entries are given up and committed in the same turn, as after a pause that was longer than their time."""
+    """Times out and commits each entry in one loop iteration, as after a long pause."""
 
     def _commit(self, data: bytes, future: asyncio.Future[int]) -> None:
         future.set_exception(OutcomeUnknown("its time is over"))
@@ -136,7 +139,7 @@ class LateLog(MemoryLog):
         self._on_commit(len(self.entries), data)
 
 
-def test_an_entry_that_is_committed_as_it_is_given_up_is_answered_once() -> None:
+def test_entry_that_commits_as_it_times_out_gets_one_reply() -> None:
     async def run(engine: Engine) -> None:
         assert isinstance(await engine.call(Submit((spec(),))), Submitted)
 
@@ -145,23 +148,36 @@ def test_an_entry_that_is_committed_as_it_is_given_up_is_answered_once() -> None
 
 def test_an_entry_that_cannot_be_applied_stops_the_process() -> None:
     async def run(engine: Engine) -> None:
-        engine.log._on_commit(1, pack_entry(0, [Tick()]))
-        engine.log._on_commit(1, pack_entry(0, [Tick()]))  # the same index twice is a broken log
+        engine.log._on_commit(2, pack_entry(0, [Tick()]))
+        engine.log._on_commit(2, pack_entry(0, [Tick()]))  # the same index twice is a broken log
         assert isinstance(engine.fatal.pop(), AssertionError)
 
     with_engine(run)
 
 
-def test_an_entry_is_the_same_after_its_way_through_bytes() -> None:
+def test_entry_round_trips_through_the_codec() -> None:
     full = TaskSpec(
-        b"i" * 16, "t", b"p", "q", 7, 1, 2, 3, 4, RetryPolicy(CUSTOM, delays_ms=(1, 2)), (b"d" * 16,), 5, "k", 6,
+        b"i" * 16,
+        "t",
+        b"p",
+        "q",
+        7,
+        1,
+        2,
+        3,
+        4,
+        RetryPolicy(CUSTOM, delays_ms=(1, 2)),
+        (b"d" * 16,),
+        5,
+        "k",
+        6,
         {"a": "b"},
-    )  # fmt: skip
+    )
     commands = [SubmitTasks((full, TaskSpec(b"j" * 16, "t"))), Tick()]
     assert unpack_entry(pack_entry(42, commands)) == (42, commands)
 
 
-def test_an_entry_that_names_no_state_forgets_whatever_has_ended() -> None:
+def test_delete_command_without_a_state_decodes_as_any_state() -> None:
     data = msgpack.packb((1, 42, [(10, [b"i" * 16])]))
     assert unpack_entry(data) == (42, [DeleteTasks((b"i" * 16,), 0)])
 
@@ -188,22 +204,18 @@ def test_command_codes_are_never_reused() -> None:
         "ExtendLeases": 7,
         "CancelTask": 8,
         "RetryTask": 9,
-        "ForgetTasks": 10,
+        "DeleteTasks": 10,
         "SetPause": 11,
         "Tick": 12,
         "DrainSessions": 13,
         "ImportTasks": 14,
+        "RaiseVersion": 15,
+        "ChangeTask": 16,
     }
 
 
-def test_a_longest_wait_lets_commands_gather_before_an_idle_log_is_used() -> None:
-    from tq.broker.engine.backend import EngineSettings
-
+def test_sync_interval_does_not_delay_a_submit() -> None:
     async def run(engine: Engine) -> None:
-        first = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0.001)
-        second = engine.begin(Submit((spec(),)))
-        await asyncio.gather(first, second)
-        assert engine.log.last_index == 1
+        assert isinstance(await engine.call(Submit((spec(),))), Submitted)
 
-    with_engine(run, log=MemoryLog(), settings=EngineSettings(wal_sync_interval_ms=100))
+    with_engine(run, settings=EngineSettings(wal_sync_interval_ms=3_600_000))

@@ -1,4 +1,4 @@
-"""Purges while tasks move: what is no longer as it was found is kept."""
+"""Purges skip tasks that change state after being selected."""
 
 from __future__ import annotations
 
@@ -29,10 +29,7 @@ from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, 
 async def completed_meanwhile(
     engine: Engine, task_id: bytes, *, worker: FakePeer, leasing: asyncio.Future[Reply], request: Request
 ) -> Reply:
-    """The answer to a request that finds a task as it was before it was leased and completed.
-
-    leasing: what has the worker lease it, in an entry that the log holds.
-    """
+    """Return the reply to a request whose selected task completes meanwhile. `leasing` causes the lease."""
     await engine.call(ListTasks())  # a turn of the loop: that entry is on its way
     token = engine.log.last_index + 1
     completing = engine.begin(Settle((SettleItem(task_id, token, Cause.DONE, b"precious"),)), worker)
@@ -69,7 +66,7 @@ def test_waiting_task_that_completes_during_a_purge_is_kept() -> None:
 
 
 @pytest.mark.parametrize("request_", [Purge(CANCELLED), ForgetMany(state=CANCELLED)])
-def test_ended_task_that_is_retried_and_completes_while_others_are_forgotten_is_kept(
+def test_ended_task_that_is_retried_and_completes_while_others_are_deleted_is_kept(
     request_: Request,
 ) -> None:
     async def run(engine: Engine) -> None:
@@ -101,7 +98,7 @@ def test_tasks_that_depend_on_each_other_are_purged_together() -> None:
 
 
 @pytest.mark.parametrize("state", [PENDING, CANCELLED])
-def test_large_purge_lets_others_have_their_turn(state: int) -> None:
+def test_large_purge_yields_to_other_requests(state: int) -> None:
     async def run(engine: Engine) -> None:
         task_ids = await engine.submit(*[spec() for _ in range(2 * DELETE_CHUNK_TASKS + 1)])
         if state == CANCELLED:
@@ -119,7 +116,7 @@ def test_large_purge_lets_others_have_their_turn(state: int) -> None:
     with_engine(run)
 
 
-def test_purge_that_is_cut_off_says_what_it_has_done() -> None:
+def test_interrupted_purge_reports_its_progress() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(*[spec() for _ in range(DELETE_CHUNK_TASKS + 1)])
         engine.log.holds = True

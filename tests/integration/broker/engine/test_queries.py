@@ -47,8 +47,8 @@ def test_lists_page_newest_first_and_stay_stable_while_tasks_move() -> None:
     with_engine(run)
 
 
-def test_a_page_shows_of_each_task_what_there_is_to_show() -> None:
-    """Waiting of two kinds, running, with a past, with what few have; as each is shown alone, but for its payload."""
+def test_page_views_match_single_task_views() -> None:
+    """Covers pending, running and previously failed tasks, and optional fields."""
 
     async def run(engine: Engine) -> None:
         worker = await engine.worker(capacity=2)
@@ -90,7 +90,7 @@ def test_a_page_shows_of_each_task_what_there_is_to_show() -> None:
     with_engine(run)
 
 
-def test_purge_forgets_old_ended_tasks_in_steps() -> None:
+def test_purge_deletes_old_ended_tasks_in_steps() -> None:
     async def run(engine: Engine) -> None:
         worker = await engine.worker(capacity=5)
         ids = await engine.submit(*[spec() for _ in range(5)])
@@ -109,7 +109,7 @@ def test_purge_forgets_old_ended_tasks_in_steps() -> None:
     with_engine(run)
 
 
-def test_purging_waiting_tasks_cancels_and_forgets_them() -> None:
+def test_purging_waiting_tasks_cancels_and_deletes_them() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(spec(), spec())
         assert await engine.call(Purge(PENDING)) == Purged(2, False)
@@ -120,12 +120,12 @@ def test_purging_waiting_tasks_cancels_and_forgets_them() -> None:
     with_engine(run)
 
 
-def test_retention_forgets_by_itself() -> None:
+def test_retention_deletes_by_itself() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         await engine.call(Cancel(task_id))
         engine.clock.advance(1_500)
-        engine.backend._purges.enforce_retention()
+        engine.backend._purger.enforce_retention()
         await engine.call(ListTasks())  # behind the search for what is old
         await engine.call(ResumeQueue("default"))  # behind the forgetting, in the log
         assert engine.backend._state.totals[State.CANCELLED] == 0
@@ -147,7 +147,7 @@ def test_a_paused_queue_says_so_and_resumes() -> None:
     with_engine(run)
 
 
-def test_a_type_nobody_serves_is_named_in_the_queue_s_stats() -> None:
+def test_queue_stats_name_unserved_types() -> None:
     async def run(engine: Engine) -> None:
         await engine.worker()
         [task_id] = await engine.submit(spec("mail"))
@@ -157,7 +157,7 @@ def test_a_type_nobody_serves_is_named_in_the_queue_s_stats() -> None:
     with_engine(run)
 
 
-def test_statistics_know_the_age_of_a_task_that_was_handed_back_alone() -> None:
+def test_oldest_age_includes_requeued_tasks() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(spec())
         worker = await engine.worker()

@@ -1,4 +1,4 @@
-"""Questions share the disk thread fairly: with each other, and with commits."""
+"""Reads share the disk thread fairly with each other and with commits."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tq.messages import ListTasks, TaskPage
 WAIT_SECONDS = 60.0
 
 
-class Asked:
-    """Reads on a real disk thread; each job may take as long as it says, on a clock of its own."""
+class ReadRig:
+    """Runs reads on a real disk thread, with simulated durations."""
 
     def __init__(self) -> None:
         self.now_ns = 0
@@ -30,12 +30,12 @@ class Asked:
     def _count(self) -> None:
         self.batches += 1
 
-    def ask(self, name: str, asker: object, takes_ns: int = 0) -> None:
+    def ask(self, name: str, requester: object, takes_ns: int = 0) -> None:
         def job() -> str:
             self.now_ns += takes_ns
             return name
 
-        self.reads.call(job, lambda result: self.done.append((name, result)), asker)
+        self.reads.call(job, lambda result: self.done.append((name, result)), requester)
 
     async def until(self, count: int) -> None:
         async with asyncio.timeout(WAIT_SECONDS):
@@ -49,9 +49,9 @@ class Asked:
         return [name for name, _ in self.done]
 
 
-def asked(scenario: Callable[[Asked], asyncio.Future[None] | object]) -> None:
+def asked(scenario: Callable[[ReadRig], asyncio.Future[None] | object]) -> None:
     async def run() -> None:
-        it = Asked()
+        it = ReadRig()
         try:
             await scenario(it)  # type: ignore[misc]
         finally:
@@ -60,8 +60,8 @@ def asked(scenario: Callable[[Asked], asyncio.Future[None] | object]) -> None:
     asyncio.run(run())
 
 
-def test_one_question_of_another_waits_for_one_of_the_flood_and_not_for_all() -> None:
-    async def scenario(it: Asked) -> None:
+def test_flooding_client_delays_others_by_one_read() -> None:
+    async def scenario(it: ReadRig) -> None:
         for number in range(3 * READS_MAX):
             it.ask(f"flood {number}", "flood")
         it.ask("other", "other")
@@ -73,34 +73,34 @@ def test_one_question_of_another_waits_for_one_of_the_flood_and_not_for_all() ->
     asked(scenario)
 
 
-def test_batch_ends_when_its_time_is_up_and_what_is_left_comes_next_in_its_order() -> None:
-    async def scenario(it: Asked) -> None:
+def test_batch_stops_at_its_time_limit_and_keeps_order() -> None:
+    async def scenario(it: ReadRig) -> None:
         for number in range(6):
             it.ask(str(number), "slow", takes_ns=BATCH_NS_MAX // 2)
         await it.until(6)
         assert it.order == ["0", "1", "2", "3", "4", "5"]
-        # The first alone, for nothing else waited; then two each.
+        # The first runs alone, then two per batch.
         assert it.batches == 4
 
     asked(scenario)
 
 
-def test_questions_of_one_who_is_gone_are_not_read_and_answered_as_unavailable() -> None:
-    async def scenario(it: Asked) -> None:
+def test_dropped_requesters_reads_fail_as_unavailable() -> None:
+    async def scenario(it: ReadRig) -> None:
         for number in range(5):
             it.ask(str(number), "gone")
         it.ask("stays", "other")
         it.reads.drop("gone")
         await it.until(6)
-        told = dict(it.done)
-        assert told["0"] == "0" and told["stays"] == "stays"
-        assert all(isinstance(told[str(number)], BrokerUnavailable) for number in range(1, 5))
+        received = dict(it.done)
+        assert received["0"] == "0" and received["stays"] == "stays"
+        assert all(isinstance(received[str(number)], BrokerUnavailable) for number in range(1, 5))
 
     asked(scenario)
 
 
-def test_a_close_returns_once_everything_is_answered_and_asks_nothing_of_the_disk_after() -> None:
-    async def scenario(it: Asked) -> None:
+def test_close_waits_for_reads_and_leaves_the_disk_idle() -> None:
+    async def scenario(it: ReadRig) -> None:
         count = 2 * READS_MAX
         for number in range(count):
             it.ask(str(number), "many")
@@ -114,8 +114,8 @@ def test_a_close_returns_once_everything_is_answered_and_asks_nothing_of_the_dis
     asked(scenario)
 
 
-def test_what_a_close_has_no_time_for_is_answered_as_unavailable() -> None:
-    async def scenario(it: Asked) -> None:
+def test_reads_past_the_close_deadline_fail_as_unavailable() -> None:
+    async def scenario(it: ReadRig) -> None:
         may_read = Event()
         it.disk.run(may_read.wait)
         for number in range(5):
@@ -131,7 +131,7 @@ def test_what_a_close_has_no_time_for_is_answered_as_unavailable() -> None:
     asked(scenario)
 
 
-def test_peer_that_disconnects_leaves_its_questions_behind() -> None:
+def test_disconnect_drops_queued_reads() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(*[spec() for _ in range(100)])
         flood = FakePeer()

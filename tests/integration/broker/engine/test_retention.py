@@ -1,4 +1,4 @@
-"""Looking for old tasks: in steps between which the disk thread does other things, and nothing is read in vain."""
+"""Retention scans in short steps and avoids rereading rows."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def ended(engine: Engine, *, created_days: float, ended_days: float, state: int 
     return EndedTask(new_id(), "echo", state, created_ms=created_ms, ended_ms=ended_ms)
 
 
-async def take_in(engine: Engine, *tasks: EndedTask) -> None:
+async def import_tasks(engine: Engine, *tasks: EndedTask) -> None:
     for start in range(0, len(tasks), 1_000):
         await engine.call(Import(tasks[start : start + 1_000]))
 
 
 async def purge(engine: Engine, state: int, older_than_ms: int) -> int:
-    """As clients do it: again while there is more."""
+    """Purge until no more remain, as clients do."""
     purged = 0
     while True:
         step = await engine.call(Purge(state, older_than_ms))
@@ -66,18 +66,18 @@ async def kept(engine: Engine, state: int = COMPLETED) -> set[bytes]:
 
 
 async def until_kept(engine: Engine, task_ids: set[bytes]) -> None:
-    """Retention looks by itself and tells nobody when it is through; each question gives it a turn."""
+    """Poll until retention has left exactly these tasks."""
     for _ in range(TURNS_MAX):
         if await kept(engine) == task_ids:
             return
     assert await kept(engine) == task_ids
 
 
-def test_disk_thread_does_other_things_between_the_steps_of_a_look() -> None:
+def test_scan_yields_the_disk_thread_between_steps() -> None:
     store = CountingStore()
 
     async def run(engine: Engine) -> None:
-        await take_in(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(5_000)])
+        await import_tasks(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(5_000)])
         look = asyncio.ensure_future(purge(engine, COMPLETED, 7 * DAY_MS))
         read = [store.read_rows]
         while not look.done():
@@ -86,17 +86,17 @@ def test_disk_thread_does_other_things_between_the_steps_of_a_look() -> None:
             read.append(await turn)  # type: ignore[arg-type]
         assert await look == 0
         assert read[-1] - read[0] >= 5_000
-        # Of the look one step is under way at most when this asks again, and one more goes before the answer.
+        # At most one step is in flight at the request, and one more runs before its reply.
         assert max(after - before for before, after in zip(read, read[1:], strict=False)) <= 1_000
 
     with_engine(run, store=store)
 
 
-def test_what_is_too_young_is_not_read_again_at_the_next_look() -> None:
+def test_recent_tasks_are_not_rescanned() -> None:
     store = CountingStore()
 
     async def run(engine: Engine) -> None:
-        await take_in(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(2_000)])
+        await import_tasks(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(2_000)])
         assert await purge(engine, COMPLETED, 7 * DAY_MS) == 0
         read = store.read_rows
         engine.clock.advance(60_000)
@@ -121,12 +121,12 @@ def test_new_tasks_are_not_read_before_they_can_be_old() -> None:
     with_engine(run, store=store)
 
 
-def test_imported_task_goes_when_its_retention_is_over_whatever_stands_before_it() -> None:
+def test_old_import_is_deleted_despite_newer_tasks_before_it() -> None:
     async def run(engine: Engine) -> None:
         young = ended(engine, created_days=1, ended_days=1)
         old = ended(engine, created_days=9, ended_days=8)
         later = ended(engine, created_days=9, ended_days=6)
-        await take_in(engine, young, old, later)
+        await import_tasks(engine, young, old, later)
         await engine.backend.catch_up()
         await until_kept(engine, {young.task_id, later.task_id})
         engine.clock.advance(2 * DAY_MS)
@@ -141,7 +141,7 @@ def test_imported_task_goes_in_time_after_a_restart_too() -> None:
 
     async def before(engine: Engine) -> tuple[bytes, int]:
         young = ended(engine, created_days=1, ended_days=1)
-        await take_in(engine, young, ended(engine, created_days=9, ended_days=6))
+        await import_tasks(engine, young, ended(engine, created_days=9, ended_days=6))
         return young.task_id, engine.clock.now_ms()
 
     young_id, now_ms = with_engine(before, store=store, log=log, settings=WEEK)
@@ -155,7 +155,7 @@ def test_imported_task_goes_in_time_after_a_restart_too() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_look_finds_just_what_is_old_whatever_ends_and_comes_back_meanwhile(
+def test_scan_finds_exactly_the_old_tasks_under_random_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, "STEP_ROWS", 3)
@@ -188,7 +188,7 @@ def test_every_look_finds_just_what_is_old_whatever_ends_and_comes_back_meanwhil
                     task = EndedTask(
                         new_id(), "a", CANCELLED, created_ms=now_ms - created, ended_ms=now_ms - done
                     )
-                    await take_in(engine, task)
+                    await import_tasks(engine, task)
                     ended_ms[task.task_id] = now_ms - done
                 case 6:
                     older_than_ms = rng.choice((20, 30, 40))

@@ -1,4 +1,4 @@
-"""A settlement without a token ends a job that one of StackDuck's clients has in hand, and breaks no other lease."""
+"""A settle without a token applies only to jobs claimed by StackDuck clients."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_only_a_job_of_a_session_without_slots_is_ended_by_its_id(queue: str, sl
         view = await engine.call(GetTask(task_id))
         assert isinstance(view, TaskView)
         assert view.status == ("completed" if ends else "in_progress")
-        told = [item[:2] for push in holder.pushes if isinstance(push, Abort) for item in push.items]
-        assert told == ([(task_id, view.attempts[0].token)] if ends else [])
+        received = [item[:2] for push in holder.pushes if isinstance(push, Abort) for item in push.items]
+        assert received == ([(task_id, view.attempts[0].token)] if ends else [])
 
     with_engine(run)

@@ -1,4 +1,4 @@
-"""A broker that stood still, and finds clocks that went on when it wakes."""
+"""Pauses of the broker process."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tq.task import DEAD_LETTER, IN_PROGRESS, PENDING, lease_ms
 STOOD_S = 30
 
 
-async def stand_still(engine: Engine, first: Callable[[], object] = lambda: None) -> None:
-    """What was due meanwhile is done by the time this returns, before anything that was sent meanwhile is read, but for `first`."""
+async def stall(engine: Engine, first: Callable[[], object] = lambda: None) -> None:
+    """Simulate a pause. Overdue timers run before any request except `first`."""
     loop = asyncio.get_running_loop()
     time = loop.time
     engine.clock.advance(STOOD_S * 1000)
@@ -28,65 +28,65 @@ async def stand_still(engine: Engine, first: Callable[[], object] = lambda: None
 
 
 async def settles(engine: Engine) -> None:
-    """A worker beats, runs its task to the end and is believed."""
+    """The worker heartbeats and settles successfully."""
     (task_id,) = await engine.submit(spec(timeout_ms=1_000))
     worker = await engine.worker(heartbeat_ms=1_000)
     (task,) = await worker.delivered(1)
-    await stand_still(engine)
+    await stall(engine)
     await engine.call(Heartbeat(), worker)
     reply = await engine.call(Settle((SettleItem(task_id, task.token),)), worker)
     assert reply.codes == b"\0"
 
 
 async def comes_back(engine: Engine) -> None:
-    """A worker that had just gone finds its task as it left it."""
+    """A worker that had just disconnected keeps its task."""
     (task_id,) = await engine.submit(spec(timeout_ms=1_000))
     session_id = new_id()
     worker = await engine.worker(session_id=session_id)
     (task,) = await worker.delivered(1)
     engine.backend.disconnected(worker)
-    await stand_still(engine)
+    await stall(engine)
     again = await engine.worker(session_id=session_id, holds=((task_id, task.token),))
     reply = await engine.call(Settle((SettleItem(task_id, task.token),)), again)
     assert reply.codes == b"\0"
 
 
 async def is_lost_later(engine: Engine) -> None:
-    """A worker that says nothing afterwards either is given up."""
+    """A worker that stays silent is still lost."""
     (task_id,) = await engine.submit(spec())
     worker = await engine.worker(heartbeat_ms=1_000)
     await worker.delivered(1)
-    await stand_still(engine)
+    await stall(engine)
     assert (await engine.call(GetTask(task_id))).state == IN_PROGRESS
     await is_given_up(engine, task_id, 4_000)
 
 
 async def is_lost_after_a_beat(engine: Engine) -> None:
-    """Its last one is read before anybody has noticed that the broker stood still."""
+    """Its last heartbeat is read before the stall is detected."""
     (task_id,) = await engine.submit(spec())
     worker = await engine.worker(heartbeat_ms=1_000)
     await worker.delivered(1)
-    await stand_still(engine, lambda: engine.begin(Heartbeat(), worker))
+    await stall(engine, lambda: engine.begin(Heartbeat(), worker))
     await is_given_up(engine, task_id, 4_000)
 
 
 async def has_left_first(engine: Engine) -> None:
-    """Its grace begins when the broker hears of it, and no later."""
+    """Its grace period starts when the broker sees the disconnect."""
     (task_id,) = await engine.submit(spec())
     worker = await engine.worker()
     await worker.delivered(1)
-    await stand_still(engine, lambda: engine.backend.disconnected(worker))
+    await stall(engine, lambda: engine.backend.disconnected(worker))
     await is_given_up(engine, task_id, EngineSettings().grace_ms)
 
 
 async def ran_before(engine: Engine) -> None:
-    """Nothing else has happened at the broker for a while: its time limit goes on from where it was, not from the last entry."""
+    """On an idle broker, a lease resumes from the start of the stall, not from the last entry."""
     (task_id,) = await engine.submit(spec(timeout_ms=60_000, max_retries=0))
     worker = await engine.worker(heartbeat_ms=HEARTBEAT_MS_MAX)
     await worker.delivered(1)
     engine.clock.advance(40_000)
     engine.backend._sweep()
-    await stand_still(engine)
+    await stall(engine)
     assert (await engine.call(GetTask(task_id))).state == IN_PROGRESS
     engine.clock.advance(lease_ms(60_000) - 40_000 + 1_000)  # deadlines are looked at by the second
     await engine.backend.catch_up()
@@ -96,14 +96,14 @@ async def ran_before(engine: Engine) -> None:
 async def is_given_up(engine: Engine, task_id: bytes, after_ms: int) -> None:
     engine.clock.advance(after_ms)
     engine.backend._sweep()
-    await engine.worker(types=("other",))  # behind the closing of the session, in the log
+    await engine.worker(types=("other",))  # commits after the session is closed
     assert (await engine.call(GetTask(task_id))).state == PENDING
 
 
 @pytest.mark.parametrize(
     "case", [settles, comes_back, is_lost_later, is_lost_after_a_beat, has_left_first, ran_before]
 )
-def test_time_in_which_nobody_listened_is_not_held_against_workers(
+def test_stall_does_not_count_against_workers(
     case: Callable[[Engine], Awaitable[None]],
 ) -> None:
     with_engine(case)

@@ -1,4 +1,4 @@
-"""Watching tasks that have ended already: their results come in portions, and nobody else waits for all of them."""
+"""Results of already finished tasks are sent to watchers in chunks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LONG = b"r" * (CHUNK_BYTES // 2)
 
 
 class SlowPeer(FakePeer):
-    """It says whether it reads."""
+    """A peer with controllable backpressure."""
 
     is_behind = False
 
@@ -38,29 +38,29 @@ async def watch(engine: Engine, task_ids: list[bytes], peer: FakePeer) -> Watchi
     return watching
 
 
-async def told(peer: FakePeer) -> list[bytes]:
+async def received(peer: FakePeer) -> list[bytes]:
     push = await peer.next()
     assert isinstance(push, TaskEnded)
     return [view.task_id for view in push.tasks]
 
 
 @pytest.mark.parametrize(("count", "portion", "result"), [(7, 2, LONG), (1_200, CHUNK_TASKS, b"r")])
-def test_what_is_too_much_for_one_answer_follows_in_order(count: int, portion: int, result: bytes) -> None:
+def test_results_beyond_one_chunk_follow_in_order(count: int, chunk: int, result: bytes) -> None:
     async def run(engine: Engine) -> None:
         peer, unknown = FakePeer(), [new_id(), new_id()]
         task_ids = await ended(engine, count, result)
         watching = await watch(engine, [*task_ids, *unknown], peer)
         found = [view.task_id for view in watching.ended]
-        assert len(found) == portion
+        assert len(found) == chunk
         assert watching.unknown == tuple(unknown)
         while len(found) < count:
-            found += await told(peer)
+            found += await received(peer)
         assert found == task_ids
 
     with_engine(run)
 
 
-def test_others_are_answered_between_the_portions() -> None:
+def test_others_are_answered_between_the_chunks() -> None:
     async def run(engine: Engine) -> None:
         peer = FakePeer()
         task_ids = await ended(engine, 20, LONG)
@@ -85,13 +85,13 @@ def test_a_peer_that_does_not_read_is_sent_no_more_until_it_does() -> None:
             await engine.call(ListTasks(limit=1), peer)
         assert peer.pushes == []
         peer.is_behind = False
-        found = [view.task_id for view in first.ended] + await told(peer) + await told(peer)
+        found = [view.task_id for view in first.ended] + await received(peer) + await received(peer)
         assert found == task_ids
 
     with_engine(run)
 
 
-def test_for_a_peer_that_is_gone_nothing_more_is_read() -> None:
+def test_disconnect_stops_further_reads() -> None:
     async def run(engine: Engine) -> None:
         peer = FakePeer()
         task_ids = await ended(engine, 6, LONG)
@@ -104,7 +104,7 @@ def test_for_a_peer_that_is_gone_nothing_more_is_read() -> None:
     with_engine(run)
 
 
-def test_tasks_of_two_watches_of_one_peer_are_all_told() -> None:
+def test_tasks_of_two_watches_of_one_peer_are_all_reported() -> None:
     async def run(engine: Engine) -> None:
         peer = FakePeer()
         task_ids = await ended(engine, 10, LONG)
@@ -112,14 +112,14 @@ def test_tasks_of_two_watches_of_one_peer_are_all_told() -> None:
         for half in (task_ids[:5], task_ids[5:]):
             found += [view.task_id for view in (await watch(engine, half, peer)).ended]
         while len(found) < len(task_ids):
-            found += await told(peer)
+            found += await received(peer)
         assert sorted(found) == sorted(task_ids)
 
     with_engine(run)
 
 
 class AskedPeer(FakePeer):
-    """Reads nothing until `reads` is set; `asked` tells that it was asked after that."""
+    """Behind until `reads` is set; `asked` records a backpressure check after that."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -133,8 +133,8 @@ class AskedPeer(FakePeer):
         return not self.reads
 
 
-def test_watch_that_is_read_together_with_the_end_of_another_is_told_once() -> None:
-    """Two went on for the peer at a time, and the second found nothing of what it had read: the broker ended."""
+def test_overlapping_watches_send_each_result_once() -> None:
+    """Only one send loop may run per peer."""
 
     async def run(engine: Engine) -> None:
         peer, disk_goes_on = AskedPeer(), Event()
@@ -150,7 +150,7 @@ def test_watch_that_is_read_together_with_the_end_of_another_is_told_once() -> N
         await other
         found += [view.task_id for view in (await watching).ended]
         while len(found) < len(task_ids):
-            found += await told(peer)
+            found += await received(peer)
         assert sorted(found) == sorted(task_ids)
 
     with_engine(run)

@@ -1,4 +1,4 @@
-"""Workers at the backend: sessions, grace, heartbeats, claims, what they are told to stop."""
+"""Worker sessions: grace periods, heartbeats, claims and aborts."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_worker_that_registers_just_before_its_node_leads_again_keeps_its_slot
         session_id = new_id()
         await engine.worker(session_id=session_id)
         engine.backend.on_leadership_change(False)
-        # What arrives while an entry of the last term waits for its fate is proposed in the next one.
+        # A request queued behind an unresolved entry is proposed in the next term.
         worker = FakePeer()
         registering = engine.begin(Register(session_id, "w1", ("default",), ("echo",), capacity=1), worker)
         engine.backend.on_leadership_change(True)
@@ -83,8 +83,8 @@ def test_a_worker_that_registers_just_before_its_node_leads_again_keeps_its_slot
     with_engine(run)
 
 
-def test_a_worker_whose_registration_is_decided_when_its_node_leads_no_more_goes_to_the_next_leader() -> None:
-    """Its entry is committed by the next leader. Attached here it would beat to a session that is closed elsewhere."""
+def test_registration_committed_after_step_down_redirects_the_worker() -> None:
+    """Otherwise it would heartbeat here while the new leader closes its session."""
 
     async def run(engine: Engine) -> None:
         session_id, worker = new_id(), FakePeer()
@@ -104,7 +104,7 @@ def test_a_worker_whose_registration_is_decided_when_its_node_leads_no_more_goes
     with_engine(run)
 
 
-def test_a_worker_that_comes_back_within_the_grace_goes_on() -> None:
+def test_a_worker_that_reconnects_within_the_grace_continues() -> None:
     async def run(engine: Engine) -> None:
         session_id = new_id()
         [task_id] = await engine.submit(spec())
@@ -137,7 +137,7 @@ def test_a_delivery_that_never_arrived_is_sent_again_with_the_same_token() -> No
 
 
 def test_a_wall_clock_that_is_set_forward_leaves_an_attempt_its_whole_time() -> None:
-    """Stamps make up for it by a tenth of the time that passes: a limit of an hour was over after 55 minutes."""
+    """Slewing speeds timestamps up by 10 %, which must not shorten the timeout."""
     hour_ms, step_ms = 3_600_000, 10_000
 
     async def run(engine: Engine) -> None:
@@ -153,7 +153,7 @@ def test_a_wall_clock_that_is_set_forward_leaves_an_attempt_its_whole_time() -> 
     with_engine(run)
 
 
-def test_two_missed_beats_give_a_silent_worker_up() -> None:
+def test_worker_is_lost_after_two_missed_heartbeats() -> None:
     async def run(engine: Engine) -> None:
         await engine.submit(spec())
         worker = await engine.worker(heartbeat_ms=1_000)
@@ -165,7 +165,7 @@ def test_two_missed_beats_give_a_silent_worker_up() -> None:
         assert (await engine.call(GetStats())).in_progress_count == 1
         engine.clock.advance(200)
         engine.backend._sweep()
-        await engine.call(ResumeQueue("default"))  # behind the closing of the session, in the log
+        await engine.call(ResumeQueue("default"))  # commits after the session is closed
         assert (await engine.call(GetHealth())).pending_tasks == 1
         with pytest.raises(LeaseLost):
             await engine.call(Heartbeat(), worker)
@@ -173,7 +173,7 @@ def test_two_missed_beats_give_a_silent_worker_up() -> None:
     with_engine(run)
 
 
-def test_a_goodbye_hands_back_uncharged() -> None:
+def test_deregister_requeues_without_using_a_retry() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         worker = await engine.worker()
@@ -250,7 +250,7 @@ def test_cancelling_a_running_task_tells_its_worker_to_stop() -> None:
     with_engine(run)
 
 
-def test_progress_told_with_a_heartbeat_is_seen() -> None:
+def test_progress_reported_with_a_heartbeat_is_seen() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
         worker = await engine.worker()
@@ -263,8 +263,7 @@ def test_progress_told_with_a_heartbeat_is_seen() -> None:
     with_engine(run)
 
 
-def test_progress_of_a_task_is_forgotten_once_its_worker_does_not_hold_it() -> None:
-    """It was kept for every task that a session ever ran."""
+def test_progress_of_a_task_is_deleted_once_its_worker_does_not_hold_it() -> None:
 
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec())
@@ -282,7 +281,7 @@ def test_progress_of_a_task_is_forgotten_once_its_worker_does_not_hold_it() -> N
     with_engine(run)
 
 
-def test_progress_is_remembered_while_later_beats_tell_of_other_tasks() -> None:
+def test_progress_survives_heartbeats_about_other_tasks() -> None:
     async def run(engine: Engine) -> None:
         task_ids = await engine.submit(spec(), spec())
         worker = await engine.worker(capacity=2)
@@ -295,7 +294,7 @@ def test_progress_is_remembered_while_later_beats_tell_of_other_tasks() -> None:
     with_engine(run)
 
 
-def test_registering_tells_which_holds_are_lost() -> None:
+def test_registration_reports_lost_leases() -> None:
     async def run(engine: Engine) -> None:
         peer = FakePeer()
         gone = new_id()
@@ -305,7 +304,7 @@ def test_registering_tells_which_holds_are_lost() -> None:
     with_engine(run)
 
 
-def test_nothing_is_leased_to_a_worker_that_is_away() -> None:
+def test_disconnected_worker_gets_no_leases() -> None:
     async def run(engine: Engine) -> None:
         session_id = new_id()
         worker = await engine.worker(session_id=session_id, capacity=2)
@@ -352,8 +351,7 @@ def test_a_worker_that_is_back_before_its_old_connection_is_missed_gets_work() -
     with_engine(run)
 
 
-def test_a_worker_that_is_gone_before_its_registration_is_applied_has_the_grace_and_no_longer() -> None:
-    """It counted as connected, and was handed tasks, until it had missed its beats."""
+def test_disconnect_during_registration_starts_the_grace_period() -> None:
 
     async def run(engine: Engine) -> None:
         worker = FakePeer()
@@ -365,13 +363,13 @@ def test_a_worker_that_is_gone_before_its_registration_is_applied_has_the_grace_
         assert (await engine.call(GetTask(task_id))).state == PENDING
         engine.clock.advance(5_000)
         engine.backend._sweep()
-        await engine.call(ResumeQueue("default"))  # behind the closing of the session, in the log
+        await engine.call(ResumeQueue("default"))  # commits after the session is closed
         assert (await engine.call(ListWorkers())).workers == ()
 
     with_engine(run)
 
 
-def test_a_worker_that_comes_back_in_the_moment_it_is_given_up_is_not() -> None:
+def test_worker_that_reconnects_as_it_times_out_is_kept() -> None:
     async def run(engine: Engine) -> None:
         session_id = new_id()
         old = await engine.worker(session_id=session_id)

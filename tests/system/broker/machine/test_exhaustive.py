@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from tests.unit.broker.machine.harness import START_MS, Node, check_rows
-from tests.unit.broker.machine.scenario import opening, past, spec, task_id
+from tests.unit.broker.machine.scenario import imported, open_command, spec, task_id
 from tq.broker.machine.commands import (
     CancelTask,
     CloseSession,
@@ -32,13 +32,13 @@ ALPHABET: dict[str, Command | None] = {
     "cancel": CancelTask(task_id(1), True),
     "retry": RetryTask(task_id(1), -1),
     "forget": DeleteTasks((task_id(1), task_id(2))),
-    "import": ImportTasks((past(1), past(2, failures=1))),
+    "import": ImportTasks((imported(1), imported(2, failures=1))),
     "close": CloseSession(b"w1", Cause.LEASE_LOST),
-    "open": opening(),
+    "open": open_command(),
     "done": None,
     "tick": Tick(),
 }
-"""None: settle all that is held, with the tokens of the moment."""
+"""None settles every current lease."""
 
 
 def command_of(node: Node, name: str) -> Command:
@@ -52,12 +52,12 @@ def command_of(node: Node, name: str) -> Command:
 
 def start() -> Node:
     node = Node()
-    node.apply(1, START_MS, [opening(), SUBMIT_BOTH])
+    node.apply(1, START_MS, [open_command(), SUBMIT_BOTH])
     return node
 
 
 def walk(node: Node, index: int, names: tuple[str, ...]) -> None:
-    """Go on from a node with every command, each on a node of its own restored from the rows."""
+    """Try every command, each on a fresh node restored from the rows."""
     for name in ALPHABET if len(names) < LENGTH else ():
         taken = (*names, name)
         try:

@@ -1,4 +1,4 @@
-"""The machine against the model: random commands, one or many an entry, with a second node restored on the way."""
+"""Compares the machine with the model under random commands, entry boundaries and restarts."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tests.unit.broker.machine.model import Model
 from tq.broker.machine.commands import (
     CancelTask,
     ChangeCapacity,
+    ChangeTask,
     ClaimTasks,
     CloseSession,
     Command,
@@ -24,6 +25,7 @@ from tq.broker.machine.commands import (
     ExtendLeases,
     ImportTasks,
     OpenSession,
+    RaiseVersion,
     RetryTask,
     SetPause,
     SettleTasks,
@@ -31,6 +33,7 @@ from tq.broker.machine.commands import (
     Tick,
 )
 from tq.broker.machine.effects import ApplyResult, DeliverTasks
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import InvalidStatus, LeaseLost, TaskNotFound, WorkerNotFound
 from tq.ids import to_text
 from tq.messages import Changed, Done, Drained, Purged, Registered, Settled, SettleItem, Submitted, TaskRef
@@ -54,10 +57,11 @@ STEPS = (
     *("submit_plain",) * 3,
     *("settle",) * 8,
     *("pass_time",) * 5,
-    *("cancel", "retry", "forget", "take_in", "reopen", "extend") * 2,
+    *("change",) * 5,
+    *("cancel", "retry", "forget", "import_tasks", "reopen", "extend") * 2,
     *("close", "resize", "claim", "pause", "drain", "restart", "take_over"),
 )
-"""What a step does, as often as it stands here."""
+"""Step names, repeated by weight."""
 ids = st.sampled_from(IDS)
 sessions = st.sampled_from(SESSIONS)
 subsets = st.sampled_from([QUEUES, QUEUES, QUEUES[:1], QUEUES[1:]])
@@ -65,7 +69,7 @@ type_subsets = st.sampled_from([TYPES, TYPES, TYPES[:1], TYPES[1:]])
 
 
 class Comparison(RuleBasedStateMachine):
-    """`told` and `expected` stand for one entry: commands gather until a rule ends it."""
+    """`commands` and `expected` accumulate until a step ends the entry."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,7 +83,7 @@ class Comparison(RuleBasedStateMachine):
         """(session, task, token) of every lease ever"""
 
     def do(self, command: Command, expect: Callable[[], Any], ends: bool) -> None:
-        """Tell both; `ends`: the entry is complete with this."""
+        """Give a command to the machine and the model. `ends` completes the entry."""
         self.model.clock_ms = max(self.model.clock_ms, self.broker.now_ms)
         self.commands.append(command)
         self.expected.append(expect())
@@ -102,9 +106,9 @@ class Comparison(RuleBasedStateMachine):
 
     def compare(self, outcome: ApplyResult) -> None:
         model, state = self.model, self.broker.machine.state
-        for head in outcome.ended:
-            task = model.tasks.get(head.task_id)
-            if task is not None and head.state == EXPIRED and task.state == PENDING and head.seq:
+        for live in outcome.ended:
+            task = model.tasks.get(live.task_id)
+            if task is not None and live.state == EXPIRED and task.state == PENDING and live.seq:
                 assert model.overdue(task), "expired before it could be leased"
                 model.end(task, EXPIRED)
         self.compare_leases(outcome)
@@ -116,11 +120,12 @@ class Comparison(RuleBasedStateMachine):
             assert head_or_record is not None and head_or_record.state == task.state
             assert list(head_or_record.counters or [0] * 6) == task.counts
             assert head_or_record.attempts == task.attempts
-        for head in state.live_tasks.values():
-            assert head.due_ms == (
-                0 if model.tasks[head.task_id].state not in (1, 5) else model.tasks[head.task_id].due_ms
+        for live in state.live_tasks.values():
+            assert live.due_ms == (
+                0 if model.tasks[live.task_id].state not in (1, 5) else model.tasks[live.task_id].due_ms
             )
-            assert self.broker.machine.wait_reason(head)
+            assert live.policy.priority == model.tasks[live.task_id].spec.priority
+            assert self.broker.machine.wait_reason(live)
         assert set(state.unique) == set(model.keys)
         for session_id, worker in model.workers.items():
             session = state.sessions[session_id]
@@ -134,14 +139,14 @@ class Comparison(RuleBasedStateMachine):
         for effect in outcome.effects:
             if not isinstance(effect, DeliverTasks):
                 continue
-            for head in effect.tasks:
-                assert head.lease is not None and head.lease.session_id == effect.session_id
-                if head.lease.token == token:
-                    model.lease(effect.session_id, head.task_id, token)
-                    got.setdefault(effect.session_id, []).append(head.task_id)
-                    self.leases.append((effect.session_id, head.task_id, token))
+            for live in effect.tasks:
+                assert live.lease is not None and live.lease.session_id == effect.session_id
+                if live.lease.token == token:
+                    model.lease(effect.session_id, live.task_id, token)
+                    got.setdefault(effect.session_id, []).append(live.task_id)
+                    self.leases.append((effect.session_id, live.task_id, token))
                 else:
-                    again.setdefault(effect.session_id, []).append((head.task_id, head.lease.token))
+                    again.setdefault(effect.session_id, []).append((live.task_id, live.lease.token))
         for session_id, task_ids in got.items():
             ranks = [model.tasks[task_id].rank for task_id in task_ids]
             assert ranks == sorted(ranks), "best first"
@@ -162,14 +167,18 @@ class Comparison(RuleBasedStateMachine):
 
     # ------------------------------------------------------------ rules
 
-    @initialize(capacities=st.lists(st.integers(1, 3), min_size=1, max_size=2))
-    def workers(self, capacities: list[int]) -> None:
+    @initialize(
+        capacities=st.lists(st.integers(1, 3), min_size=1, max_size=2),
+        version=st.integers(1, SUPPORTED_VERSION),
+    )
+    def workers(self, capacities: list[int], version: int) -> None:
+        self.do(RaiseVersion(version), lambda: None, True)
         for session_id, capacity in zip(SESSIONS, capacities, strict=False):
             self.open_session(session_id, QUEUES, TYPES, capacity, (), True)
 
     @rule(data=st.data(), name=st.sampled_from(STEPS), ends=st.sampled_from((True, True, False)))
     def step(self, data: st.DataObject, name: str, ends: bool) -> None:
-        """One rule for all commands, so that what matters most is drawn most. ends: the entry is complete with it."""
+        """A single rule, so that the steps can be weighted."""
         getattr(self, name)(data, ends)
 
     def submit(self, data: st.DataObject, ends: bool) -> None:
@@ -181,7 +190,7 @@ class Comparison(RuleBasedStateMachine):
         self.do(SubmitTasks(specs), lambda: self.model.submit(specs), ends)
 
     def draw_spec(self, data: st.DataObject) -> TaskSpec:
-        """A task that is special in two ways at most: each draw costs more than the machine does."""
+        """Draw a task with at most two optional features, since draws dominate the run time."""
         spec = TaskSpec(
             data.draw(ids),
             data.draw(st.sampled_from(TYPES)),
@@ -258,7 +267,7 @@ class Comparison(RuleBasedStateMachine):
         return session_id in self.model.workers
 
     def settle(self, data: st.DataObject, ends: bool) -> None:
-        """Mostly what is held, at times what is not any more, at times twice."""
+        """Settle mostly current leases, and sometimes stale or duplicate ones."""
         held = [one for one in self.leases if self.model.holds(*one)]
         is_fresh = data.draw(st.integers(0, 4)) > 0
         among = held if held and is_fresh else self.leases[-8:]
@@ -286,6 +295,13 @@ class Comparison(RuleBasedStateMachine):
         task_id, force = data.draw(ids), data.draw(st.booleans())
         self.do(CancelTask(task_id, force), lambda: self.model.cancel(task_id, force), ends)
 
+    def change(self, data: st.DataObject, ends: bool) -> None:
+        task_id = data.draw(st.sampled_from([*self.model.tasks, IDS[0]]))
+        command = ChangeTask(
+            task_id, data.draw(st.sampled_from((None, 0, 150, 255))), data.draw(st.booleans())
+        )
+        self.do(command, lambda: self.model.change(*command), ends)
+
     def retry(self, data: st.DataObject, ends: bool) -> None:
         task_id, max_retries = data.draw(ids), data.draw(st.integers(-1, 1))
         self.do(RetryTask(task_id, max_retries), lambda: self.model.retry(task_id, max_retries), ends)
@@ -294,7 +310,7 @@ class Comparison(RuleBasedStateMachine):
         task_ids = tuple(data.draw(st.lists(ids, min_size=1, max_size=6)))
         self.do(DeleteTasks(task_ids), lambda: self.model.forget(task_ids), ends)
 
-    def take_in(self, data: st.DataObject, ends: bool) -> None:
+    def import_tasks(self, data: st.DataObject, ends: bool) -> None:
         """Tasks that ended elsewhere."""
         tasks = tuple(
             EndedTask(
@@ -307,7 +323,7 @@ class Comparison(RuleBasedStateMachine):
             )
             for _ in range(2)
         )
-        self.do(ImportTasks(tasks), lambda: self.model.take_in(tasks), ends)
+        self.do(ImportTasks(tasks), lambda: self.model.import_tasks(tasks), ends)
 
     def pause(self, data: st.DataObject, ends: bool) -> None:
         queue, paused = data.draw(st.sampled_from(QUEUES)), data.draw(st.integers(0, 2)) == 0
@@ -328,7 +344,7 @@ class Comparison(RuleBasedStateMachine):
         self.second = self.broker.node.restart()
 
     def take_over(self, data: st.DataObject, ends: bool) -> None:
-        """The restored node is the one that goes on."""
+        """Continue on the restored node."""
         self.end_entry()
         if self.second is not None:
             self.broker.node, self.second = self.second, None

@@ -1,10 +1,11 @@
-"""A machine with its rows kept as a store keeps them, replayed, restored and looked over after every entry."""
+"""A machine with in-memory rows that can be replayed and restarted, and is checked after every entry."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from tq.broker.engine.codec import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row
+from tq.broker.engine.versioning import sampled_digest
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RowValue
 from tq.broker.machine.machine import Machine
@@ -47,10 +48,10 @@ class Node:
     """One node: a machine and its rows."""
 
     def __init__(self, rows: Rows | None = None) -> None:
-        """rows: what an earlier node left behind; the machine is restored from it."""
+        """rows: stored rows to restore from."""
         self.rows = rows or Rows()
         self.check_each = True
-        """Off for scenes with so many tasks that looking at all of them after every entry takes too long."""
+        """Disable for scenarios too large to check after every entry."""
         self.machine = Machine(self.rows)
         _forbid_illegal_moves(self.machine.state)
         if rows is not None:
@@ -71,25 +72,26 @@ class Node:
         return outcome
 
     def restart(self) -> Node:
-        """A node started from what this one has written; nothing of this one is shared."""
+        """Return an independent node restored from this one's rows."""
         node = Node(self.rows.copy())
         node.machine.check()
         assert node.machine.digest() == self.machine.digest()
+        assert sampled_digest(node.machine.state) == sampled_digest(self.machine.state)
         return node
 
 
 def _forbid_illegal_moves(state: MachineState) -> None:
     move = state.transition
 
-    def checked(head: LiveTask, to: int) -> None:
-        assert to in LEGAL_TRANSITIONS[head.state], f"{head.state} may not become {to}"
-        move(head, to)
+    def checked(live: LiveTask, to: int) -> None:
+        assert to in LEGAL_TRANSITIONS[live.state], f"{live.state} may not become {to}"
+        move(live, to)
 
     state.transition = checked  # type: ignore[method-assign, assignment]
 
 
 class Broker:
-    """A node on a clock, with the log of all it was told."""
+    """A node with a clock and a log."""
 
     def __init__(self) -> None:
         self.node = Node()
@@ -117,34 +119,34 @@ class Broker:
 
 
 def describe_result(outcome: ApplyResult) -> str:
-    """Everything an entry said, as text: two nodes must say the same."""
+    """Render an entry's output, for comparing nodes."""
     replies = [str(one) if isinstance(one, TqError) else repr(one) for one in outcome.replies]
     effects = [
-        (one[0], [(head.task_id, head.lease, head.attempts) for head in one.tasks])
+        (one[0], [(live.task_id, live.lease, live.attempts) for live in one.tasks])
         if isinstance(one, DeliverTasks)
         else one
         for one in outcome.effects
     ]
-    ended = [(head.task_id, head.seq, head.state) for head in outcome.ended]
-    changed = [head.record() for head in outcome.changed]
+    ended = [(live.task_id, live.seq, live.state) for live in outcome.ended]
+    changed = [live.record() for live in outcome.changed]
     sent = outcome.payloads, outcome.metadata, outcome.archived
     return repr((replies, outcome.writes, effects, sent, ended, changed))
 
 
 def check_rows(node: Node) -> None:
-    """The rows are those of the state: each task in exactly the tables it belongs in, and nothing left over."""
+    """Assert that the stored rows match the state exactly."""
     state, tables = node.machine.state, node.rows.tables
     index: dict[bytes, bytes] = {}
     live: dict[bytes, bytes] = {}
-    for head in state.live_tasks.values():
-        kind = head.policy.kind.number
-        index[keys.index_key(INDEX_CLASS[head.state], kind, head.seq)] = head.task_id
+    for live in state.live_tasks.values():
+        kind = live.policy.kind.number
+        index[keys.index_key(INDEX_CLASS[live.state], kind, live.seq)] = live.task_id
         live.update(
-            (key, value) for _, key, value in pack_writes([(Table.LIVE, head.seq, head.record())]) if value
+            (key, value) for _, key, value in pack_writes([(Table.LIVE, live.seq, live.record())]) if value
         )
-        assert head.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
+        assert live.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
     counts = {number: [0] * 4 for number in state.kinds_by_number}
-    seqs = {head.seq for head in state.live_tasks.values()}
+    seqs = {live.seq for live in state.live_tasks.values()}
     for task_id in tables[Table.ENDED]:
         record = node.rows.get(task_id)
         assert record is not None

@@ -1,7 +1,4 @@
-"""What a queue is, in lists and dicts, with no thought for speed: what the machine is compared with.
-
-The model does not choose which worker gets a task: it is told (`lease`) and checks that the choice was allowed.
-"""
+"""A naive reference model. It does not choose workers; `lease` checks that the machine's choice is valid."""
 
 from __future__ import annotations
 
@@ -66,7 +63,7 @@ class Worker:
     credit: int = 0
     draining: bool = False
     slots: list[tuple[bytes, int]] = field(default_factory=list)
-    """(task, token) of all it was handed and has not settled, whoever the task belongs to by now"""
+    """(task, token) of every unsettled lease, including revoked ones"""
 
 
 class Model:
@@ -205,7 +202,7 @@ class Model:
         capacity: int,
         holds: list[tuple[bytes, int]],
     ) -> tuple[list[tuple[bytes, int]], list[tuple[bytes, int]]]:
-        """(what is lost to it, what must be delivered again)"""
+        """Return (lost leases, leases to redeliver)."""
         before = self.workers.get(session, Worker(queues, types, capacity))
         kept = [one for one in before.slots if self.holds(session, *one)]
         self.workers[session] = Worker(queues, types, capacity, 0, before.draining, kept)
@@ -244,9 +241,11 @@ class Model:
         return [
             task
             for task in self.tasks.values()
-            if task.state == PENDING and task.spec.queue in worker.queues and task.spec.task_type in worker.types
+            if task.state == PENDING
+            and task.spec.queue in worker.queues
+            and task.spec.task_type in worker.types
             and task.spec.queue not in self.paused
-        ]  # fmt: skip
+        ]
 
     def lease(self, session: bytes, task_id: bytes, token: int) -> None:
         """The machine says this session got this task."""
@@ -271,6 +270,18 @@ class Model:
         if not self.live(task_id) or (task.state == IN_PROGRESS and not force):
             return "not now"
         self.end(task, CANCELLED)
+        return "done"
+
+    def change(self, task_id: bytes, priority: int | None, run_now: bool) -> str:
+        if task_id not in self.tasks:
+            return "unknown"
+        task = self.tasks[task_id]
+        if not self.live(task_id) or task.state == IN_PROGRESS or (run_now and task.state == BLOCKED):
+            return "not now"
+        if priority is not None:
+            task.spec = task.spec._replace(priority=priority)
+        if run_now and task.state != PENDING:
+            self.ready(task)
         return "done"
 
     def retry(self, task_id: bytes, max_retries: int) -> str:
@@ -303,7 +314,7 @@ class Model:
             self.keys = {key: one for key, one in self.keys.items() if one[0] != task_id}
         return len(gone)
 
-    def take_in(self, tasks: tuple[EndedTask, ...]) -> int:
+    def import_tasks(self, tasks: tuple[EndedTask, ...]) -> int:
         fresh = {one.task_id: one for one in reversed(tasks) if one.task_id not in self.tasks}
         for one in fresh.values():
             spec = TaskSpec(one.task_id, one.task_type, queue=one.queue, priority=one.priority)

@@ -1,4 +1,4 @@
-"""Short words for scenes: a broker, its workers, what they are handed and what they say."""
+"""Shorthand for driving the machine, with numbered tasks and named sessions."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 from tests.unit.broker.machine.harness import Broker
 from tq.broker.machine.commands import (
     CancelTask,
+    ChangeTask,
     CloseSession,
     DeleteTasks,
     ImportTasks,
@@ -32,16 +33,14 @@ def spec(number: int, **fields: Any) -> TaskSpec:
     return TaskSpec(task_id(number), fields.pop("task_type", "send"), b"payload", **fields)
 
 
-def past(number: int, **fields: Any) -> EndedTask:
+def imported(number: int, **fields: Any) -> EndedTask:
     """A task that ended elsewhere, as a dead letter unless said otherwise; fields: those of EndedTask."""
     return EndedTask(
         task_id(number), fields.pop("task_type", "send"), fields.pop("state", DEAD_LETTER), **fields
     )
 
 
-class Scene(Broker):
-    """A broker, and numbers for its tasks, names for its sessions."""
-
+class Scenario(Broker):
     def submit(self, *specs: TaskSpec) -> Reply | Exception:
         return self.apply(SubmitTasks(specs)).replies[0]
 
@@ -54,19 +53,19 @@ class Scene(Broker):
         task_types: tuple[str, ...] = ("send",),
         holds: tuple[tuple[bytes, int], ...] = (),
     ) -> ApplyResult:
-        return self.apply(opening(name, capacity, queues=queues, task_types=task_types, holds=holds))
+        return self.apply(open_command(name, capacity, queues=queues, task_types=task_types, holds=holds))
 
     def close(self, name: str = "w1", cause: int = Cause.LEASE_LOST) -> ApplyResult:
         return self.apply(CloseSession(name.encode(), cause))
 
     def settle(self, *numbers: int, name: str = "", cause: int = Cause.DONE, **fields: Any) -> ApplyResult:
-        """Settle running tasks with the tokens they run under, by whoever runs them unless a name is given."""
-        heads = [self.head(number) for number in numbers]
-        holds = [head.lease for head in heads if head.lease]
-        assert len(holds) == len(heads), "all of them run"
+        """Settle running tasks with their current tokens, as their holder unless `name` is given."""
+        live_tasks = [self.task(number) for number in numbers]
+        holds = [live.lease for live in live_tasks if live.lease]
+        assert len(holds) == len(live_tasks), "all of them run"
         items = tuple(
-            SettleItem(head.task_id, hold.token, int(cause), **fields)
-            for head, hold in zip(heads, holds, strict=True)
+            SettleItem(live.task_id, hold.token, int(cause), **fields)
+            for live, hold in zip(live_tasks, holds, strict=True)
         )
         return self.apply(SettleTasks(name.encode() or holds[0].session_id, items))
 
@@ -76,13 +75,16 @@ class Scene(Broker):
     def cancel(self, number: int, *, force: bool = False) -> ApplyResult:
         return self.apply(CancelTask(task_id(number), force))
 
+    def change(self, number: int, priority: int | None = None, *, run_now: bool = False) -> ApplyResult:
+        return self.apply(ChangeTask(task_id(number), priority, run_now))
+
     def retry(self, number: int, max_retries: int = -1) -> ApplyResult:
         return self.apply(RetryTask(task_id(number), max_retries))
 
     def forget(self, *numbers: int) -> ApplyResult:
         return self.apply(DeleteTasks(tuple(task_id(number) for number in numbers)))
 
-    def take_in(self, *tasks: EndedTask) -> Reply | Exception:
+    def import_tasks(self, *tasks: EndedTask) -> Reply | Exception:
         return self.apply(ImportTasks(tasks)).replies[0]
 
     def wait(self, ms: int) -> ApplyResult:
@@ -92,7 +94,7 @@ class Scene(Broker):
 
     # ------------------------------------------------------------ looking
 
-    def head(self, number: int) -> LiveTask:
+    def task(self, number: int) -> LiveTask:
         return self.machine.state.live_tasks[task_id(number)]
 
     def record(self, number: int) -> EndedRecord:
@@ -101,19 +103,19 @@ class Scene(Broker):
         return record
 
     def state(self, number: int) -> int:
-        head = self.machine.state.live_tasks.get(task_id(number))
-        return self.record(number).state if head is None else head.state
+        live = self.machine.state.live_tasks.get(task_id(number))
+        return self.record(number).state if live is None else live.state
 
     def token(self, number: int) -> int:
-        hold = self.head(number).lease
+        hold = self.task(number).lease
         assert hold is not None, f"task {number} runs"
         return hold.token
 
-    def why(self, number: int) -> str:
-        return self.machine.wait_reason(self.head(number))
+    def wait_reason(self, number: int) -> str:
+        return self.machine.wait_reason(self.task(number))
 
 
-def opening(
+def open_command(
     name: str = "w1",
     capacity: int = 1,
     *,
@@ -127,16 +129,16 @@ def opening(
 def leased(outcome: ApplyResult) -> list[int]:
     """Numbers of the tasks an entry handed out, in order."""
     return [
-        int.from_bytes(head.task_id, "big")
+        int.from_bytes(live.task_id, "big")
         for effect in outcome.effects
         if isinstance(effect, DeliverTasks)
-        for head in effect.tasks
+        for live in effect.tasks
     ]
 
 
 def leased_to(outcome: ApplyResult) -> dict[str, list[int]]:
     return {
-        effect.session_id.decode(): [int.from_bytes(head.task_id, "big") for head in effect.tasks]
+        effect.session_id.decode(): [int.from_bytes(live.task_id, "big") for live in effect.tasks]
         for effect in outcome.effects
         if isinstance(effect, DeliverTasks)
     }
@@ -147,7 +149,7 @@ def revoked(outcome: ApplyResult) -> list[RevokeLease]:
 
 
 def codes(outcome: ApplyResult) -> list[int]:
-    """What a settle or an extension, the only command of its entry, was answered item by item."""
+    """Return the per-item codes of an entry's only settle or extension."""
     (reply,) = outcome.replies
     assert isinstance(reply, Settled)
     return list(reply.codes)

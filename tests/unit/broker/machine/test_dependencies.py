@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.machine.scenario import Scene, leased, spec, task_id
+from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
 from tq.broker.machine.records import EndedRecord
 from tq.messages import Submitted
 from tq.task import (
@@ -18,156 +18,157 @@ from tq.task import (
 
 
 @pytest.fixture
-def scene() -> Scene:
-    return Scene()
+def scenario() -> Scenario:
+    return Scenario()
 
 
-def test_blocked_task_wakes_when_the_last_dependency_completes(scene: Scene) -> None:
-    scene.submit(spec(1), spec(2), spec(3, dependencies=[1, 2, 1]))
-    scene.open(capacity=2)
-    scene.settle(1)
-    assert scene.state(3) == BLOCKED
+def test_blocked_task_wakes_when_the_last_dependency_completes(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2), spec(3, dependencies=[1, 2, 1]))
+    scenario.open(capacity=2)
+    scenario.settle(1)
+    assert scenario.state(3) == BLOCKED
 
-    outcome = scene.settle(2)
+    outcome = scenario.settle(2)
 
     assert leased(outcome) == [3]
 
 
-def test_dependency_that_has_completed_already_does_not_block(scene: Scene) -> None:
-    scene.submit(spec(1))
-    scene.open()
-    scene.settle(1)
+def test_dependency_that_has_completed_already_does_not_block(scenario: Scenario) -> None:
+    scenario.submit(spec(1))
+    scenario.open()
+    scenario.settle(1)
 
-    scene.submit(spec(2, dependencies=[1]))
+    scenario.submit(spec(2, dependencies=[1]))
 
-    assert scene.state(2) == IN_PROGRESS
+    assert scenario.state(2) == IN_PROGRESS
 
 
 def test_ended_task_is_looked_up_once_however_many_depend_on_it(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    scene.submit(spec(1))
-    scene.open()
-    scene.settle(1)
+    scenario.submit(spec(1))
+    scenario.open()
+    scenario.settle(1)
     asked: list[bytes] = []
-    look_up = scene.node.rows.get
+    look_up = scenario.node.rows.get
 
     def noted(one: bytes) -> EndedRecord | None:
         asked.append(one)
         return look_up(one)
 
-    monkeypatch.setattr(scene.node.rows, "get", noted)
-    scene.node.check_each = False
+    monkeypatch.setattr(scenario.node.rows, "get", noted)
+    scenario.node.check_each = False
 
-    scene.submit(*[spec(number, dependencies=[1]) for number in range(2, 9)])
+    scenario.submit(*[spec(number, dependencies=[1]) for number in range(2, 9)])
 
     assert asked.count(task_id(1)) == 1
 
 
-def test_blocked_and_scheduled_task_waits_for_both(scene: Scene) -> None:
-    scene.submit(spec(1), spec(2, dependencies=[1], delay_ms=1_000))
-    scene.open()
-    scene.settle(1)
-    assert scene.state(2) == SCHEDULED
+def test_blocked_and_scheduled_task_waits_for_both(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2, dependencies=[1], delay_ms=1_000))
+    scenario.open()
+    scenario.settle(1)
+    assert scenario.state(2) == SCHEDULED
 
-    assert leased(scene.wait(1_000)) == [2]
+    assert leased(scenario.wait(1_000)) == [2]
 
 
 @pytest.mark.parametrize("cause", [Cause.FATAL, Cause.CANCELLED])
 def test_dependency_that_does_not_complete_moves_dependents_to_dead_letter_with_the_reason(
-    scene: Scene, cause: Cause
+    scenario: Scenario, cause: Cause
 ) -> None:
-    scene.submit(spec(1), spec(2, dependencies=[1]), spec(3, dependencies=[2]))
-    scene.open()
+    scenario.submit(spec(1), spec(2, dependencies=[1]), spec(3, dependencies=[2]))
+    scenario.open()
 
-    scene.settle(1, cause=cause)
+    scenario.settle(1, cause=cause)
 
     word = "dead_letter" if cause == Cause.FATAL else "cancelled"
-    assert scene.record(2).reason == f"its dependency 00000000-0000-0000-0000-000000000001 ended as {word}"
+    assert scenario.record(2).reason == f"its dependency 00000000-0000-0000-0000-000000000001 ended as {word}"
     assert (
-        scene.record(3).reason == "its dependency 00000000-0000-0000-0000-000000000002 ended as dead_letter"
+        scenario.record(3).reason
+        == "its dependency 00000000-0000-0000-0000-000000000002 ended as dead_letter"
     )
-    assert scene.machine.state.dependents == {}
+    assert scenario.machine.state.dependents == {}
 
 
-def test_dependency_that_had_failed_before_sends_the_task_to_dead_letter_at_once(scene: Scene) -> None:
-    scene.submit(spec(1), spec(2))
-    scene.cancel(1)
+def test_dependency_that_had_failed_before_sends_the_task_to_dead_letter_at_once(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2))
+    scenario.cancel(1)
 
-    reply = scene.submit(spec(3, dependencies=[2, 1]))
+    reply = scenario.submit(spec(3, dependencies=[2, 1]))
 
     assert isinstance(reply, Submitted) and reply.states == bytes([DEAD_LETTER])
-    assert "ended as cancelled" in scene.record(3).reason
-    assert scene.machine.state.dependents == {}
+    assert "ended as cancelled" in scenario.record(3).reason
+    assert scenario.machine.state.dependents == {}
 
 
-def test_chain_of_ten_thousand_dependents_falls_without_recursion() -> None:
-    scene = Scene()
-    scene.node.check_each = False
+def test_failure_propagates_through_a_long_chain_without_recursion() -> None:
+    scenario = Scenario()
+    scenario.node.check_each = False
     chain = [spec(1)] + [spec(number, dependencies=[number - 1]) for number in range(2, 10_001)]
-    scene.submit(*chain)
+    scenario.submit(*chain)
 
-    scene.cancel(1)
+    scenario.cancel(1)
 
-    assert scene.machine.state.totals[DEAD_LETTER] == 9_999
-    assert scene.machine.state.live_tasks == {} and scene.machine.state.dependents == {}
+    assert scenario.machine.state.totals[DEAD_LETTER] == 9_999
+    assert scenario.machine.state.live_tasks == {} and scenario.machine.state.dependents == {}
 
 
-def test_diamond_of_dependents_falls_once(scene: Scene) -> None:
-    scene.submit(
+def test_diamond_of_dependents_fails_once(scenario: Scenario) -> None:
+    scenario.submit(
         spec(1), spec(2, dependencies=[1]), spec(3, dependencies=[1]), spec(4, dependencies=[3, 2, 1])
     )
 
-    outcome = scene.cancel(1)
+    outcome = scenario.cancel(1)
 
     assert len(outcome.ended) == 4
-    assert scene.machine.state.totals[DEAD_LETTER] == 3
+    assert scenario.machine.state.totals[DEAD_LETTER] == 3
 
 
-def test_dependents_wake_in_the_order_they_were_submitted(scene: Scene) -> None:
-    scene.submit(spec(1), spec(2, dependencies=[1]), spec(3, dependencies=[1]))
-    scene.cancel(2)
-    scene.retry(2)
-    scene.open()
-    scene.open("w2", capacity=0)
+def test_dependents_wake_in_the_order_they_were_submitted(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2, dependencies=[1]), spec(3, dependencies=[1]))
+    scenario.cancel(2)
+    scenario.retry(2)
+    scenario.open()
+    scenario.open("w2", capacity=0)
 
-    scene.settle(1)
+    scenario.settle(1)
 
-    assert (scene.state(2), scene.state(3)) == (IN_PROGRESS, PENDING)
+    assert (scenario.state(2), scenario.state(3)) == (IN_PROGRESS, PENDING)
 
 
-def test_cancelled_dependent_is_not_kept_by_what_it_waited_for(scene: Scene) -> None:
-    scene.submit(spec(1), spec(2), spec(3, dependencies=[1, 2]), spec(4, dependencies=[1]))
+def test_cancelled_dependent_is_unlinked(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2), spec(3, dependencies=[1, 2]), spec(4, dependencies=[1]))
 
-    scene.cancel(3)
+    scenario.cancel(3)
 
-    assert {key: list(one) for key, one in scene.machine.state.dependents.items()} == {
+    assert {key: list(one) for key, one in scenario.machine.state.dependents.items()} == {
         task_id(1): [task_id(4)]
     }
 
 
-def test_new_task_under_the_id_of_a_purged_dependency_is_not_waited_for(scene: Scene) -> None:
-    scene.submit(spec(1), spec(2), spec(3, dependencies=[1, 2]))
-    scene.open()
-    scene.settle(1)
-    scene.forget(1)
-    scene.submit(spec(1, delay_ms=99_000))
+def test_new_task_under_the_id_of_a_purged_dependency_is_not_waited_for(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2), spec(3, dependencies=[1, 2]))
+    scenario.open()
+    scenario.settle(1)
+    scenario.forget(1)
+    scenario.submit(spec(1, delay_ms=99_000))
 
-    scene.node = scene.node.restart()
-    outcome = scene.settle(2)
+    scenario.node = scenario.node.restart()
+    outcome = scenario.settle(2)
 
     assert leased(outcome) == [3]
 
 
-def test_failure_of_a_new_task_under_the_id_of_a_purged_dependency_does_not_keep_one_from_coming_back(
-    scene: Scene,
+def test_reused_dependency_id_does_not_prevent_a_retry(
+    scenario: Scenario,
 ) -> None:
-    scene.submit(spec(1), spec(2, dependencies=[1]))
-    scene.cancel(1)
-    scene.forget(1)
-    scene.submit(spec(1))
-    scene.cancel(1)
+    scenario.submit(spec(1), spec(2, dependencies=[1]))
+    scenario.cancel(1)
+    scenario.forget(1)
+    scenario.submit(spec(1))
+    scenario.cancel(1)
 
-    scene.retry(2)
+    scenario.retry(2)
 
-    assert scene.state(2) == PENDING
+    assert scenario.state(2) == PENDING

@@ -1,4 +1,4 @@
-"""One log, one state: whatever the hash seed, on whatever node, restarted at whatever point."""
+"""The same log gives the same state, regardless of hash seed, node and restarts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ import sys
 import pytest
 
 from tests.unit.broker.machine.harness import Node, describe_result
-from tests.unit.broker.machine.scenario import Scene, opening, past, spec, task_id
+from tests.unit.broker.machine.scenario import Scenario, imported, open_command, spec, task_id
 from tq.broker.engine.codec import unpack_entry
 from tq.broker.machine.commands import (
     COMMAND_CODES,
     CancelTask,
     ChangeCapacity,
+    ChangeTask,
     ClaimTasks,
     CloseSession,
     Command,
@@ -24,6 +25,7 @@ from tq.broker.machine.commands import (
     ExtendLeases,
     ImportTasks,
     OpenSession,
+    RaiseVersion,
     RetryTask,
     SetPause,
     SettleTasks,
@@ -33,26 +35,33 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.machine.state import POLICIES_MAX, MachineState
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
 from tq.messages import SettleItem
 from tq.task import ENDED_STATES, Cause
 
 
-def busy_day(seed: int, entries: int = 150) -> Scene:
-    """A broker that has seen everything, the same for the same seed."""
+def random_workload(seed: int, entries: int = 150, version: int = SUPPORTED_VERSION) -> Scenario:
+    """Run a seeded mix of commands. `test_versions` pins its version 1 output, so keep that unchanged."""
     rng = random.Random(seed)
-    scene = Scene()
-    scene.node.check_each = False
-    for _ in range(entries):
-        scene.now_ms += rng.choice((0, 1, 30, 900, 8_000, -500))
-        scene.apply(*[_command(rng, scene) for _ in range(rng.choice((1, 1, 2, 4)))])
-    return scene
+    scenario = Scenario()
+    scenario.node.check_each = False
+    for entry in range(entries):
+        if version > 1 and entry == entries // 3:
+            scenario.apply(RaiseVersion(version))
+        scenario.now_ms += rng.choice((0, 1, 30, 900, 8_000, -500))
+        scenario.apply(*[_command(rng, scenario) for _ in range(rng.choice((1, 1, 2, 4)))])
+    return scenario
 
 
-def _command(rng: random.Random, scene: Scene) -> Command:
-    state = scene.machine.state
+def _command(rng: random.Random, scenario: Scenario) -> Command:
+    state = scenario.machine.state
     number, name = rng.randrange(60), rng.choice("abcdef")
-    running = [head for head in state.live_tasks.values() if head.lease]
+    running = [live for live in state.live_tasks.values() if live.lease]
+    if state.version > 1 and state.live_tasks and rng.random() < 0.2:
+        return ChangeTask(
+            rng.choice(list(state.live_tasks)), rng.choice((None, 0, 150, 255)), rng.random() < 0.5
+        )
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []
@@ -64,15 +73,15 @@ def _command(rng: random.Random, scene: Scene) -> Command:
         fields |= {"timeout_ms": rng.choice((1_000, 60_000)), "unique_key": rng.choice(("", "", "k"))}
         return SubmitTasks((spec(number, dependencies=depend, **fields), spec(number + 100, **fields)))
     if roll < 13 and running:
-        head = rng.choice(running)
-        assert head.lease is not None
+        live = rng.choice(running)
+        assert live.lease is not None
         if roll == 7:
-            return ExtendLeases(head.lease.session_id, ((head.task_id, head.lease.token, 500),))
+            return ExtendLeases(live.lease.session_id, ((live.task_id, live.lease.token, 500),))
         cause = rng.choice((0, 0, *map(int, Cause)))
-        return SettleTasks(head.lease.session_id, (SettleItem(head.task_id, head.lease.token, cause),))
+        return SettleTasks(live.lease.session_id, (SettleItem(live.task_id, live.lease.token, cause),))
     others: list[Command] = [
-        opening(name, rng.randrange(4), queues=tuple(rng.sample("xyz", 2))),
-        opening(name, rng.randrange(4), queues=("x", "y", "z")),
+        open_command(name, rng.randrange(4), queues=tuple(rng.sample("xyz", 2))),
+        open_command(name, rng.randrange(4), queues=("x", "y", "z")),
         CloseSession(name.encode(), rng.choice((Cause.RELEASED, Cause.LEASE_LOST))),
         ChangeCapacity(name.encode(), rng.randrange(3)),
         ClaimTasks(name.encode(), rng.randrange(3)),
@@ -80,7 +89,7 @@ def _command(rng: random.Random, scene: Scene) -> Command:
         RetryTask(task_id(number), -1),
         DeleteTasks((task_id(number), task_id(number + 100))),
         ImportTasks(
-            (past(number, state=rng.choice(ENDED_STATES), queue=rng.choice("xyz"), failures=number % 3),)
+            (imported(number, state=rng.choice(ENDED_STATES), queue=rng.choice("xyz"), failures=number % 3),)
         ),
         SetPause(rng.choice("xyz"), rng.random() < 0.3, "why"),
         Tick(),
@@ -91,21 +100,21 @@ def _command(rng: random.Random, scene: Scene) -> Command:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_same_log_gives_the_same_state_and_rows(seed: int) -> None:
-    scene = busy_day(seed)
+    scenario = random_workload(seed)
 
-    again = scene.replay()
+    again = scenario.replay()
 
-    assert again.machine.digest() == scene.machine.digest()
-    assert again.rows.tables == scene.node.rows.tables
+    assert again.machine.digest() == scenario.machine.digest()
+    assert again.rows.tables == scenario.node.rows.tables
 
 
 @pytest.mark.parametrize("seed", range(10, 14))
-def test_node_restarted_at_any_point_goes_on_as_if_it_had_not(seed: int) -> None:
-    scene = busy_day(seed)
+def test_restart_at_any_point_gives_the_same_results(seed: int) -> None:
+    scenario = random_workload(seed)
     first = Node()
     first.check_each = False
     restarted: list[Node] = []
-    for position, data in enumerate(scene.log):
+    for position, data in enumerate(scenario.log):
         entry = unpack_entry(data)
         word = describe_result(first.apply(position + 1, *entry))
         for node in restarted:
@@ -117,7 +126,10 @@ def test_node_restarted_at_any_point_goes_on_as_if_it_had_not(seed: int) -> None
 
 
 def test_digest_does_not_depend_on_the_hash_seed() -> None:
-    program = "from tests.unit.broker.machine.test_determinism import busy_day; print(busy_day(7, 120).machine.digest())"
+    program = (
+        "from tests.unit.broker.machine.test_determinism import random_workload;"
+        "print(random_workload(7, 120).machine.digest())"
+    )
     digests = [
         subprocess.run(
             [sys.executable, "-c", program],
@@ -133,7 +145,7 @@ def test_digest_does_not_depend_on_the_hash_seed() -> None:
 
 
 def test_digest_tells_different_states_apart() -> None:
-    first, second = Scene(), Scene()
+    first, second = Scenario(), Scenario()
     first.submit(spec(1))
     second.submit(spec(2))
 
@@ -156,6 +168,8 @@ def test_numbers_of_commands_in_the_log_never_change() -> None:
         Tick: 12,
         DrainSessions: 13,
         ImportTasks: 14,
+        RaiseVersion: 15,
+        ChangeTask: 16,
     } == COMMAND_CODES
 
 
@@ -168,30 +182,30 @@ def test_row_of_a_table_that_is_not_state_is_a_broken_invariant() -> None:
 
 
 def test_entries_go_forward_only() -> None:
-    scene = Scene()
-    scene.submit(spec(1))
+    scenario = Scenario()
+    scenario.submit(spec(1))
 
     with pytest.raises(AssertionError, match="applied after"):
-        scene.machine.apply(1, scene.now_ms, [])
+        scenario.machine.apply(1, scenario.now_ms, [])
 
 
-def test_memory_of_terms_is_bounded_and_tasks_alike_share_theirs() -> None:
-    scene = Scene()
-    scene.node.check_each = False
-    scene.submit(spec(1), spec(2))
-    assert scene.head(1).policy is scene.head(2).policy
+def test_policies_are_shared_and_their_cache_is_bounded() -> None:
+    scenario = Scenario()
+    scenario.node.check_each = False
+    scenario.submit(spec(1), spec(2))
+    assert scenario.task(1).policy is scenario.task(2).policy
 
-    scene.submit(*[spec(number + 10, timeout_ms=number + 1) for number in range(POLICIES_MAX)])
+    scenario.submit(*[spec(number + 10, timeout_ms=number + 1) for number in range(POLICIES_MAX)])
 
-    assert len(scene.machine.state._terms) <= POLICIES_MAX
-    assert scene.head(10).policy.timeout_ms == 1
+    assert len(scenario.machine.state._policies) <= POLICIES_MAX
+    assert scenario.task(10).policy.timeout_ms == 1
 
 
 def test_state_of_a_broken_machine_is_noticed() -> None:
-    scene = Scene()
-    scene.submit(spec(1))
-    state: MachineState = scene.machine.state
+    scenario = Scenario()
+    scenario.submit(spec(1))
+    state: MachineState = scenario.machine.state
     state.totals[0] += 1
 
     with pytest.raises(AssertionError, match="totals"):
-        scene.machine.check()
+        scenario.machine.check()

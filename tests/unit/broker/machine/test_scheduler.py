@@ -1,4 +1,4 @@
-"""Who goes next, and where to: priority, first in first out, sharing among sessions and groups, and at what cost."""
+"""Scheduling: priority, FIFO order, fairness between sessions and groups, and cost."""
 
 from __future__ import annotations
 
@@ -6,142 +6,144 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.broker.machine.scenario import Scene, leased, leased_to, opening, spec, task_id
+from tests.unit.broker.machine.scenario import Scenario, leased, leased_to, open_command, spec, task_id
 from tq.broker.machine import ready_queue, scheduler, sessions, timers
 from tq.broker.machine.commands import CancelTask, ClaimTasks, CloseSession, SubmitTasks
 from tq.task import EXPIRED, IN_PROGRESS, PENDING, Cause
 
 
 @pytest.fixture
-def scene() -> Scene:
-    return Scene()
+def scenario() -> Scenario:
+    return Scenario()
 
 
 @pytest.fixture
-def big() -> Scene:
-    """For scenes with many tasks: the state is looked over once, at the end, by the test."""
-    scene = Scene()
-    scene.node.check_each = False
-    return scene
+def big() -> Scenario:
+    """A large scenario, which the test checks once at the end."""
+    scenario = Scenario()
+    scenario.node.check_each = False
+    return scenario
 
 
-def test_higher_priority_goes_first_whatever_came_first(scene: Scene) -> None:
-    scene.submit(*[spec(number, priority=number) for number in (1, 255, 100, 0, 101)])
+def test_higher_priority_goes_first_whatever_came_first(scenario: Scenario) -> None:
+    scenario.submit(*[spec(number, priority=number) for number in (1, 255, 100, 0, 101)])
 
-    assert leased(scene.open(capacity=9)) == [255, 101, 100, 1, 0]
+    assert leased(scenario.open(capacity=9)) == [255, 101, 100, 1, 0]
 
 
-def test_inside_a_priority_first_in_is_first_out_across_types_and_queues(scene: Scene) -> None:
-    scene.submit(
+def test_inside_a_priority_first_in_is_first_out_across_types_and_queues(scenario: Scenario) -> None:
+    scenario.submit(
         spec(1, queue="a"), spec(2, queue="b"), spec(3, queue="a", task_type="pack"), spec(4, queue="b")
     )
 
-    assert leased(scene.open(capacity=9, queues=("a", "b"), task_types=("send", "pack"))) == [1, 2, 3, 4]
+    assert leased(scenario.open(capacity=9, queues=("a", "b"), task_types=("send", "pack"))) == [1, 2, 3, 4]
 
 
-def test_higher_priority_that_arrives_later_is_found_among_many_kinds(scene: Scene) -> None:
+def test_higher_priority_that_arrives_later_is_found_among_many_kinds(scenario: Scenario) -> None:
     queues = tuple(f"q{number}" for number in range(5))
-    scene.submit(*[spec(number, queue=f"q{number % 5}") for number in range(20)])
-    scene.open(queues=queues)
+    scenario.submit(*[spec(number, queue=f"q{number % 5}") for number in range(20)])
+    scenario.open(queues=queues)
 
-    scene.submit(spec(90, queue="q3", priority=200), spec(91, queue="q4", priority=201), spec(92, queue="q9"))
+    scenario.submit(
+        spec(90, queue="q3", priority=200), spec(91, queue="q4", priority=201), spec(92, queue="q9")
+    )
     order = []
     running = 0
     for _ in range(21):
-        running = leased(scene.settle(running))[0]
+        running = leased(scenario.settle(running))[0]
         order.append(running)
 
     assert order == [91, 90, *range(1, 20)]
 
 
-def test_kind_that_another_group_has_emptied_is_passed_over(scene: Scene) -> None:
-    scene.submit(spec(1, queue="a"), spec(2, queue="a"), spec(3, queue="b"), spec(4, queue="c"))
-    scene.open("both", 1, queues=("a", "b", "c"))
-    scene.open("only", 1, queues=("a",))
+def test_kind_that_another_group_has_emptied_is_skipped(scenario: Scenario) -> None:
+    scenario.submit(spec(1, queue="a"), spec(2, queue="a"), spec(3, queue="b"), spec(4, queue="c"))
+    scenario.open("both", 1, queues=("a", "b", "c"))
+    scenario.open("only", 1, queues=("a",))
 
-    assert leased(scene.settle(1)) == [3]
-    assert leased(scene.settle(3)) == [4]
+    assert leased(scenario.settle(1)) == [3]
+    assert leased(scenario.settle(3)) == [4]
 
 
-def test_released_tasks_return_to_where_they_stood(scene: Scene) -> None:
-    scene.submit(*[spec(number) for number in range(1, 7)])
+def test_released_tasks_keep_their_position(scenario: Scenario) -> None:
+    scenario.submit(*[spec(number) for number in range(1, 7)])
     for name in ("a", "b", "c"):
-        scene.open(name)
+        scenario.open(name)
 
-    scene.settle(2, cause=Cause.RELEASED, delay_ms=0, name="b")
-    scene.close("b")
-    scene.close("c")
-    scene.close("a")
+    scenario.settle(2, cause=Cause.RELEASED, delay_ms=0, name="b")
+    scenario.close("b")
+    scenario.close("c")
+    scenario.close("a")
 
-    assert leased(scene.open("d", capacity=9)) == [1, 2, 3, 4, 5, 6]
-
-
-def test_released_task_that_is_cancelled_while_it_waits_is_passed_over(scene: Scene) -> None:
-    scene.submit(*[spec(number) for number in range(1, 6)])
-    scene.open(capacity=3)
-    scene.close()
-    scene.cancel(2)
-    scene.cancel(4)
-    scene.cancel(1)
-
-    assert leased(scene.open(capacity=9)) == [3, 5]
+    assert leased(scenario.open("d", capacity=9)) == [1, 2, 3, 4, 5, 6]
 
 
-def test_released_task_of_the_only_kind_is_seen_again(scene: Scene) -> None:
-    scene.submit(spec(1))
-    scene.open("a")
-    scene.open("b", queues=("default", "other"))
+def test_released_task_that_is_cancelled_while_it_waits_is_skipped(scenario: Scenario) -> None:
+    scenario.submit(*[spec(number) for number in range(1, 6)])
+    scenario.open(capacity=3)
+    scenario.close()
+    scenario.cancel(2)
+    scenario.cancel(4)
+    scenario.cancel(1)
 
-    assert leased_to(scene.close("a")) == {"b": [1]}
+    assert leased(scenario.open(capacity=9)) == [3, 5]
 
 
-def test_tasks_of_one_entry_are_spread_over_the_free_sessions(scene: Scene) -> None:
+def test_released_task_of_the_only_kind_is_seen_again(scenario: Scenario) -> None:
+    scenario.submit(spec(1))
+    scenario.open("a")
+    scenario.open("b", queues=("default", "other"))
+
+    assert leased_to(scenario.close("a")) == {"b": [1]}
+
+
+def test_tasks_of_one_entry_are_spread_over_the_free_sessions(scenario: Scenario) -> None:
     for name in ("a", "b", "c"):
-        scene.open(name, capacity=2)
+        scenario.open(name, capacity=2)
 
-    shares = leased_to(scene.apply(SubmitTasks(tuple(spec(number) for number in range(6)))))
+    shares = leased_to(scenario.apply(SubmitTasks(tuple(spec(number) for number in range(6)))))
 
     assert {name: len(numbers) for name, numbers in shares.items()} == {"a": 2, "b": 2, "c": 2}
 
 
-def test_single_tasks_are_spread_over_idle_sessions_in_the_long_run(scene: Scene) -> None:
+def test_single_tasks_are_spread_over_idle_sessions_in_the_long_run(scenario: Scenario) -> None:
     for name in ("a", "b", "c", "d"):
-        scene.open(name, capacity=2)
+        scenario.open(name, capacity=2)
     shares: Counter[str] = Counter()
     for number in range(200):
-        shares.update(leased_to(scene.apply(SubmitTasks((spec(number),)))).keys())
-        scene.settle(number)
+        shares.update(leased_to(scenario.apply(SubmitTasks((spec(number),)))).keys())
+        scenario.settle(number)
 
     assert all(35 <= share <= 65 for share in shares.values()), shares
 
 
-def test_groups_that_serve_the_same_take_turns_at_going_first(scene: Scene) -> None:
-    scene.open("a", queues=("default",))
-    scene.open("b", queues=("default", "more"))
+def test_groups_that_serve_the_same_take_turns_at_going_first(scenario: Scenario) -> None:
+    scenario.open("a", queues=("default",))
+    scenario.open("b", queues=("default", "more"))
     shares: Counter[str] = Counter()
     for number in range(100):
-        shares.update(leased_to(scene.apply(SubmitTasks((spec(number),)))).keys())
-        scene.settle(number)
+        shares.update(leased_to(scenario.apply(SubmitTasks((spec(number),)))).keys())
+        scenario.settle(number)
 
     assert all(35 <= share <= 65 for share in shares.values()), shares
 
 
-def test_place_of_a_session_that_left_is_taken_by_the_next(scene: Scene) -> None:
+def test_place_of_a_session_that_left_is_taken_by_the_next(scenario: Scenario) -> None:
     for name in ("a", "b", "c"):
-        scene.open(name)
-    scene.close("b")
+        scenario.open(name)
+    scenario.close("b")
 
-    scene.open("d")
-    scene.open("e")
+    scenario.open("d")
+    scenario.open("e")
 
-    places = {key.decode(): one.position for key, one in scene.machine.state.sessions.items()}
+    places = {key.decode(): one.position for key, one in scenario.machine.state.sessions.items()}
     assert places == {"a": 0, "c": 2, "d": 1, "e": 3}
 
 
 # ---------------------------------------------------------------- cost
 
 
-def test_stale_entries_of_a_bucket_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_entries_of_a_bucket_do_not_leak(big: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ready_queue, "STALE_MIN", 50)
     big.submit(*[spec(number) for number in range(2_000)])
     big.open(capacity=100)
@@ -157,7 +159,7 @@ def test_stale_entries_of_a_bucket_do_not_leak(big: Scene, monkeypatch: pytest.M
     big.machine.check()
 
 
-def test_dead_waits_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_timers_do_not_leak(big: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "SWEEP_MIN", 50)
     big.submit(*[spec(number, delay_ms=10_000 + number) for number in range(500)])
     big.submit(*[spec(number, expires_at_ms=big.now_ms + 99_000) for number in range(500, 1_000)])
@@ -169,7 +171,9 @@ def test_dead_waits_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> 
     big.machine.check()
 
 
-def test_slots_of_deadlines_that_come_and_go_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slots_of_deadlines_that_come_and_go_do_not_leak(
+    big: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(timers, "SECONDS_SPARE", 20)
     big.open(capacity=2)
     big.submit(spec(9_999, timeout_ms=1_000))
@@ -181,7 +185,7 @@ def test_slots_of_deadlines_that_come_and_go_do_not_leak(big: Scene, monkeypatch
     assert big.machine.next_due_ms() == big.now_ms + 7_000
 
 
-def test_ranks_of_kinds_that_come_and_go_do_not_leak(big: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_of_kinds_that_come_and_go_do_not_leak(big: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "RANKS_SPARE", 20)
     big.open()
     for number in range(100):
@@ -192,7 +196,7 @@ def test_ranks_of_kinds_that_come_and_go_do_not_leak(big: Scene, monkeypatch: py
     assert len(group.ranks) <= 23
 
 
-def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scene) -> None:
+def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scenario) -> None:
     queues = tuple(f"q{number}" for number in range(10_000))
     big.submit(*[spec(number, queue=queue) for number, queue in enumerate(queues)])
     calls = 0
@@ -215,10 +219,10 @@ def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scene) -> None:
     assert calls <= 4 * 1_000
 
 
-def test_hand_backs_of_ten_thousand_tasks_cost_no_search(big: Scene) -> None:
+def test_requeuing_ten_thousand_tasks_needs_no_search(big: Scenario) -> None:
     big.submit(*[spec(number) for number in range(10_000)])
     names = [f"w{number}" for number in range(1_000)]
-    big.apply(*[opening(name, 10) for name in names])
+    big.apply(*[open_command(name, 10) for name in names])
 
     big.apply(*[CloseSession(name.encode(), Cause.RELEASED) for name in names])
 
@@ -227,8 +231,8 @@ def test_hand_backs_of_ten_thousand_tasks_cost_no_search(big: Scene) -> None:
     assert leased(big.open(capacity=10_000)) == list(range(10_000))
 
 
-def test_ten_thousand_idle_sessions_are_not_looked_at(big: Scene) -> None:
-    big.apply(*[opening(f"w{number}", 1) for number in range(10_000)])
+def test_ten_thousand_idle_sessions_are_not_scanned(big: Scenario) -> None:
+    big.apply(*[open_command(f"w{number}", 1) for number in range(10_000)])
     group = big.machine.state.sessions[b"w0"].group
     assert len(group.members) == 10_000 and group.free.bit_count() == 10_000
 
@@ -240,16 +244,16 @@ def test_ten_thousand_idle_sessions_are_not_looked_at(big: Scene) -> None:
     big.machine.check()
 
 
-def test_entry_ends_only_so_many_expired_tasks_and_the_next_one_goes_on(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+def test_expiry_at_lease_time_is_bounded_per_entry(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler, "TICK_TASKS_MAX", 2)
-    scene.submit(*[spec(number, expires_at_ms=scene.now_ms + 10) for number in range(5)], spec(5))
-    scene.now_ms += 10
-    assert leased(scene.open()) == []
-    assert (scene.state(1), scene.state(2)) == (EXPIRED, PENDING)
+    scenario.submit(*[spec(number, expires_at_ms=scenario.now_ms + 10) for number in range(5)], spec(5))
+    scenario.now_ms += 10
+    assert leased(scenario.open()) == []
+    assert (scenario.state(1), scenario.state(2)) == (EXPIRED, PENDING)
 
-    scene.node = scene.node.restart()
-    assert leased(scene.apply(ClaimTasks(b"w1", 0))) == []
-    assert leased(scene.apply(ClaimTasks(b"w1", 0))) == [5]
-    assert (scene.state(4), scene.state(5)) == (EXPIRED, IN_PROGRESS)
+    scenario.node = scenario.node.restart()
+    assert leased(scenario.apply(ClaimTasks(b"w1", 0))) == []
+    assert leased(scenario.apply(ClaimTasks(b"w1", 0))) == [5]
+    assert (scenario.state(4), scenario.state(5)) == (EXPIRED, IN_PROGRESS)

@@ -1,0 +1,83 @@
+"""Cluster versions: what version 1 writes, raising the version, and decoding older rows."""
+
+from hashlib import sha256
+
+import msgpack
+import pytest
+
+from tests.unit.broker.machine.scenario import Scenario, spec, task_id
+from tests.unit.broker.machine.test_determinism import random_workload
+from tq.broker.engine.codec import pack_entry, unpack_attempt, unpack_ended, unpack_entry
+from tq.broker.machine.commands import (
+    COMMAND_CODES,
+    GATED_COMMANDS,
+    ImportTasks,
+    RaiseVersion,
+    SettleTasks,
+    SubmitTasks,
+)
+from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.versions import SUPPORTED_VERSION
+from tq.broker.tables import Table
+from tq.errors import Unsupported
+from tq.messages import SettleItem
+from tq.retry import FIXED, RetryPolicy
+from tq.task import COMPLETED, Attempt, Counters, EndedTask, TaskSpec
+
+WRITTEN_BY_0_1_0 = "d5913a82a789f36fec9311786597e773acf2c2fdf89c22924002d20d1800385d"
+"""The hash of the same workload's log and rows when run by tq 0.1.0. Never regenerate it from newer code."""
+
+
+def test_version_1_writes_the_same_bytes_as_the_first_release() -> None:
+    scenario = random_workload(5, 600, version=1)
+
+    tables = sorted(
+        (table.value, sorted(rows.items())) for table, rows in scenario.node.rows.tables.items() if rows
+    )
+
+    assert sha256(repr((scenario.log, tables)).encode()).hexdigest() == WRITTEN_BY_0_1_0
+
+
+def test_every_command_added_after_version_1_is_gated() -> None:
+    added = {command for command, code in COMMAND_CODES.items() if code > COMMAND_CODES[RaiseVersion]}
+
+    assert added == set(GATED_COMMANDS)
+
+
+def test_version_survives_a_restart_and_never_decreases() -> None:
+    scenario = Scenario()
+    scenario.submit(spec(1))
+    assert scenario.node.restart().machine.state.version == 1
+
+    scenario.apply(RaiseVersion(2))
+    scenario.apply(RaiseVersion(1))
+
+    assert scenario.node.restart().machine.state.version == scenario.replay().machine.state.version == 2
+
+
+def test_newer_version_is_refused_in_the_log_and_in_the_store() -> None:
+    newer = SUPPORTED_VERSION + 1
+    with pytest.raises(Unsupported, match=f"version {newer}.*upgrade this node"):
+        unpack_entry(pack_entry(0, [RaiseVersion(newer)]))
+    with pytest.raises(Unsupported, match=f"version {newer}.*upgrade this node"):
+        Scenario().machine.restore(Table.META, "machine", [1, 0, 0, newer, "a future field"])
+
+
+def test_short_logged_rows_decode_with_defaults() -> None:
+    one = task_id(1)
+    short = [SubmitTasks([[one, "a"]]), ImportTasks([[one, "a", COMPLETED]]), SettleTasks(b"s", [[one, 7]])]
+
+    assert unpack_entry(pack_entry(0, short))[1] == [
+        SubmitTasks((TaskSpec(one, "a"),)),
+        ImportTasks((EndedTask(one, "a", COMPLETED),)),
+        SettleTasks(b"s", (SettleItem(one, 7),)),
+    ]
+
+
+def test_short_stored_rows_decode_with_defaults() -> None:
+    ended = msgpack.packb([1, 1, 150, 1_000, 3, [FIXED], COMPLETED, 5, 6, 3, [2], None])
+
+    assert unpack_ended(ended) == EndedRecord(
+        1, 1, 150, 1_000, 3, RetryPolicy(FIXED), COMPLETED, 5, 6, 3, Counters(errors=2), None
+    )
+    assert unpack_attempt(msgpack.packb([1, "w", 2, 3])) == Attempt(1, "w", 2, 3)
