@@ -1,1 +1,1 @@
-"""What a broker is made of; `node` puts it together."""
+"""The broker. `node` assembles its parts."""

@@ -1,4 +1,4 @@
-"""From callbacks to coroutines."""
+"""Await a callback-style function."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ Result = TypeVar("Result")
 
 
 async def awaited(begin: Callable[[Callable[[Result | Any], None]], None]) -> Result:
-    """What begin's callback is told, on the loop, at once or later; raises it when it is an exception.
+    """Call `begin(callback)` and return the callback's argument, or raise it if it is an exception.
 
-    Cancelling the wait does not undo what was begun.
+    Cancelling the wait does not cancel the operation.
     """
     waiter: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
 

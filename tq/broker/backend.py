@@ -1,4 +1,4 @@
-"""The port at the height of verbs: what the service talks to, whatever keeps the tasks underneath."""
+"""The Backend interface, which executes requests for the service."""
 
 from __future__ import annotations
 
@@ -10,54 +10,53 @@ from tq.messages import Push, Reply, Request
 from tq.task import TaskSpec
 
 Answer: TypeAlias = Callable[[Reply | TqError], None]
-"""Called exactly once per request, on the event loop, never from inside `handle`'s caller's stack twice."""
+"""Called exactly once per request, on the event loop."""
 
 
 class Peer(Protocol):
     """One connected client or worker, as a backend sees it. Compared by identity."""
 
     def push(self, push: Push) -> None:
-        """Send without being asked. Never blocks and never raises; a peer that is gone swallows it."""
+        """Send a push. Never blocks or raises; does nothing if the peer has disconnected."""
         ...
 
     def dismiss(self, error: TqError) -> None:
-        """What it was told to expect from this node, deliveries or the end of tasks, will not come from here any more:
-        let it go, with the reason, so that it comes back where they do. Never raises."""
+        """Disconnect the peer because this node can no longer send its pushes. Never raises."""
         ...
 
 
 @runtime_checkable
 class PacedPeer(Protocol):
-    """A peer that may be sent more than it reads, and tells. Others only want to know that something has ended."""
+    """A peer that reports backpressure."""
 
     @property
     def is_behind(self) -> bool:
-        """It has a good part of what it was sent still to read: what can wait should."""
+        """Whether enough output is buffered that further sends should wait."""
         ...
 
 
 def is_behind(peer: Peer) -> bool:
-    """What a PacedPeer says of itself. To ask whether it is one takes longer than the answer, and this is asked for every lease."""
+    """Read `PacedPeer.is_behind`. This runs for every lease, and `isinstance` would be slower."""
     return bool(getattr(peer, "is_behind", False))
 
 
 def holds_up_reads(peer: object) -> bool:
-    """Whether answers to its questions would pile up unread. Not `is_behind`, which some peers say of deliveries alone."""
+    """Whether replies to reads would pile up. For some peers, `is_behind` covers only deliveries."""
     return bool(getattr(peer, "holds_up_reads", False))
 
 
 def moving_bytes(peer: Peer) -> int:
-    """A number that changes while a long request or a long answer gets on; 0 when there is none, or the peer cannot tell."""
+    """A counter that changes while a large transfer progresses; 0 if there is none or it is unknown."""
     return int(getattr(peer, "moving_bytes", 0))
 
 
 class Capabilities(NamedTuple):
-    """What a backend can do; a verb outside of it is answered Unsupported.
+    """The features of a backend. Requests for others get Unsupported.
 
-    priorities: each of the 256 counts; otherwise a task is kept, and shown, with that of its tier. jitter: retries are spread
-    as their policy says; otherwise they are not, and the policy is shown without.
-    ends_by_id: a SettleItem with token 0 ends a task whoever holds it, or though it waits; otherwise only a job that one of
-    StackDuck's clients has in hand. The caller need not be a worker.
+    priorities: all 256 are distinct; otherwise a task gets the priority of its tier.
+    jitter: retry jitter is applied; otherwise it is removed from the policy.
+    ends_by_id: any caller can finish any task with a SettleItem of token 0; otherwise only jobs held by
+    StackDuck clients.
     """
 
     dependencies: bool = True
@@ -77,26 +76,26 @@ class Backend(Protocol):
 
     @property
     def depth(self) -> int:
-        """Waiting tasks (pending, scheduled, blocked, retrying), those of submits under way counted in."""
+        """The number of pending, scheduled, blocked and retrying tasks, including submits in flight."""
         ...
 
     def new_among(self, tasks: Sequence[TaskSpec]) -> int:
-        """How many of these a submit would add: not those whose id, or unique key, a task has already.
+        """Count the tasks that would not be deduplicated by id or unique key.
 
-        May read the disk; asked only where a submit would otherwise be refused.
+        May read the disk, so it is called only for a submit that would otherwise be rejected.
         """
         ...
 
     async def start(self) -> None: ...
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
-        """Begin one request; the answer comes later or at once. Raises nothing: errors are answers."""
+        """Start a request. Never raises: errors are passed to `answer`, possibly before this returns."""
         ...
 
     def disconnected(self, peer: Peer) -> None:
-        """The peer is gone: its waits end, its session's grace begins."""
+        """Cancel the peer's waits and start its session's grace period."""
         ...
 
     async def stop(self) -> None:
-        """Answer what is under way, sync, close. Calling it twice is allowed."""
+        """Reply to the requests in flight, sync and close. Idempotent."""
         ...

@@ -1,7 +1,7 @@
-"""Everything below the service, opened bottom up: data directory, store, journal, disk thread, log, backend.
+"""Open everything below the service: data directory, store, journal, disk thread, log and backend.
 
-A node of a cluster whose store or journal is damaged does not stop for it: what it had is set aside, and it comes back
-under a new disk generation, as an observer that its peers rebuild. A broker by itself refuses to start.
+A cluster node with corrupt data quarantines it and rejoins as an observer under a new disk generation. A
+standalone broker refuses to start.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from tq.broker.routing.forwarding import ForwardingBackend
 from tq.broker.routing.leader_check import LeaderCheck
 from tq.broker.routing.peer_client import PeerClients
 from tq.broker.routing.stats_relay import StatsRelay
+from tq.broker.stackduck.model.names import QUEUE as STACKDUCK_QUEUE
 from tq.broker.storage.data_dir import DataDir, locked
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.rebuild import quarantine
@@ -44,23 +45,18 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("broker")
 
 RELAXED_SYNC_MS = 1_000
-"""`durability: relaxed` may lose so much, with the machine, not with the process."""
+"""The most that `durability: relaxed` can lose in a power failure."""
 DAY_MS = 24 * 3600 * 1000
-PATIENCE_ELECTIONS = 8
-"""A request that another node must answer waits so many election time-outs for a leader: one that is stopped, a vote
-that is split, and the time to catch up."""
-REST_SECONDS = 0.0001
-"""How long a node of a cluster pauses after every millisecond in which it reads its data at start. Any sleep at all gives the
-processor away, to whoever waits for it."""
-REBUILT_REST_SECONDS = 0.001
-"""The same when it comes back with a snapshot: the others served without it a moment ago. If one of them is lost meanwhile, they
-wait half as long again for this one."""
-
-_log = get_logger("broker")
+FORWARD_ELECTION_TIMEOUTS = 8
+"""Election timeouts that a forwarded request waits for a leader; covers a split vote and catch-up."""
+RECOVERY_PAUSE_S = 0.0001
+"""A starting cluster node yields the CPU for this long after each millisecond of reading its data."""
+SNAPSHOT_RECOVERY_PAUSE_S = 0.001
+"""The pause after installing a snapshot. It is longer, because the cluster is serving without this node."""
 
 
 class Measured(Protocol):
-    """Where the numbers of a backend come from."""
+    """A source of backend metrics."""
 
     def measures(self) -> Measures: ...
 
@@ -69,53 +65,53 @@ class MeasuredLog(Protocol):
     def measures(self) -> LogMeasures: ...
 
 
-class Foundation(NamedTuple):
-    """backend: for clients that follow the leader by themselves. anywhere: for those that do not.
+class BackendStack(NamedTuple):
+    """The opened backend and its layers.
 
-    member: None for a broker by itself.
+    `backend` redirects clients to the leader, and `forwarding` forwards their requests. `member` is None on a
+    standalone broker.
     """
 
     native: Measured
     backend: Backend
-    anywhere: Backend
+    forwarding: Backend
     log: MeasuredLog
     member: ClusterMember | None
     stores: Callable[[], StoreMeasures] | None = None
 
 
-class Base(NamedTuple):
-    """What the foundation is built from. client_address: where this node's own clients go.
-
-    rest_s: how long reading all data at start pauses after every millisecond of work.
-    """
+class BootContext(NamedTuple):
+    """The inputs of `open_backend`. `pause_s` is the pause per millisecond of reading data at start-up."""
 
     config: BrokerConfig
     clock: Clock
     fatal: Fatal
     feed: Feed
     client_address: Callable[[], str]
-    rest_s: float = 0.0
+    pause_s: float = 0.0
 
 
-async def lay(base: Base, stack: AsyncExitStack) -> Foundation:
-    """Open it all; the stack closes it, but for the backend, whose `stop` the caller has to see to.
+async def open_backend(context: BootContext, stack: AsyncExitStack) -> BackendStack:
+    """Open the backend, or raise CannotStart.
 
-    Raises CannotStart.
+    `stack` closes all resources, but the caller must stop the backend itself.
     """
-    if base.config.backend.kind == "stackduck":
-        return _on_stackduck(base)
-    persistence = base.config.persistence
+    if context.config.backend.kind == "stackduck":
+        return _open_stackduck(context)
+    persistence = context.config.persistence
     path = Path(persistence.data_dir)
-    is_clustered = base.config.raft.enabled
+    is_clustered = context.config.raft.enabled
     with opening(f"the data directory {path}"):
         if is_clustered:
-            base = base._replace(rest_s=REBUILT_REST_SECONDS if has_pending_install(path) else REST_SECONDS)
+            context = context._replace(
+                pause_s=SNAPSHOT_RECOVERY_PAUSE_S if has_pending_install(path) else RECOVERY_PAUSE_S
+            )
         installed = _finish_install(path) if is_clustered else None
-        directory = DataDir.open(path, base.clock)
+        directory = DataDir.open(path, context.clock)
     stack.callback(directory.close)
 
     def on_verified(_family: str, _rows_read: int) -> None:
-        yield_cpu(base.rest_s)
+        yield_cpu(context.pause_s)
 
     with opening(f"the store in {path}"):
         store = RocksStore.open(directory.store_path, create=directory.is_new, on_verified=on_verified)
@@ -125,34 +121,34 @@ async def lay(base: Base, stack: AsyncExitStack) -> Foundation:
             directory.journal_path,
             create=directory.is_new,
             on_verified=on_verified,
-            elapsed_ns=base.clock.monotonic_ns,
+            elapsed_ns=context.clock.monotonic_ns,
         )
     stack.callback(journal.close)
     with opening(f"the data directory {path}"):
         directory.mark_used()
     loop = asyncio.get_running_loop()
-    disk = DiskThread(loop, base.fatal)
+    disk = DiskThread(loop, context.fatal)
     disk.start()
     stack.push_async_callback(disk.stop)
     if is_clustered:
-        return _in_cluster(base, stack, directory, installed, journal, disk, store)
+        return _open_cluster_node(context, stack, directory, installed, journal, disk, store)
     relaxed_ms = RELAXED_SYNC_MS if persistence.durability == "relaxed" else None
-    log = LocalLog(journal, disk, base.fatal, relaxed_ms=relaxed_ms)
+    log = LocalLog(journal, disk, context.fatal, relaxed_ms=relaxed_ms)
     stack.push_async_callback(log.close)
-    native = _native(base, store, log, disk, base.clock)
-    return Foundation(native, native, native, log, None)
+    native = _native_backend(context, directory, store, log, disk)
+    return BackendStack(native, native, native, log, None)
 
 
-def _on_stackduck(base: Base) -> Foundation:
-    """No data directory, no log: what StackDuck's stores hold is all there is."""
+def _open_stackduck(context: BootContext) -> BackendStack:
+    """Open the StackDuck backend, which has no data directory or log."""
     try:
         from tq.broker.stackduck.backend.backend import Settings, StackDuckBackend
     except ImportError as error:
         raise CannotStart(
-            f"backend.kind stackduck needs more libraries: pip install 'tq[stackduck]' ({error})",
+            f"backend.kind stackduck needs tq's `stackduck` extra: pip install '.[stackduck]' ({error})",
             EXIT_UNAVAILABLE,
         ) from error
-    config = base.config
+    config = context.config
     redis_url, database_url = config.backend.stores
     assert redis_url is not None and database_url is not None, "the configuration was checked"
     settings = Settings(
@@ -162,22 +158,22 @@ def _on_stackduck(base: Base) -> Foundation:
         grace_ms=int(config.broker.session_grace_seconds * 1000),
     )
     with opening("StackDuck's stores"):
-        backend = StackDuckBackend(settings, base.clock, base.feed, base.fatal, new_id=new_id)
-    return Foundation(backend, backend, backend, backend.log, None, backend.store_measures)
+        backend = StackDuckBackend(settings, context.clock, context.feed, context.fatal, new_id=new_id)
+    return BackendStack(backend, backend, backend, backend.log, None, backend.store_measures)
 
 
-def _in_cluster(
-    base: Base,
+def _open_cluster_node(
+    context: BootContext,
     stack: AsyncExitStack,
     directory: DataDir,
     installed: tuple[EntryId, bytes] | None,
     journal: Journal,
     disk: DiskThread,
     store: RocksStore,
-) -> Foundation:
-    """The node takes part once its member has been opened."""
+) -> BackendStack:
+    """Build a cluster node. It joins the cluster when its member is opened."""
     loop = asyncio.get_running_loop()
-    place = NodeStorage(
+    node_storage = NodeStorage(
         directory.path,
         (directory.node_uuid, directory.disk_generation),
         installed,
@@ -186,73 +182,82 @@ def _in_cluster(
     hooks = MemberHooks(
         checkpoint=lambda copy, done: native.checkpoint(copy, done),
         on_lead=lambda leads: native.on_leadership_change(leads),
-        on_leader=lambda leader: anywhere.leader_changed(leader),
-        client_address=base.client_address,
-        restart=start_again,
-        on_fatal=base.fatal,
+        on_leader=lambda leader: forwarding.leader_changed(leader),
+        client_address=context.client_address,
+        restart=restart_process,
+        on_fatal=context.fatal,
     )
-    raft = base.config.raft
-    with opening("this node's part in the cluster", is_rebuildable=False):
-        member = ClusterMember(raft, place, journal, disk, loop, base.clock, hooks)
-    # Taken down after the backend has stopped: its last entries need the peers.
+    raft = context.config.raft
+    with opening("the node's Raft state", is_rebuildable=False):
+        member = ClusterMember(raft, node_storage, journal, disk, loop, context.clock, hooks)
+    # Closed after the backend, whose last entries need the peers.
     stack.push_async_callback(member.close)
     stack.push_async_callback(member.log.close)
-    native = _native(base, store, member.log, disk, member.clock)
-    native.standing.leader = lambda: member.leader
-    native.standing.plight = lambda: member.no_leader_reasons
-    native.standing.clock_problem = lambda: member.clock.problem
-    links = PeerClients(member)
-    gate = LeaderCheck(native, member, ClusterAdmin(member, links))
-    timeout_s = PATIENCE_ELECTIONS * raft.election_timeout_ms / 1000
-    anywhere = ForwardingBackend(gate, member, links, loop, timeout_s=timeout_s)
-    pulse = StatsRelay(base.feed, member, links, loop, now_ms=base.clock.now_ms)
-    stack.callback(pulse.stop)
-    return Foundation(native, gate, anywhere, member.log, member)
+    native = _native_backend(context, directory, store, member.log, disk, member)
+    peers = PeerClients(member)
+    leader_check = LeaderCheck(native, member, ClusterAdmin(member, peers))
+    timeout_s = FORWARD_ELECTION_TIMEOUTS * raft.election_timeout_ms / 1000
+    forwarding = ForwardingBackend(leader_check, member, peers, loop, timeout_s=timeout_s)
+    relay = StatsRelay(context.feed, member, peers, loop, now_ms=context.clock.now_ms)
+    stack.callback(relay.stop)
+    return BackendStack(native, leader_check, forwarding, member.log, member)
 
 
-def _native(
-    base: Base, store: RocksStore, log: LocalLog | RaftLog, disk: DiskThread, clock: Clock
+def _native_backend(
+    context: BootContext,
+    directory: DataDir,
+    store: RocksStore,
+    log: LocalLog | RaftLog,
+    disk: DiskThread,
+    member: ClusterMember | None = None,
 ) -> NativeBackend:
-    loop = asyncio.get_running_loop()
-    settings = settings_of(base.config)._replace(recovery_pause_s=base.rest_s)
-    return NativeBackend(store, log, disk, clock, loop, settings, base.fatal, base.feed)
+    return NativeBackend(
+        store,
+        log,
+        disk,
+        context.clock if member is None else member.clock,
+        asyncio.get_running_loop(),
+        settings_of(context.config)._replace(recovery_pause_s=context.pause_s),
+        context.fatal,
+        context.feed,
+        cluster=member,
+        on_version=directory.raise_format,
+    )
 
 
 def rebuild_if_damaged(config: BrokerConfig, clock: Clock, error: CannotStart) -> None:
-    """For a node of a cluster that could not start because its data is damaged: set it aside and start again. Returns
-    when that is not so, or not possible."""
+    """If a cluster node failed to start on corrupt data, quarantine it and restart. Otherwise return."""
     if not config.raft.enabled or not error.is_rebuildable:
         return
     path = Path(config.persistence.data_dir)
     with opening(f"the data directory {path}"), locked(path):
-        aside = quarantine(path, clock)
-    if aside is None:
+        quarantined = quarantine(path, clock)
+    if quarantined is None:
         return
     _log.error(
         "needs_repair",
-        f"{error}. It was set aside in {aside}; this node begins anew, as an observer that its peers rebuild",
-        set_aside=str(aside),
+        f"{error}. The data was moved to {quarantined}; this node restarts as an observer and resyncs",
+        set_aside=str(quarantined),
     )
-    start_again()
+    restart_process()
 
 
 def _finish_install(path: Path) -> tuple[EntryId, bytes] | None:
-    """A snapshot that was received before this start takes the place of the store."""
+    """Replace the store with a snapshot received before the restart, if there is one."""
     if not path.exists():
         return None
     with locked(path):
         return finish_install(path)
 
 
-def start_again() -> None:
-    """As after a crash, in place: what is durable is what counts, and every descriptor closes itself."""
-    _log.info("installing_snapshot", "a snapshot of the leader's has come: starting again in place, with it")
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # which outlives this
+def restart_process() -> None:
+    """Re-execute the process. As after a crash, only durable state survives."""
+    _log.info("installing_snapshot", "restarting to install a snapshot from the leader")
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited across exec
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def settings_of(config: BrokerConfig) -> EngineSettings:
-    """What the engine needs to know of the configuration."""
     persistence = config.persistence
     return EngineSettings(
         grace_ms=int(config.broker.session_grace_seconds * 1000),
@@ -261,4 +266,6 @@ def settings_of(config: BrokerConfig) -> EngineSettings:
         wal_sync_interval_ms=persistence.wal_sync_interval_ms,
         durability=persistence.durability,
         node_id=config.raft.node_id,
+        max_cluster_version=config.broker.max_cluster_version,
+        settle_by_id_queue=STACKDUCK_QUEUE,
     )

@@ -1,17 +1,13 @@
-"""The feed: what happens to tasks and workers, for those who listen, in numbered events.
+"""The event bus: numbered task, worker and statistics events for subscribers.
 
-Rules of the file:
-- Everything runs on the event loop; nobody waits for anybody. A listener that does not keep up is marked and hears no
-  more, the broker and the others notice nothing.
-- While nobody listens nothing is made: whoever publishes asks `is_wanted` once per entry. So the feed falls silent, and
-  that shows: `since` a number from before the silence gives `Subscription.missed`.
-- Listeners of single tasks keep nobody busy with the others: whoever publishes asks for `watched`, and makes events of
-  these only. Such events are not kept for later. Nor are those for listeners who leave tasks out, as dashboards do:
-  with only these, no event of a task is made.
-- The numbers of the whole (`stats`) come anew every second, and with a thousand queues each is half a megabyte: they are
-  not kept for later either, only their place in the numbering is, and of those that wait for one listener the latest.
-- Numbers are consecutive while the feed is heard and jump over a silence. Started at the wall clock in microseconds
-  they also rise from one start of the broker to the next, and stay below 2**53, which JSON readers need.
+- It runs on the event loop and never blocks. A slow subscriber is marked as lagged and gets no more events.
+- Publishers check `is_wanted` once per entry and otherwise build task events only for `watched` tasks. Those
+  events are not retained.
+- `stats` events are large (0.5 MB with 1,000 queues), so they are not retained either, and a subscriber's
+  queue holds only the latest.
+- Sequence numbers are consecutive, except for a gap where events were skipped; resuming from before it sets
+  `Subscription.missed`. They start at the wall clock in microseconds, so they increase across restarts and
+  stay below JSON's limit of 2**53.
 """
 
 from __future__ import annotations
@@ -24,22 +20,22 @@ from typing import Literal, NamedTuple, TypeAlias
 from tq import ids
 
 EVENTS_MAX = 10_000
-"""Events kept for those who come back, and the most that wait for one listener: seconds at full load, a few MB."""
+"""Events retained for resuming, and the limit of each subscriber's queue."""
 LINGER_MS = 60_000
-"""The feed goes on so long after its last listener left, who may be back in a moment and ask for what it missed."""
+"""How long events are still retained after the last subscriber leaves, so that it can resume."""
 
 EventType: TypeAlias = Literal["task_update", "worker_update", "stats"]
 Fields: TypeAlias = Mapping[str, object]
 
 
 class FeedEvent(NamedTuple):
-    """One thing that happened. at_ms: wall time. fields: plain JSON values under their REST names; never changed.
+    """One event. `at_ms` is wall time, and `fields` holds immutable JSON values under their REST names.
 
-    task_update: task_id, task_type, queue, status, worker_id, attempt, error. What happened to a task within one
-        entry is one event, with the last status.
-    worker_update: worker_id, session_id, change (registered, disconnected, capacity, draining, gone, lost), status,
-        capacity, host, pid.
-    stats: as in the REST interface.
+    task_update: task_id, task_type, queue, status, worker_id, attempt, error. One per task and log entry,
+    with the final status.
+    worker_update: worker_id, session_id, change (registered, disconnected, capacity, draining, gone, lost),
+    status, capacity, host, pid.
+    stats: as in the REST API.
     """
 
     seq: int
@@ -52,7 +48,7 @@ Wanted: TypeAlias = Callable[[FeedEvent], bool]
 
 
 class Subscription:
-    """One listener's place in the feed. Made by `Feed.subscribe`; to be closed by whoever asked for it."""
+    """One subscriber's queue of events. The subscriber must close it."""
 
     def __init__(
         self,
@@ -73,25 +69,25 @@ class Subscription:
         self._is_closed = False
         self.task_id = task_id
         self.is_lagged = False
-        """It fell more than the feed's capacity behind and gets no more: drop the listener, and say why."""
+        """The queue overflowed. The subscriber gets no more events and should be disconnected."""
         self.missed = False
-        """What came right after `since` is not kept any more, so there is a gap before the first event."""
+        """Some events after `since` are no longer retained."""
 
     def take(self, max_events: int) -> list[FeedEvent]:
-        """The next events, at most so many, oldest first; empty when there are none."""
+        """Remove and return up to `max_events`, oldest first."""
         waiting = self._waiting
         return [waiting.popleft() for _ in range(min(max_events, len(waiting)))]
 
     def take_over(self, before: Subscription) -> None:
-        """Go on with what another one has not taken yet; first thing after it was made."""
+        """Inherit another subscription's unread events. Call it right after subscribing."""
         self._waiting.extendleft(reversed(before._waiting))
         self.is_lagged = before.is_lagged
 
     def close(self) -> None:
-        """Hear no more. Calling it twice is allowed."""
+        """Unsubscribe. Idempotent."""
         self._is_closed = True
         self._waiting.clear()
-        self._feed._leave(self)
+        self._feed._unsubscribe(self)
 
     def _offer(self, event: FeedEvent) -> None:
         if self.is_lagged or self._is_closed or (self._wanted is not None and not self._wanted(event)):
@@ -109,7 +105,6 @@ class Subscription:
             self._on_ready()
 
     def _drop_stats(self) -> None:
-        """Newer ones are there than those that wait."""
         for event in self._waiting:
             if event.type == "stats":
                 self._waiting.remove(event)
@@ -117,49 +112,45 @@ class Subscription:
 
 
 class Feed:
-    """Keeps the latest events and passes each to those who want it."""
+    """Retains recent events and passes each to its subscribers."""
 
     def __init__(self, capacity: int = EVENTS_MAX, *, first_seq: int = 1) -> None:
-        """capacity: events kept for `since`, and the most that may wait for one listener."""
+        """`capacity` limits both the retained events and each subscriber's queue."""
         self._capacity = capacity
-        # One place for each number; None: nothing to tell later.
+        # One slot per sequence number; None for an event that is not retained.
         self._ring: deque[FeedEvent | None] = deque(maxlen=capacity)
         self._next_seq = first_seq
-        self._of_all: dict[Subscription, None] = {}
-        self._of_task: dict[str, dict[Subscription, None]] = {}
-        self._of_rest: dict[Subscription, None] = {}
+        self._full_subscribers: dict[Subscription, None] = {}
+        self._task_subscribers: dict[str, dict[Subscription, None]] = {}
+        self._non_task_subscribers: dict[Subscription, None] = {}
         self._watched: dict[bytes, None] = {}
-        # None: nobody listens to everything and nothing is kept. Else the time up to which it is kept without a
-        # listener, 0 = there is one, or it has just left and nothing has happened since.
+        # When retention ends. None: nothing is retained. 0: the linger period has not started.
         self._linger_until_ms: int | None = None
         self._has_skipped = False
 
     @property
     def last_seq(self) -> int:
-        """The number of the latest event: what a listener that begins now can ask for later as `since`."""
+        """The latest sequence number, for use as `since`."""
         return self._next_seq - 1
 
     @property
     def has_listeners(self) -> bool:
-        """Listeners of single tasks too."""
-        return bool(self._of_all or self._of_task or self._of_rest)
+        """Whether there is any subscriber, even to a single task."""
+        return bool(self._full_subscribers or self._task_subscribers or self._non_task_subscribers)
 
     @property
     def is_followed(self) -> bool:
-        """Somebody listens to more than a task."""
-        return bool(self._of_all or self._of_rest)
+        """Whether there is a subscriber to more than a single task."""
+        return bool(self._full_subscribers or self._non_task_subscribers)
 
     @property
     def watched(self) -> Collection[bytes]:
-        """Ids of the tasks that have listeners of their own."""
+        """The ids of tasks with their own subscribers."""
         return self._watched.keys()
 
     def is_wanted(self, now_ms: int) -> bool:
-        """Whether every event is to be made, those of tasks too. To be asked whenever something happened, before anything is built.
-
-        now_ms: wall time, the same clock as the events' at_ms.
-        """
-        if self._of_all:
+        """Whether to build events for all tasks. `now_ms` is wall time."""
+        if self._full_subscribers:
             return True
         if self._linger_until_ms is None:
             return False
@@ -167,27 +158,26 @@ class Feed:
             self._linger_until_ms = now_ms + LINGER_MS
         if now_ms < self._linger_until_ms:
             return True
-        self._fall_silent()
+        self._stop_retaining()
         return False
 
     def publish(self, at_ms: int, kind: EventType, batch: Iterable[Fields]) -> None:
-        """Number the events of one moment and pass them on. Unless `is_wanted`, those of watched tasks only, and those
-        that are of no task."""
+        """Number and deliver a batch of events. Unless `is_wanted`, include only watched tasks."""
         is_kept = self._linger_until_ms is not None
-        of_rest = () if kind == "task_update" else tuple(self._of_rest)
-        if not is_kept and not self._of_task and not of_rest:
+        non_task = () if kind == "task_update" else tuple(self._non_task_subscribers)
+        if not is_kept and not self._task_subscribers and not non_task:
             return
-        # Copies: a listener that is told it may take, or that it lagged, may close on the spot.
-        of_all, of_task = tuple(self._of_all), self._of_task
+        # Copy, because a subscriber may close from inside `on_ready`.
+        full, by_task = tuple(self._full_subscribers), self._task_subscribers
         for fields in batch:
             event = FeedEvent(self._next_seq, at_ms, kind, fields)
             self._next_seq += 1
             if is_kept:
                 self._ring.append(event if kind != "stats" else None)
-            for listener in (*of_all, *of_rest):
+            for listener in (*full, *non_task):
                 listener._offer(event)
-            if of_task:
-                for listener in tuple(of_task.get(str(fields.get("task_id")), ())):
+            if by_task:
+                for listener in tuple(by_task.get(str(fields.get("task_id")), ())):
                     listener._offer(event)
         self._has_skipped |= not is_kept
 
@@ -200,37 +190,38 @@ class Feed:
         task_id: str | None = None,
         leaves_tasks_out: bool = False,
     ) -> Subscription:
-        """Listen from now on, or to everything but `stats` after the event numbered `since`, as far as it is kept.
+        """Subscribe from now, or resume after sequence number `since`.
 
-        wanted: asked for each event and true for those to hear; None = all. It must not raise.
-        on_ready: called on the loop when there is something to take after there was nothing, and when the
-            subscription has lagged; it must be short and must not raise. Not called for what `since` brings: take
-            that first.
-        task_id: events of this task only, UUID text. Costs nothing for each event of others, where `wanted` would,
-            and does not make the feed keep events. leaves_tasks_out: every event but those of tasks, and nothing kept.
+        wanted: a filter, which must not raise.
+        on_ready: called when the queue becomes non-empty or overflows; must be quick and not raise. It is not
+        called for resumed events, so take those first.
+        task_id: receive only this task's events. Cheaper than a filter.
+        leaves_tasks_out: receive no task events.
+
+        The last two do not make the bus retain events.
         """
-        made = Subscription(
+        subscription = Subscription(
             self, wanted, task_id, on_ready, self._capacity, leaves_tasks_out=leaves_tasks_out
         )
-        # Whoever begins with one task asks for nothing that was before, and moves nobody's numbers.
+        # A fresh single-task subscription cannot observe a gap, so do not create one for it.
         if self._has_skipped and (task_id is None or since is not None):
             self._leave_gap()
         if since is not None:
-            self._catch_up(made, since)
+            self._catch_up(subscription, since)
         if leaves_tasks_out:
-            self._of_rest[made] = None
+            self._non_task_subscribers[subscription] = None
         elif task_id is None:
             self._linger_until_ms = 0
-            self._of_all[made] = None
+            self._full_subscribers[subscription] = None
         else:
-            self._of_task.setdefault(task_id, {})[made] = None
+            self._task_subscribers.setdefault(task_id, {})[subscription] = None
             self._watched[ids.from_text(task_id)] = None
-        return made
+        return subscription
 
     def _catch_up(self, subscription: Subscription, since: int) -> None:
         first = self._next_seq - len(self._ring)
         subscription.missed = not first - 1 <= since < self._next_seq
-        # A number from the future is another broker's: nothing that is kept comes after it.
+        # A future sequence number came from another broker.
         skipped = len(self._ring) if since >= self._next_seq else max(since - first + 1, 0)
         wanted, task_id = subscription._wanted, subscription.task_id
         no_tasks = subscription.leaves_tasks_out
@@ -243,24 +234,24 @@ class Feed:
             and (wanted is None or wanted(event))
         )
 
-    def _leave(self, subscription: Subscription) -> None:
-        self._of_rest.pop(subscription, None)
+    def _unsubscribe(self, subscription: Subscription) -> None:
+        self._non_task_subscribers.pop(subscription, None)
         if subscription.task_id is None:
-            self._of_all.pop(subscription, None)
+            self._full_subscribers.pop(subscription, None)
             return
-        siblings = self._of_task.get(subscription.task_id)
+        siblings = self._task_subscribers.get(subscription.task_id)
         if siblings is not None:
             siblings.pop(subscription, None)
             if not siblings:
-                del self._of_task[subscription.task_id]
+                del self._task_subscribers[subscription.task_id]
                 del self._watched[ids.from_text(subscription.task_id)]
 
-    def _fall_silent(self) -> None:
+    def _stop_retaining(self) -> None:
         self._linger_until_ms = None
         self._ring.clear()
         self._leave_gap()
 
     def _leave_gap(self) -> None:
-        """A number for what was not heard: whoever asks for what came after the event before it learns of that."""
+        """Skip a sequence number, so that a subscriber resuming from before it sees `missed`."""
         self._next_seq += 1
         self._has_skipped = False

@@ -1,8 +1,6 @@
-"""How a broker process ends: when asked to, when it cannot start, and when it must not go on.
+"""How the broker process exits: signals, start-up failures and fatal errors.
 
-Exit codes follow sysexits.h, so that a supervisor can tell "restart me" from "a person must look first":
-0 stopped as asked · 2 configuration, or data that is not for it · 65 the data on disk is damaged · 69 something else has
-what we need · 70 a defect in the broker · 74 the disk failed · 77 not permitted.
+Exit codes follow sysexits.h, so that a supervisor can tell whether a restart may help.
 """
 
 from __future__ import annotations
@@ -29,31 +27,28 @@ EXIT_PERMISSION = 77
 
 _log = get_logger("broker")
 
-_LOOK = "look at the disk and the kernel's log, run `tq-admin verify` on the data directory, start again"
-_REPORT = "this is a defect; start again and report this line: what was acknowledged is kept"
+_CHECK_DISK = "check the disk and the kernel log, run `tq-admin verify` on the data directory, and restart"
+_REPORT = "this is an internal error; restart and report this line. Acknowledged writes are safe"
 _REMEDIES = {
-    errno.EADDRINUSE: (EXIT_UNAVAILABLE, "something listens there already; stop it or choose another port"),
+    errno.EADDRINUSE: (EXIT_UNAVAILABLE, "another process is listening; stop it or choose another port"),
     errno.EADDRNOTAVAIL: (EXIT_UNAVAILABLE, "this machine has no such address; choose another host"),
-    errno.EACCES: (EXIT_PERMISSION, "the user of this process may not do that; change the owner or the mode"),
-    errno.EPERM: (EXIT_PERMISSION, "the user of this process may not do that; change the owner or the mode"),
+    errno.EACCES: (EXIT_PERMISSION, "the broker's user lacks permission; change the owner or the mode"),
+    errno.EPERM: (EXIT_PERMISSION, "the broker's user lacks permission; change the owner or the mode"),
     errno.EROFS: (EXIT_PERMISSION, "the file system is read-only; choose another directory"),
-    errno.ENOSPC: (EXIT_DISK, "the disk is full; make room and start again"),
-    errno.EDQUOT: (EXIT_DISK, "the disk quota is used up; make room and start again"),
+    errno.ENOSPC: (EXIT_DISK, "the disk is full; free some space and restart"),
+    errno.EDQUOT: (EXIT_DISK, "the disk quota is used up; free some space and restart"),
     errno.EMFILE: (EXIT_UNAVAILABLE, "too many files are open; raise `ulimit -n`"),
-    errno.EEXIST: (EXIT_CONFIGURATION, "a file stands where the directory is to be; choose another path"),
-    errno.ENOTDIR: (EXIT_CONFIGURATION, "a file stands where a directory is to be; choose another path"),
-    errno.ENOENT: (EXIT_CONFIGURATION, "the directory above it is not there; is its disk mounted?"),
-    int(socket.EAI_NONAME): (EXIT_CONFIGURATION, "nobody knows this name; choose another host"),
-    int(socket.EAI_AGAIN): (EXIT_UNAVAILABLE, "the name server does not answer; try again"),
+    errno.EEXIST: (EXIT_CONFIGURATION, "the path is a file, not a directory; choose another path"),
+    errno.ENOTDIR: (EXIT_CONFIGURATION, "part of the path is not a directory; choose another path"),
+    errno.ENOENT: (EXIT_CONFIGURATION, "the parent directory does not exist; is its disk mounted?"),
+    int(socket.EAI_NONAME): (EXIT_CONFIGURATION, "the name does not resolve; choose another host"),
+    int(socket.EAI_AGAIN): (EXIT_UNAVAILABLE, "the DNS server does not respond; try again"),
 }
-"""errno -> exit code and what to do, for the failures people meet when they start a broker."""
+"""errno -> exit code and remedy, for common start-up failures."""
 
 
 class CannotStart(Exception):
-    """The broker cannot start; the text says what, why and what to do.
-
-    is_rebuildable: a node of a cluster may mend it by beginning anew with what its peers have.
-    """
+    """The broker cannot start. `is_rebuildable`: a cluster node can recover by resyncing from its peers."""
 
     def __init__(self, text: str, exit_code: int, *, is_rebuildable: bool = False) -> None:
         super().__init__(text)
@@ -62,35 +57,36 @@ class CannotStart(Exception):
 
 
 @contextmanager
-def opening(what: str, *, is_rebuildable: bool = True) -> Iterator[None]:
-    """Turn what goes wrong while `what` is opened into CannotStart. is_rebuildable: see there, of damage."""
+def opening(what: str, *, is_rebuildable: bool = True, in_use: str = "") -> Iterator[None]:
+    """Convert errors from opening `what` to CannotStart. `in_use` is the remedy if a port is taken."""
     try:
         yield
     except StoreDamaged as error:
-        text = f"{what} is damaged: {error.text}"
+        text = f"{what} is corrupt: {error.text}"
         raise CannotStart(text, EXIT_DAMAGED, is_rebuildable=is_rebuildable) from error
     except Unsupported as error:
-        # What is configured and what is there do not go together: another try changes nothing.
+        # The configuration does not match the data, so a restart would not help.
         raise CannotStart(f"cannot open {what}: {error.text}", EXIT_CONFIGURATION) from error
     except TqError as error:
         raise CannotStart(f"cannot open {what}: {error.text}", EXIT_UNAVAILABLE) from error
     except OSError as error:
-        code, remedy = _REMEDIES.get(error.errno or 0, (EXIT_DISK, _LOOK))
+        code, remedy = _REMEDIES.get(error.errno or 0, (EXIT_DISK, _CHECK_DISK))
+        if in_use and error.errno == errno.EADDRINUSE:
+            remedy = in_use
         reason = error.strerror or str(error)
         raise CannotStart(f"cannot open {what}: {reason}; {remedy}", code) from error
 
 
 def _remedy(error: BaseException) -> str:
-    """For what the disk did while the broker ran. A full one is nothing to look for in the kernel's log."""
+    """The remedy for a disk error at run time."""
     code = error.errno if isinstance(error, OSError) else None
-    return _REMEDIES[code][1] if code in (errno.ENOSPC, errno.EDQUOT) else _LOOK
+    return _REMEDIES[code][1] if code in (errno.ENOSPC, errno.EDQUOT) else _CHECK_DISK
 
 
 class Fatal:
-    """Ends the process at once when going on could lose or corrupt what was acknowledged.
+    """Exits immediately when continuing could lose or corrupt acknowledged data. Thread-safe.
 
-    Nothing is flushed, closed or answered: what is on the disk is what was acknowledged, and a restart reads it.
-    May be called on any thread.
+    Nothing is flushed or closed: everything acknowledged is already on disk.
     """
 
     def __init__(self, exit: Callable[[int], object] = os._exit) -> None:
@@ -110,8 +106,8 @@ class Fatal:
     def on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The event loop's exception handler.
 
-        What escapes a connection's own protocol costs that connection only: the loop has closed it. What escapes
-        any other callback has left the state of the broker half changed.
+        An exception from a protocol only closes its connection. One from any other callback may have left the
+        broker's state inconsistent, and is fatal.
         """
         error = context.get("exception")
         message = str(context.get("message", ""))
@@ -122,10 +118,7 @@ class Fatal:
 
 
 class Signals:
-    """What the operating system asks for.
-
-    stop, hurry: SIGTERM and SIGINT, the first and any further one. reload: SIGHUP; cleared by whoever reloads.
-    """
+    """Signals as events: the first SIGTERM or SIGINT sets `stop`, the next `hurry`, and SIGHUP `reload`."""
 
     def __init__(self) -> None:
         self.stop = asyncio.Event()
@@ -139,7 +132,7 @@ class Signals:
 
     def _received(self, number: signal.Signals) -> None:
         if self.stop.is_set():
-            _log.info("hurrying", f"{number.name} again: not waiting for anybody")
+            _log.info("hurrying", f"{number.name} again: stopping without waiting for clients")
             self.hurry.set()
         else:
             _log.info("stopping", f"{number.name}: stopping")

@@ -1,4 +1,4 @@
-"""The program `tq-broker`. Imports what it needs when it needs it, so that --version and --help answer at once."""
+"""The `tq-broker` command. Imports are deferred to keep --version and --help fast."""
 
 from __future__ import annotations
 
@@ -20,23 +20,25 @@ EXAMPLES = """\
 examples:
   tq-broker                                     one durable broker on port 6379, data in ./data
   tq-broker --data-dir /var/lib/tq --port 7000
-  tq-broker --config tq.yaml --validate         say everything that is wrong with the file
-  tq-broker --port 0 --log-format text          a port of the system's choice; logs for people
+  tq-broker --config tq.yaml --validate         list every problem in the configuration
+  tq-broker --port 0 --log-format text          use a free port and readable logs
 
-Each flag has a twin in the environment: TQ_PORT=7000 is --port 7000. A flag beats the environment, the
-environment beats the file. SIGTERM stops the broker cleanly within 10 seconds; a second one hurries it. SIGHUP reads
-keys and certificates again.
+Each setting's flag has an environment variable: TQ_PORT=7000 means --port 7000. Flags override the
+environment, which overrides the file. SIGTERM stops the broker within 10 seconds; a second one
+skips waiting for clients. SIGHUP reloads API keys and certificates.
 
-exit codes: 0 stopped as asked, 2 usage or configuration, 65 the data is damaged, 69 something else has what
-the broker needs, 70 a defect, 74 the disk failed, 77 not permitted
+exit codes: 0 clean stop, 2 usage or configuration error, 65 corrupt data, 69 port or data directory
+in use, 70 internal error, 74 disk failure, 77 permission denied
 """
 
-OPEN_TO_ALL = "whoever reaches this host may use the broker: `--host 127.0.0.1` serves this machine alone, auth.enabled asks for keys"
+OPEN_TO_ALL = (
+    "the broker is reachable from the network without authentication; "
+    "pass `--host 127.0.0.1` or set auth.enabled"
+)
 USAGE = 2
-"""What argparse exits with, too. The other exit codes are in `lifecycle`."""
+"""The same as argparse's exit code. The others are in `lifecycle`."""
 SWITCH_INTERVAL_S = 0.0005
-"""How long a thread may keep the interpreter while another wants it. The disk thread wants it after every sync; with
-Python's default of 5 ms each commit on a busy broker would wait about that long."""
+"""The disk thread needs the GIL after every sync, so the default of 5 ms would delay each commit."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -50,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     flags = vars(_parser().parse_args(arguments))
     file, only_validate = flags.pop("config"), flags.pop("validate")
     if not only_validate:
-        # Until it is listened for: all files are read in a moment.
+        # Ignore it until the handler is installed; the files are about to be read anyway.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     load = partial(
         load_broker, file, os.environ, {name.replace("_", "-"): value for name, value in flags.items()}
@@ -68,31 +70,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    """Flags and their meanings come from the configuration's own table; values are checked there, all at once."""
-    from tq.config import BrokerConfig, flags_of
+    from tq.config import BrokerConfig
+    from tq.config.flags import add_flags
 
     parser = argparse.ArgumentParser(
         prog="tq-broker",
-        description="Keep tasks safe and hand them to workers.",
+        description="Run a tq broker, which stores tasks durably and dispatches them to workers.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--config", metavar="FILE", help="YAML file with the settings. Twin: TQ_CONFIG.")
-    for flag in flags_of(BrokerConfig).values():
-        # argparse takes % for a placeholder.
-        parser.add_argument(f"--{flag.name}", help=flag.setting.doc.replace("%", "%%"), metavar="VALUE")
-    parser.add_argument(
-        "--validate", action="store_true", help="Check the settings, say what is wrong, and exit."
-    )
-    parser.add_argument(
-        "--version", action="version", version=VERSION, help="Say which release this is, and exit."
-    )
+    parser.add_argument("--config", metavar="FILE", help="YAML configuration file (env: TQ_CONFIG).")
+    add_flags(parser, BrokerConfig)
+    parser.add_argument("--validate", action="store_true", help="Validate the configuration and exit.")
+    parser.add_argument("--version", action="version", version=VERSION, help="Print the version and exit.")
     return parser
 
 
 def _tls_context(config: BrokerConfig) -> TlsContext | None:
-    """The certificate that the doors show, None without TLS. Raises ConfigProblems when it cannot be used."""
+    """Load the server certificate if TLS is on. Raises ConfigProblems."""
     if not config.api.enable_tls:
         return None
     from tq.broker.auth.setup import tls_of
@@ -102,7 +98,6 @@ def _tls_context(config: BrokerConfig) -> TlsContext | None:
 
 
 def _run(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], BrokerConfig]) -> int:
-    """Start, serve, stop, with logs and signals in place. Returns the exit code."""
     import asyncio
 
     import uvloop
@@ -110,7 +105,7 @@ def _run(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], Broker
     from tq.telemetry.logs import configure
 
     configure(config.monitoring.log_level, config.monitoring.log_format)
-    # Otherwise the core of grpcio writes a line, not in JSON, for each handshake that a stranger lets fail.
+    # Otherwise grpcio prints a non-JSON line for each failed handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -118,7 +113,7 @@ def _run(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], Broker
 
 
 async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], BrokerConfig]) -> int:
-    """load: reads the configuration anew, for SIGHUP."""
+    """`load` rereads the configuration on SIGHUP."""
     import asyncio
 
     from tq.broker.auth.setup import is_open_to_all
@@ -133,14 +128,14 @@ async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[]
     fatal, signals = Fatal(), Signals()
     loop.set_exception_handler(fatal.on_loop_error)
     signals.install(loop)
-    log.info("starting", f"tq-broker {VERSION} starts", version=VERSION, pid=os.getpid())
+    log.info("starting", f"starting tq-broker {VERSION}", version=VERSION, pid=os.getpid())
     node = Node(config, SystemClock(), fatal, tls=tls)
     try:
         addresses = await node.start()
     except CannotStart as error:
         log.critical("cannot_start", str(error), exit_code=error.exit_code)
         return error.exit_code
-    except Exception as error:  # noqa: BLE001  the top of the program: a defect is told in one line, like any other
+    except Exception as error:  # noqa: BLE001  log an internal error in the usual format
         fatal(error)
         return EXIT_DEFECT
     log.info("ready", f"serving at {addresses['tcp']}", addresses=addresses, **node.facts)

@@ -1,9 +1,8 @@
-"""The composition root: one broker process, its parts put together in boot order and taken apart in reverse.
+"""Assembles one broker in boot order, and shuts it down in reverse.
 
-    data directory -> store -> journal -> disk thread -> log -> doors made -> backend recovers -> doors open
+    storage -> log -> create API servers -> recover the backend -> listen
 
-Doors are made before the backend starts and so are closed after it has stopped: the answers of its last entry, and
-those to everybody who still waits, leave through them.
+The servers close after the backend has stopped, so that its last replies are still sent.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from tq.broker.auth.permissions import OpenAccess
 from tq.broker.auth.setup import Security
 from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
-from tq.broker.bootstrap import Base, Foundation, lay, rebuild_if_damaged
+from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged
 from tq.broker.events import EVENTS_MAX, Feed
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
@@ -40,23 +39,28 @@ from tq.telemetry.metrics_server import MetricsServer
 
 _log = get_logger("broker")
 
+REDIS_PORT = 6379
+REDIS_PORT_REMEDY = (
+    "Redis or another tq broker is probably using it; pass --port 6380 and set TQ_BROKER_ADDR=HOST:6380 "
+    "for clients and workers"
+)
 IDLERS_MAX = 10_000
-"""Idle connections that keep nobody out of a gRPC port, if the system allows so many files: 150 MB at the most."""
-FILES_BESIDE_CONNECTIONS = 512
+"""Extra idle connections per gRPC port, if the file limit allows: at most 150 MB."""
+RESERVED_FILES = 512
 """Descriptors that RocksDB, the log and the listeners may need."""
 DRAIN_MS = 1_500
-"""Longest wait for answers under way after a stop was asked for; those who only wait for a task get theirs anyway."""
-GOODBYE_MS = 1_500
-"""Longest wait for peers to read our goodbye and hang up. With DRAIN_MS, well within the 10 s a stop may take."""
+"""How long shutdown waits for requests in flight."""
+DISCONNECT_MS = 1_500
+"""How long shutdown waits for peers to read the final frame and disconnect."""
 STOP_S_MAX = 9.0
-"""Under the 10 s that a stop may take, and that container runtimes give."""
+"""Below the 10 s after which container runtimes send SIGKILL."""
 
 
-class Door(Protocol):
-    """A door beside the TCP one: REST, gRPC."""
+class ApiServer(Protocol):
+    """The REST or gRPC server."""
 
     async def open(self, host: str, port: int, tls: TlsContext | None) -> tuple[str, int]:
-        """Listen; the address taken. Raises OSError."""
+        """Listen and return the bound address. Raises OSError."""
         ...
 
     def stop_accepting(self) -> None: ...
@@ -64,15 +68,13 @@ class Door(Protocol):
     def broadcast(self, push: Push) -> None: ...
 
     async def close(self, grace_ms: int) -> None:
-        """Answer what is under way within grace_ms, cut the rest. Called twice, and without `open`, too."""
+        """Finish requests in flight within `grace_ms` and abort the rest. Idempotent; safe before `open`."""
         ...
 
 
-class Opening(NamedTuple):
-    """A door and where it is to listen. name: in `addresses`."""
-
+class Listener(NamedTuple):
     name: str
-    door: Door
+    server: ApiServer
     port: int
 
 
@@ -86,17 +88,17 @@ class Node:
         self._security = Security(config, clock, tls)
         self._stack = AsyncExitStack()
         self._hurry = asyncio.Event()
-        self._door: TcpServer | None = None
-        self._others: list[Opening] = []
+        self._tcp: TcpServer | None = None
+        self._listeners: list[Listener] = []
         self._services_open: list[Service] = []
         self._member: ClusterMember | None = None
         self._client_address = ""
         self._feed = Feed(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
     async def start(self) -> dict[str, str]:
-        """Recover what the data directory holds and open the doors.
+        """Recover the stored state, start listening, and return each listener's host:port by name.
 
-        Returns the addresses, door -> host:port. Raises CannotStart; then nothing is left open.
+        Raises CannotStart, leaving nothing open.
         """
         try:
             return await self._start()
@@ -106,44 +108,46 @@ class Node:
 
     async def _start(self) -> dict[str, str]:
         async with AsyncExitStack() as stack:
-            base = Base(self._config, self._clock, self._fatal, self._feed, lambda: self._client_address)
-            foundation = await lay(base, stack)
-            self._member = foundation.member
-            native, log = foundation.native, foundation.log
-            admission = Admission(replace(limits_of(self._config), idlers_max=self._allow_files()))
+            context = BootContext(
+                self._config, self._clock, self._fatal, self._feed, lambda: self._client_address
+            )
+            backends = await open_backend(context, stack)
+            self._member = backends.member
+            native, log = backends.native, backends.log
+            admission = Admission(replace(limits_of(self._config), idlers_max=self._raise_file_limit()))
             observer = Observer()
             node_id = self._config.raft.node_id
             exporter = Exporter(
-                *(native.measures, log.measures, observer), node_id=node_id, stores=foundation.stores
+                native.measures, log.measures, observer, node_id=node_id, stores=backends.stores
             )
             security = self._security
             stack.callback(security.close)
-            service, elsewhere = self._services(foundation, admission, observer)
-            door = TcpServer(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
-            stack.push_async_callback(self._close_doors, door)
-            self._others = self._make_others(elsewhere, admission, observer, exporter)
-            services = [service, elsewhere, *self._make_visits(stack, foundation)]
-            for other in self._others:
-                stack.push_async_callback(self._close_other, other.door)
-            stack.push_async_callback(foundation.anywhere.stop)
+            service, forwarding_service = self._services(backends, admission, observer)
+            server = TcpServer(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
+            stack.push_async_callback(self._close_tcp, server)
+            self._listeners = self._create_listeners(forwarding_service, admission, observer, exporter)
+            services = [service, forwarding_service, *self._create_peer_service(stack, backends)]
+            for listener in self._listeners:
+                stack.push_async_callback(self._close_server, listener.server)
+            stack.push_async_callback(backends.forwarding.stop)
             for each in services:
                 stack.callback(each.close)
             with opening(f"the data in {self._config.persistence.data_dir}"), _collector_off():
-                await foundation.anywhere.start()
+                await backends.forwarding.start()
             _tune_collector()
-            addresses = {"tcp": await self._open_door(door)}
-            for other in self._others:
-                addresses[other.name] = await self._open_other(other)
+            addresses = {"tcp": await self._open_tcp(server)}
+            for listener in self._listeners:
+                addresses[listener.name] = await self._open_listener(listener)
             metrics = MetricsServer(exporter.registry, ScrapeGate(service, observer))
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
-            self._door, self._services_open = door, services
+            self._tcp, self._services_open = server, services
             self._stack = stack.pop_all()
         return addresses
 
     @property
     def facts(self) -> dict[str, object]:
-        """What an operator wants to see beside `ready`, as log fields."""
+        """Extra fields for the `ready` log line."""
         backend, persistence = self._config.backend, self._config.persistence
         is_native = backend.kind == "native"
         kept = {"data_dir": persistence.data_dir, "durability": persistence.durability}
@@ -155,53 +159,52 @@ class Node:
         }
 
     async def reload(self, config: BrokerConfig) -> None:
-        """Take keys and certificates from here; who came with a key that is no more has to go.
+        """Apply new keys and certificates, and disconnect clients whose key was revoked.
 
-        Raises ConfigProblems; then nothing has changed.
+        Raises ConfigProblems without changing anything.
         """
-        assert self._door is not None
+        assert self._tcp is not None
         use = await self._security.prepare(config)
         if self._member is not None:
             try:
                 await asyncio.to_thread(self._member.renew_certificates)
             except OSError as error:
                 text = f"the certificates cannot be used: {error.strerror or error}"
-                remedy = "give PEM files of a certificate, its key, and its authority"
+                remedy = "provide the certificate, its key and its CA as PEM files"
                 raise ConfigProblems([Problem("settings", 0, 0, "raft.tls_cert", text, remedy)]) from error
         use()
-        self._door.expel_strangers()
+        self._tcp.expel_strangers()
 
     async def stop(self, hurry: asyncio.Event) -> None:
-        """Let go of everything in reverse order.
+        """Shut down. Setting `hurry` stops waiting for peers.
 
-        hurry: whenever it is set, peers are not waited for any longer. A stop that takes longer than STOP_S_MAX
-        ends the process: what was acknowledged is on the disk, and a supervisor's SIGKILL would come next.
+        After STOP_S_MAX the process exits, which is safe because acknowledged writes are on disk.
         """
-        assert self._door is not None
+        assert self._tcp is not None
         self._hurry = hurry
         overdue = asyncio.get_running_loop().call_later(STOP_S_MAX, self._fatal, _overdue())
         if self._member is not None:
             await self._unless_hurried(self._member.resign_leadership())
-        doors: list[TcpServer | Door] = [self._door, *(other.door for other in self._others)]
-        for door in doors:
-            door.stop_accepting()
+        servers: list[TcpServer | ApiServer] = [self._tcp, *(listener.server for listener in self._listeners)]
+        for server in servers:
+            server.stop_accepting()
         for service in self._services_open:
             service.drain()
-        for door in doors:
-            door.broadcast(Draining(STOPPING_RETRY_MS, "the broker is stopping"))
-        await self._unless_hurried(self._door.answered(DRAIN_MS))
+        for server in servers:
+            server.broadcast(Draining(STOPPING_RETRY_MS, "the broker is stopping"))
+        await self._unless_hurried(self._tcp.answered(DRAIN_MS))
         await self._stack.aclose()
         overdue.cancel()
 
-    async def _close_doors(self, door: TcpServer) -> None:
+    async def _close_tcp(self, server: TcpServer) -> None:
         """Runs after the backend has stopped, or after a start that failed."""
-        door.close_connections(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
-        await self._unless_hurried(door.wait_disconnected(GOODBYE_MS))
-        await door.cut()
+        server.close_connections(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
+        await self._unless_hurried(server.wait_disconnected(DISCONNECT_MS))
+        await server.cut()
 
-    async def _close_other(self, door: Door) -> None:
-        await self._unless_hurried(door.close(GOODBYE_MS))
-        await door.close(0)
+    async def _close_server(self, server: ApiServer) -> None:
+        await self._unless_hurried(server.close(DISCONNECT_MS))
+        await server.close(0)
 
     async def _unless_hurried(self, wait: Coroutine[None, None, object]) -> None:
         waits = [asyncio.ensure_future(wait), asyncio.ensure_future(self._hurry.wait())]
@@ -211,90 +214,91 @@ class Node:
         await asyncio.gather(*waits, return_exceptions=True)
 
     def _services(
-        self, foundation: Foundation, admission: Admission, observer: Observer
+        self, backends: BackendStack, admission: Admission, observer: Observer
     ) -> tuple[Service, Service]:
-        """For clients that follow the leader by themselves, and for those that any node must serve."""
+        """Return the service that redirects to the leader (TCP) and the one that forwards (REST, gRPC)."""
         security = self._security
 
         def over(backend: Backend) -> Service:
             return Service(backend, security.access, admission, observer, self._fatal, security.rates)
 
-        service = over(foundation.backend)
-        is_one = foundation.anywhere is foundation.backend
-        return service, service if is_one else over(foundation.anywhere)
+        service = over(backends.backend)
+        is_one = backends.forwarding is backends.backend
+        return service, service if is_one else over(backends.forwarding)
 
-    def _make_visits(self, stack: AsyncExitStack, foundation: Foundation) -> list[Service]:
-        """A door without a port, for the other nodes: they recognised and limited their callers themselves."""
-        member = foundation.member
+    def _create_peer_service(self, stack: AsyncExitStack, backends: BackendStack) -> list[Service]:
+        """Serve requests forwarded by peers, which have already authenticated and rate-limited them."""
+        member = backends.member
         if member is None:
             return []
         limits = limits_of(self._config)
-        # A link is shared by all clients of a node: what was lowered for one of them would cut them all.
+        # All of a peer's clients share this connection, so a lowered per-client limit must not apply.
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
         admission, observer = Admission(limits), Observer()
-        service = Service(foundation.backend, OpenAccess(), admission, observer, self._fatal)
-        door = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
-        stack.push_async_callback(self._close_doors, door)
-        member.transport.on_tunnel = lambda peer: door.create_protocol()
+        service = Service(backends.backend, OpenAccess(), admission, observer, self._fatal)
+        server = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
+        stack.push_async_callback(self._close_tcp, server)
+        member.transport.on_tunnel = lambda peer: server.create_protocol()
         return [service]
 
     async def _open_raft(self, addresses: dict[str, str]) -> None:
-        """Let the peers in: the last thing at a start, for a leader must be able to serve."""
+        """Join the cluster. This comes last, because the node may be elected at once."""
         member, raft = self._member, self._config.raft
         if member is None:
             return
         host = (raft.advertise or raft.bind).rpartition(":")[0]
         self._client_address = f"{host}:{addresses['tcp'].rpartition(':')[2]}"
-        # Damaged is only what it knows of its peers here, and rebuilding its data would not mend that.
-        with opening("this node's part in the cluster", is_rebuildable=False):
+        # Resyncing the data would not repair the record of the peers' disks.
+        with opening("the node's Raft state", is_rebuildable=False):
             member.load_peer_disks()
         with opening(f"the Raft port {raft.bind}"):
             addresses["raft"] = _address(*await member.open())
 
-    async def _open_door(self, door: TcpServer) -> str:
+    async def _open_tcp(self, server: TcpServer) -> str:
         host, port = self._config.broker.host, self._config.broker.port
-        with opening(f"the TCP port {_address(host, port)}"):
+        in_use = REDIS_PORT_REMEDY if port == REDIS_PORT else ""
+        with opening(f"the TCP port {_address(host, port)}", in_use=in_use):
             tls = self._security.tls
-            return _address(*await door.open(host, port, None if tls is None else tls.context))
+            return _address(*await server.open(host, port, None if tls is None else tls.context))
 
-    def _make_others(
+    def _create_listeners(
         self, service: Service, admission: Admission, observer: Observer, exporter: Exporter
-    ) -> list[Opening]:
-        """The doors that the configuration asks for, in the order they open; they close in reverse.
+    ) -> list[Listener]:
+        """Create the configured REST and gRPC servers.
 
-        Only their modules are imported: FastAPI and gRPC are half of a start, and of an empty broker's memory.
+        Imports are deferred: FastAPI and gRPC take half of the start-up time and of an empty broker's memory.
         """
-        api, found = self._config.api, list[Opening]()
+        api, listeners = self._config.api, list[Listener]()
         if api.rest_port is not None:
             from tq.broker.api.rest.app import RestContext
             from tq.broker.api.rest.server import RestServer
 
             node_id = self._config.raft.node_id
-            parts = RestContext(
+            rest_context = RestContext(
                 service, observer, self._feed, self._clock, new_id, exporter.render_for, node_id=node_id
             )
-            found.append(Opening("rest", RestServer(parts, admission), api.rest_port))
+            listeners.append(Listener("rest", RestServer(rest_context, admission), api.rest_port))
         if api.grpc_port is not None or api.stackduck_port is not None:
             from tq.broker.api.grpc.server import GrpcDoor
             from tq.broker.stackduck.grpc.servicer import StackDuck
 
-            # One door on two ports: StackDuck's clients know theirs.
-            grpc_door = GrpcDoor(
+            # One server on two ports, so that StackDuck clients can keep theirs.
+            grpc_server = GrpcDoor(
                 service, admission, observer, self._feed, additions=(StackDuck,), clock=self._clock
             )
             ports = (("grpc", api.grpc_port), ("stackduck", api.stackduck_port))
-            found += [Opening(name, grpc_door, port) for name, port in ports if port is not None]
-        return found
+            listeners += [Listener(name, grpc_server, port) for name, port in ports if port is not None]
+        return listeners
 
-    async def _open_other(self, other: Opening) -> str:
+    async def _open_listener(self, listener: Listener) -> str:
         host = self._config.broker.host
-        with opening(f"the {other.name} port {_address(host, other.port)}"):
-            return _address(*await other.door.open(host, other.port, self._security.tls))
+        with opening(f"the {listener.name} port {_address(host, listener.port)}"):
+            return _address(*await listener.server.open(host, listener.port, self._security.tls))
 
     async def _open_metrics(
         self, stack: AsyncExitStack, metrics: MetricsServer, addresses: dict[str, str]
     ) -> None:
-        """Metrics at a port of their own, when the configuration asks for one."""
+        """Open the dedicated metrics port, if one is configured."""
         host, port = self._config.broker.host, self._config.monitoring.prometheus_port
         if port is None:
             return
@@ -305,20 +309,18 @@ class Node:
             )
         stack.callback(metrics.close)
 
-    def _allow_files(self) -> int:
-        """Raise this process's limit of open files to what connections may take; warn when it is not allowed.
+    def _raise_file_limit(self) -> int:
+        """Raise the open file limit to cover all connections, or warn.
 
-        Returns how many connections beyond max_connections a gRPC port may hold.
+        Returns how many connections beyond `max_connections` each gRPC port may hold.
         """
         api = self._config.api
         grpc_ports = sum(port is not None for port in (api.grpc_port, api.stackduck_port))
-        doors = 1 + (api.rest_port is not None) + grpc_ports
-        needed = doors * self._config.broker.max_connections + FILES_BESIDE_CONNECTIONS
+        servers = 1 + (api.rest_port is not None) + grpc_ports
+        needed = servers * self._config.broker.max_connections + RESERVED_FILES
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if hard != resource.RLIM_INFINITY and hard < needed:
-            text = (
-                f"the system allows {hard} open files and {doors} doors may take {needed}; raise `ulimit -Hn`"
-            )
+            text = f"the open file limit is {hard}, but {servers} listeners may need {needed}; raise `ulimit -Hn`"
             _log.warning("files_limited", text, allowed=hard, needed=needed)
             needed = hard
         idlers = IDLERS_MAX
@@ -331,7 +333,6 @@ class Node:
 
 
 def limits_of(config: BrokerConfig) -> Limits:
-    """The admission limits that the configuration asks for; the rest as in `admission`."""
     broker = config.broker
     return Limits(
         queue_depth_max=broker.queue_depth_threshold,
@@ -344,12 +345,12 @@ def limits_of(config: BrokerConfig) -> Limits:
 
 
 def _overdue() -> TimeoutError:
-    return TimeoutError(f"the disk did not let it stop within {STOP_S_MAX} s")
+    return TimeoutError(f"shutdown waited more than {STOP_S_MAX} s for the disk")
 
 
 @contextmanager
 def _collector_off() -> Iterator[None]:
-    """While tasks are read only containers that stay are made: walking them took a seventh of a start with 300,000."""
+    """Recovery creates no garbage, and collections took a seventh of a start with 300,000 tasks."""
     gc.disable()
     try:
         yield
@@ -358,12 +359,11 @@ def _collector_off() -> Iterator[None]:
 
 
 def _tune_collector() -> None:
-    """Keep the cyclic collector away from the tasks.
+    """Keep garbage collection pauses short.
 
-    A full collection walks every container there is: with a million waiting tasks that is a pause of a good part of
-    a second, and it would find nothing, because heads of tasks hold no cycles. Frozen objects are never walked.
-    The higher thresholds make young collections rarer by the same measure as we make objects faster than most; the
-    middle one keeps what is walked at once small: with 20 in its place a million submits ended in a pause of 236 ms.
+    A full collection over a million waiting tasks takes most of a second and finds nothing, so recovered
+    objects are frozen. The first threshold matches the broker's allocation rate. The second stays low to keep
+    each collection small: at 20, pauses reached 236 ms.
     """
     gc.collect()
     gc.freeze()

@@ -1,8 +1,7 @@
-"""Work that would hold the event loop, done in a process of its own.
+"""Parse large JSON in a subprocess.
 
-A parser of JSON keeps the interpreter to itself: with ten megabytes of tiny objects it takes seconds, in which nobody is
-answered and a leader may lose its place. A thread would change nothing. The process starts with the first such work, ends
-when there has been none for a while, and is the first to go when memory runs out.
+Parsers hold the GIL, and 10 MB of small objects would stall the event loop long enough to lose leadership.
+The process starts on demand, exits when idle, and is the OOM killer's first choice.
 """
 
 from __future__ import annotations
@@ -24,13 +23,11 @@ from tq.errors import BrokerUnavailable
 from tq.telemetry.logs import get_logger
 
 PARTS_MAX = 10_000
-"""JSON with no more is read in 30 ms. A batch of 1,000 tasks of ten fields has as many."""
+"""JSON with this many parts, such as 1,000 tasks of ten fields, parses in 30 ms."""
 WAITING_BYTES_MAX = 32 * 1024 * 1024
-"""Of work that waits, 8 s of it: whoever comes then is told to come again, and waits no longer than that."""
+"""About 8 s of queued work. Further requests are rejected as retryable."""
 IDLE_S = 60.0
-"""How long the process outlives its last work."""
 NICENESS = 10
-"""It gets what the event loop and the disk leave."""
 OOM_SCORE = 500
 """Linux's scale goes from -1000, never, to 1000, first."""
 _SIZE_BYTES = 8
@@ -40,125 +37,120 @@ T = TypeVar("T")
 
 
 def takes_long(json: bytes | str) -> bool:
-    """Whether reading this text holds a processor for long: by its commas, arrays and objects. What has few of them is long by
-    its strings, and quickly read."""
+    """Estimate whether parsing is slow from the count of commas, arrays and objects; strings are cheap."""
     if isinstance(json, bytes):
         return json.count(b",") + json.count(b"[") + json.count(b"{") > PARTS_MAX
     return json.count(",") + json.count("[") + json.count("{") > PARTS_MAX
 
 
 class Offload:
-    """Runs functions elsewhere, one after the other in the order they come. Only the event loop may call it."""
+    """Runs functions in the subprocess, in order. Use it only from the event loop."""
 
     def __init__(self, *, idle_s: float = IDLE_S, waiting_bytes_max: float = WAITING_BYTES_MAX) -> None:
-        """waiting_bytes_max: of requests that wait; one alone may be larger."""
+        """A single request may exceed `waiting_bytes_max`."""
         self._waiting_bytes_max = waiting_bytes_max
         self._idle_s = idle_s
         self._waiting_bytes = 0
         self._is_closed = False
         self._starting = asyncio.Lock()
-        self._helper: _Helper | None = None
+        self._child: _Child | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, function: Callable[[], T]) -> T:
-        """What the function returns, or raises: one that a module defines, or a `partial` of it.
+        """Run a module-level function, or a `partial` of one, and return or raise its result.
 
-        Raises BrokerUnavailable when too much waits, and when the process died of it, for want of memory, say.
+        Raises BrokerUnavailable if the queue is full or the process dies.
         """
         request = _framed(function)
         size = len(request)
         if self._waiting_bytes + size > max(self._waiting_bytes_max, size):
-            raise BrokerUnavailable(
-                "more JSON waits to be read than is read in seconds", retry_after_ms=1_000
-            )
+            raise BrokerUnavailable("too much JSON is waiting to be parsed; try again", retry_after_ms=1_000)
         self._waiting_bytes += size
         answer: asyncio.Future[Any] | None = None
         try:
             async with self._starting:
                 if self._is_closed:
                     raise _stopping()
-                if self._helper is None or self._helper.is_over:
-                    self._helper = await _start()
+                if self._child is None or self._child.has_exited:
+                    self._child = await _start()
                     if self._is_closed:
                         self._end()
                         raise _stopping()
-            answer = self._helper.ask(request)
-            self._rest_later()
+            answer = self._child.send(request)
+            self._reset_idle_timer()
             return cast(T, await answer)
         finally:
             self._waiting_bytes -= size
-            # What is raised here holds this frame, and the frame would hold all of it.
+            # An exception's traceback would keep these alive through this frame.
             del function, request, answer
 
     def close(self) -> None:
-        """End the process, for good; who waits for it is told. Calling it twice is allowed."""
+        """Stop the process and fail pending calls. Idempotent."""
         self._is_closed = True
         self._end()
 
     def _end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._helper is not None:
-            self._helper.end(_stopping())
-            self._helper = None
+        if self._child is not None:
+            self._child.end(_stopping())
+            self._child = None
 
-    def _rest_later(self) -> None:
+    def _reset_idle_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(self._idle_s, self._rest)
+        self._timer = asyncio.get_running_loop().call_later(self._idle_s, self._on_idle)
 
-    def _rest(self) -> None:
-        if self._helper is not None and self._helper.waiting:
-            self._rest_later()
+    def _on_idle(self) -> None:
+        if self._child is not None and self._child.waiting:
+            self._reset_idle_timer()
         else:
             self._end()
 
 
-class _Helper:
-    """The process, seen from the broker: requests and answers are pickled, each behind its length."""
+class _Child:
+    """The connection to the subprocess. Messages are length-prefixed pickles."""
 
     def __init__(
         self, process: Popen[bytes], source: asyncio.StreamReader, sink: asyncio.StreamWriter
     ) -> None:
         self.waiting: deque[tuple[asyncio.Future[Any], bytes]] = deque()
-        """The first is being answered."""
-        self.is_over = False
+        """The first entry is in progress."""
+        self.has_exited = False
         self._process = process
         self._source = source
         self._sink = sink
         self._listening = asyncio.create_task(self._listen())
 
-    def ask(self, request: bytes) -> asyncio.Future[Any]:
+    def send(self, request: bytes) -> asyncio.Future[Any]:
         answer = asyncio.get_running_loop().create_future()
         self.waiting.append((answer, request))
         if len(self.waiting) == 1:
             self._sink.write(request)
         return answer
 
-    def end(self, why: BrokerUnavailable) -> None:
-        self.is_over = True
-        self._give_up(why)
+    def end(self, reason: BrokerUnavailable) -> None:
+        self.has_exited = True
+        self._fail_pending(reason)
         self._process.kill()
 
     async def _listen(self) -> None:
         try:
             with suppress(asyncio.IncompleteReadError, ConnectionError):
                 while True:
-                    self._answered(*await self._next())
+                    self._on_reply(*await self._next())
         finally:
-            # Its end of the socket closes when it has ended; only when the loop ends, too, it has to be told.
-            code = _ended(self._process)
+            # After EOF the process has exited; on cancellation it must be killed.
+            code = _kill(self._process)
             self._sink.close()
-            self._give_up(
+            self._fail_pending(
                 BrokerUnavailable(
-                    "the broker could not read so much JSON; send less at a time, or send it as bytes"
+                    "the broker could not parse this much JSON; send less at a time, or send it as bytes"
                 )
             )
-        if not self.is_over:
-            self.is_over = True
-            _log.warning(
-                "offload_died", "the process that reads large JSON died; the next starts another", code=code
-            )
+        if not self.has_exited:
+            self.has_exited = True
+            _log.warning("offload_died", "the JSON parser process died; it restarts on demand", code=code)
 
     async def _next(self) -> tuple[bool, Any]:
         size = int.from_bytes(await self._source.readexactly(_SIZE_BYTES), "big")
@@ -167,50 +159,50 @@ class _Helper:
             pickle.loads(await self._source.readexactly(size)),  # noqa: S301  from our own process
         )
 
-    def _answered(self, is_done: bool, found: Any) -> None:
+    def _on_reply(self, is_done: bool, result: Any) -> None:
         if not self.waiting:
             return  # it was ended
         answer, _ = self.waiting.popleft()
         if not answer.done():
             if is_done:
-                answer.set_result(found)
+                answer.set_result(result)
             else:
-                answer.set_exception(found)
+                answer.set_exception(result)
         while self.waiting and self.waiting[0][0].done():
-            self.waiting.popleft()  # who asked has left
+            self.waiting.popleft()  # the caller was cancelled
         if self.waiting:
             self._sink.write(self.waiting[0][1])
 
-    def _give_up(self, why: BrokerUnavailable) -> None:
+    def _fail_pending(self, reason: BrokerUnavailable) -> None:
         while self.waiting:
             answer, _ = self.waiting.popleft()
             if not answer.done():
-                answer.set_exception(why)
+                answer.set_exception(reason)
 
 
-async def _start() -> _Helper:
-    ours, its = socket.socketpair()
-    with its:
-        # Not by the event loop, which forks: gRPC's threads do not take that well. This neither copies memory nor tells them.
-        # -P: the working directory is no place for modules. A session of its own: Ctrl-C is for the broker.
+async def _start() -> _Child:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        # uvloop's subprocess support forks, which is unsafe with gRPC's threads. -P keeps the working
+        # directory off sys.path, and the new session keeps Ctrl-C away.
         process = Popen(  # noqa: ASYNC220  a millisecond, once a minute at most
             (sys.executable, "-P", "-m", "tq.broker.parser_process"),
-            stdin=its.fileno(),
-            stdout=its.fileno(),
+            stdin=theirs.fileno(),
+            stdout=theirs.fileno(),
             start_new_session=True,
         )
     try:
-        return _Helper(process, *await asyncio.open_connection(sock=ours))
+        return _Child(process, *await asyncio.open_connection(sock=ours))
     except asyncio.CancelledError:
-        _ended(process)
+        _kill(process)
         raise
 
 
 def _stopping() -> BrokerUnavailable:
-    return BrokerUnavailable("the broker is stopping; go to another node or try again")
+    return BrokerUnavailable("the broker is stopping; use another node or try again")
 
 
-def _ended(process: Popen[bytes]) -> int:
+def _kill(process: Popen[bytes]) -> int:
     process.kill()
     return process.wait()
 
@@ -221,25 +213,25 @@ def _framed(message: object) -> bytes:
 
 
 def _serve() -> None:
-    """The process itself. It ends with the pipe, so it outlives no broker."""
+    """The subprocess's main loop. It exits on EOF, so it never outlives the broker."""
     os.nice(NICENESS)
-    gc.disable()  # while it reads: nearly all of that goes with its last reference
+    gc.disable()  # collect only between requests
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(str(OOM_SCORE))
     source = sys.stdin.buffer
     with os.fdopen(os.dup(1), "wb") as sink:
-        os.dup2(2, 1)  # whoever prints does not write into the answers
+        os.dup2(2, 1)  # keep stray output out of the replies
         while head := source.read(_SIZE_BYTES):
             sink.write(_framed(_outcome(source.read(int.from_bytes(head, "big")))))
             sink.flush()
             gc.collect()
-            gc.freeze()  # what is left are modules, and need not be looked at again
+            gc.freeze()  # only modules remain
 
 
 def _outcome(request: bytes) -> tuple[bool, object]:
     try:
         return True, pickle.loads(request)()  # noqa: S301  from the broker
-    except Exception as error:  # noqa: BLE001  who asked gets it
+    except Exception as error:  # noqa: BLE001  raised again in the caller
         return False, error
 
 

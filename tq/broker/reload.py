@@ -1,7 +1,6 @@
-"""SIGHUP: the configuration is read again, and what can change while the broker runs changes.
+"""Reload API keys and certificates on SIGHUP.
 
-Keys and certificates can; the rest takes a restart, which the log says. When anything at all is wrong, everything
-stays as it was, and every problem is in the log.
+Other settings need a restart. An invalid configuration is logged and changes nothing.
 """
 
 from __future__ import annotations
@@ -13,41 +12,39 @@ from tq.config import BrokerConfig, ConfigProblems, differences
 from tq.telemetry.logs import get_logger
 
 RELOADED = ("auth.api_keys", "api.tls_cert_path", "api.tls_key_path", "api.tls_client_ca_path")
-"""The settings that a reload changes. Whether clients are asked for certificates at all is not among them."""
+"""The reloadable settings. Turning client certificates on or off needs a restart."""
 
 _log = get_logger("broker")
 
 
 async def reload_when_asked(
-    asked: asyncio.Event,
+    requested: asyncio.Event,
     running: BrokerConfig,
     load: Callable[[], BrokerConfig],
     use: Callable[[BrokerConfig], Awaitable[None]],
 ) -> None:
-    """Reload whenever `asked` is set, until cancelled. Asked for again meanwhile, it reloads once more.
+    """Reload each time `requested` is set, until cancelled.
 
-    load: reads everything anew, on another thread. use: takes what can change. Both may raise ConfigProblems.
+    `load` reads the configuration in a thread, and `use` applies it. Both may raise ConfigProblems.
     """
     while True:
-        await asked.wait()
-        asked.clear()
+        await requested.wait()
+        requested.clear()
         try:
             config = await asyncio.to_thread(load)
             await use(config)
         except ConfigProblems as problems:
             for problem in problems.problems:
-                _log.error("reload_refused", f"{problem}; everything stays as it was", path=problem.path)
+                _log.error("reload_refused", f"{problem}; nothing was changed", path=problem.path)
             continue
-        except Exception as error:  # noqa: BLE001  a defect here must not keep later reloads from being heard
-            _log.error(
-                "reload_failed", "the reload failed; what it had not reached stays as it was", exc_info=error
-            )
+        except Exception as error:  # noqa: BLE001  later reloads must still work
+            _log.error("reload_failed", "the reload failed and may be incomplete", exc_info=error)
             continue
         waiting = _waiting_for_a_restart(running, config)
         if waiting:
             text = f"{', '.join(waiting)} changed in the configuration; that takes effect with a restart"
             _log.warning("restart_needed", text, settings=waiting)
-        _log.info("reloaded", "keys and certificates are read again", keys=len(config.auth.api_keys))
+        _log.info("reloaded", "reloaded API keys and certificates", keys=len(config.auth.api_keys))
 
 
 def _waiting_for_a_restart(running: BrokerConfig, config: BrokerConfig) -> list[str]:

@@ -1,6 +1,6 @@
-"""The one way in: who is it, may they, how often, does it fit, then the backend. Every door comes through here.
+"""The entry point for all APIs: authorization, rate limiting and admission, then the backend.
 
-`handle` is the hot path: no task, no future, no coroutine per request. `call` is the same for doors that await.
+`handle` is the hot path and creates no task or future per request. `call` is its awaitable form.
 """
 
 from __future__ import annotations
@@ -18,33 +18,25 @@ from tq.broker.backend import Answer, Backend, Capabilities, Peer
 from tq.broker.metrics.request_counters import Observer
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
 from tq.messages import (
-    Deregister,
-    Extend,
-    GetHealth,
-    Heartbeat,
-    Ping,
     Push,
     Reply,
     Request,
-    SetCapacity,
-    Settle,
     Submit,
 )
+from tq.protocol.operations import requests_where
 
 STOPPING_RETRY_MS = 2_000
-"""A restart takes about so long."""
+"""Roughly the duration of a restart."""
 
-_WHILE_DRAINING: frozenset[type[Request]] = frozenset(
-    {Settle, Extend, Heartbeat, SetCapacity, Deregister, Ping, GetHealth}
-)
-"""What finishes work rather than begins it, and so is still taken while the broker drains."""
+_WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
 
 
 class Caller(NamedTuple):
-    """One peer that has said who it is. A door makes one per connection, or per call.
+    """An authenticated peer, created per connection or per call.
 
-    address: the peer's host without port, as the socket has it; empty = not known. also: verbs that the door needs for what
-    the peer may, though it could not send them itself. has_paid: its call has passed the rate limit with an earlier verb.
+    address: the peer's host, or empty if unknown.
+    also: request types that the API server may send on its behalf regardless of permissions.
+    has_paid: an earlier request of the same call has passed the rate limit.
     """
 
     peer: Peer
@@ -55,7 +47,7 @@ class Caller(NamedTuple):
 
 
 class Silent:
-    """The peer of a caller that cannot be pushed to, such as one HTTP call."""
+    """A peer that cannot receive pushes, such as an HTTP request."""
 
     def push(self, push: Push) -> None:
         return
@@ -71,7 +63,7 @@ class _Stage(Enum):
 
 
 class Service:
-    """What doors talk to. Only the event loop's thread may call it."""
+    """Checks requests and passes them to the backend. Use it only from the event loop."""
 
     def __init__(
         self,
@@ -82,10 +74,7 @@ class Service:
         on_fatal: Callable[[BaseException], None],
         rates: Rates | None = None,
     ) -> None:
-        """on_fatal: told when the backend breaks its promise to raise nothing; the process is expected to stop.
-
-        rates: None = nobody is limited.
-        """
+        """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited."""
         self._backend = backend
         self._access = access
         self._admission = admission
@@ -105,103 +94,103 @@ class Service:
         return not self._access.is_open
 
     def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
-        """Find out who holds the token, empty = none; verdict is called once, at once or later.
-
-        address: the caller's host, empty = not known. One host has only so many unknown keys checked at a time.
-        """
+        """Resolve an API key and call `verdict` once. Concurrent key checks are limited per `address`."""
         self._access.authenticate(token, verdict, address)
 
     def knows(self, caller: Caller) -> bool:
-        """False once the caller's key was withdrawn or changed: its door lets it go. Its requests are refused anyway."""
+        """False once the caller's key is revoked or changed; its connection should then be closed."""
         return self._access.knows(caller.principal)
 
     def quota(self, caller: Caller) -> Quota | None:
-        """How the caller stands with its rate limit; None when it has none."""
+        """The caller's remaining rate limit, or None if it has none."""
         if self._rates is None:
             return None
-        who = caller.principal
-        return self._rates.quota(name=who.name, rate_per_s=who.rate_per_s, address=caller.address)
+        principal = caller.principal
+        return self._rates.quota(name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address)
 
     def charge(self, caller: Caller) -> RateLimited | None:
-        """A request was malformed, and never became a verb: it costs one all the same. None when that is paid.
-
-        Otherwise a caller over its limit could have the broker read such requests without end.
-        """
+        """Count a malformed request against the rate limit, so that such requests are limited too."""
         if self._rates is None:
             return None
-        who = caller.principal
-        return self._rates.charge(1, name=who.name, rate_per_s=who.rate_per_s, address=caller.address)
+        principal = caller.principal
+        return self._rates.charge(
+            1, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
+        )
 
     def handle(self, caller: Caller, request: Request, answer: Answer) -> None:
-        """Begin one request. `answer` is called exactly once, at once or later, with a reply or an error."""
-        verb = type(request)
-        self._observer.requests[verb] += 1
-        refusal: TqError | None = None
-        if verb not in caller.principal.verbs and verb not in caller.also:
-            refusal = denial(caller.principal, verb)
+        """Start a request. `answer` is called exactly once with a reply or an error, possibly inline."""
+        request_type = type(request)
+        self._observer.requests[request_type] += 1
+        rejection: TqError | None = None
+        if request_type not in caller.principal.verbs and request_type not in caller.also:
+            rejection = denial(caller.principal, request_type)
         elif self._is_guarded:
-            refusal = self._guard(caller, request)
-        if refusal is not None:
-            answer(refusal)
+            rejection = self._guard(caller, request)
+        if rejection is not None:
+            answer(rejection)
             return
         try:
-            if verb is Submit and (refusal := self._refuse_submit(cast("Submit", request))) is not None:
-                answer(refusal)
+            if (
+                request_type is Submit
+                and (rejection := self._check_submit(cast("Submit", request))) is not None
+            ):
+                answer(rejection)
                 return
             self._backend.handle(caller.peer, request, answer)
-        except Exception as error:  # noqa: BLE001  whatever it is, it has left the backend half changed
+        except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
             self._on_fatal(error)
 
-    def _refuse_submit(self, request: Submit) -> TqError | None:
+    def _check_submit(self, request: Submit) -> TqError | None:
         tasks, depth = request.tasks, self._backend.depth
-        refusal = self._admission.refuse_submit(len(tasks), depth)
-        if refusal is None:
+        rejection = self._admission.refuse_submit(len(tasks), depth)
+        if rejection is None:
             return None
-        # Tasks that exist add nothing, and whoever sends them again must learn that they were accepted.
+        # Duplicates add no tasks, and a client that resends must learn that they were accepted.
         return self._admission.refuse_submit(self._backend.new_among(tasks), depth)
 
     async def call(self, caller: Caller, request: Request) -> Reply:
-        """The same for a door that awaits. Raises the TqError that `handle` would have answered.
-
-        Cancelling the wait does not undo the request.
-        """
+        """Await the reply to a request, or raise its TqError. Cancelling does not undo the request."""
         return await awaited(partial(self.handle, caller, request))
 
     def disconnected(self, peer: Peer) -> None:
-        """The peer is gone. Said once, by its door; after `close` the backend is not told any more."""
+        """Report a closed connection, once."""
         if self._stage is not _Stage.CLOSED:
             self._backend.disconnected(peer)
 
     def sweep(self) -> None:
-        """What is looked at about once a second rather than per request."""
+        """Periodic checks, run about once per second."""
         if self._stage is _Stage.OPEN:
             self._observer.watch_depth(self._backend.depth)
 
     def drain(self) -> None:
-        """From now on only what finishes work is taken; the rest is answered BrokerUnavailable."""
+        """Accept only requests that finish work; others get BrokerUnavailable."""
         if self._stage is _Stage.OPEN:
             self._stage = _Stage.DRAINING
             self._is_stopping = self._is_guarded = True
 
     def close(self) -> None:
-        """From now on nothing reaches the backend."""
+        """Stop passing requests to the backend."""
         self._stage = _Stage.CLOSED
         self._is_stopping = self._is_guarded = True
 
     def _guard(self, caller: Caller, request: Request) -> TqError | None:
-        """What is looked at only while the broker stops, has keys, or limits rates: others do not pay for it."""
-        verb, who = type(request), caller.principal
-        if self._is_stopping and not self._takes_while_stopping(verb):
+        """Checks needed only during shutdown or with authentication or rate limits on."""
+        request_type, principal = type(request), caller.principal
+        if self._is_stopping and not self._accepts_while_stopping(request_type):
             return BrokerUnavailable(
-                "the broker is stopping; go to another node or try again", retry_after_ms=STOPPING_RETRY_MS
+                "the broker is stopping; use another node or try again", retry_after_ms=STOPPING_RETRY_MS
             )
-        if PERMISSION_OF[verb] is None:
+        if PERMISSION_OF[request_type] is None:
             return None
-        if not self._access.knows(who):
-            return AuthenticationFailed(f"the key {who.name!r} was withdrawn or changed; authenticate again")
+        if not self._access.knows(principal):
+            return AuthenticationFailed(
+                f"API key {principal.name!r} was revoked or changed; authenticate again"
+            )
         if self._rates is None or caller.has_paid:
             return None
-        return self._rates.refuse(request, name=who.name, rate_per_s=who.rate_per_s, address=caller.address)
+        return self._rates.refuse(
+            request, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
+        )
 
-    def _takes_while_stopping(self, verb: type[Request]) -> bool:
-        return self._stage is _Stage.DRAINING and verb in _WHILE_DRAINING
+    def _accepts_while_stopping(self, request_type: type[Request]) -> bool:
+        return self._stage is _Stage.DRAINING and request_type in _WHILE_DRAINING

@@ -1,1 +1,1 @@
-"""The auth package."""
+"""API keys, permissions, rate limits and TLS."""

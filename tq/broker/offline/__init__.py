@@ -1,1 +1,1 @@
-"""The offline package."""
+"""Tools for a data directory that no broker has open."""

@@ -1,13 +1,14 @@
-"""What can be done to a data directory while no broker runs: `python -m tq.broker.offline.__main__ COMMAND ...`.
+"""Operate on a stopped broker's data: `python -m tq.broker.offline COMMAND ...`.
 
-    verify DIR               read all of a data directory, backup or checkpoint
-    digest DIR               hash what the store holds, table by table, to compare it with another node's
+    verify DIR                 check a data directory, backup or checkpoint
+    digest DIR                 hash each table of the store, to compare nodes
     begin-behind DIR INDEX [cluster]
-                             make an empty data directory whose log goes on behind entry INDEX of a restored store;
-                             `cluster`: it is a node's, and every other node begins with the same store
+                               create a data directory whose log continues after a restored store's INDEX;
+                               `cluster` if every node of a cluster starts from that store
+    raise-format DIR VERSION   record the format of a restored store
 
-For programs (`tq-admin` is one, and does not import the broker): prints one JSON object a line, the last of which
-has `event` = verified, digested, begun or refused. Exit code 0, or 1 after `refused`, or 2 for wrong arguments.
+`tq-admin` runs this instead of importing the broker. The output is JSON lines; the last `event` is verified,
+digested, begun, raised or refused. Exits 0, 1 if refused, or 2 on a usage error.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.verify import verify_directory
@@ -27,13 +29,13 @@ from tq.errors import TqError
 
 
 def verify(path: str) -> None:
-    report = verify_directory(path, lambda place, rows: _say("progress", place=place, rows=rows))
-    _say("verified", rows=report.rows, damages=report.damage)
+    report = verify_directory(path, lambda place, rows: _emit("progress", place=place, rows=rows))
+    _emit("verified", rows=report.rows, damages=report.damage)
 
 
 def digest(path: str) -> None:
     found = digest_directory(path)
-    _say("digested", index=found.index, tables=found.tables)
+    _emit("digested", index=found.index, tables=found.tables)
 
 
 def begin_behind(path: str, index: int, *, is_node: bool) -> None:
@@ -42,12 +44,12 @@ def begin_behind(path: str, index: int, *, is_node: bool) -> None:
         journal = Journal.open(directory.journal_path, create=True)
         journal.reset(EntryId(index, TERM, 0))
         if is_node:
-            # By its term a journal is known to be a cluster's (see `replica`).
+            # A stored term marks the journal as a cluster node's (see `raft.replica`).
             journal.set_term(TERM, "")
         journal.close()
     finally:
         directory.close()
-    _say("begun", index=index)
+    _emit("begun", index=index)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -59,16 +61,20 @@ def main(arguments: Sequence[str]) -> int:
                 digest(path)
             case ["begin-behind", path, index, *kind] if index.isdecimal() and kind in ([], ["cluster"]):
                 begin_behind(path, int(index), is_node=bool(kind))
+            case ["raise-format", path, version] if version.isdecimal():
+                with closing(DataDir.open(path, SystemClock())) as directory:
+                    directory.raise_format(int(version))
+                _emit("raised", version=int(version))
             case _:
                 sys.stderr.write(__doc__ or "")
                 return 2
     except (TqError, OSError) as error:
-        _say("refused", text=str(error))
+        _emit("refused", text=str(error))
         return 1
     return 0
 
 
-def _say(event: str, **fields: object) -> None:
+def _emit(event: str, **fields: object) -> None:
     sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
     sys.stdout.flush()
 
