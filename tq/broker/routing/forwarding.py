@@ -26,35 +26,19 @@ from tq.broker.routing.watches import ForwardedWatches
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TooManyConnections, TqError
 from tq.messages import (
     LOCAL,
-    AddNode,
-    DrainWorker,
-    GetSeries,
-    GetStats,
     GetTask,
-    GroupDeadLetters,
-    ListFailures,
-    ListQueues,
-    ListTasks,
-    ListWorkers,
-    PauseQueue,
     Register,
     Reply,
     Request,
-    ResumeQueue,
-    Submit,
     Watch,
 )
+from tq.protocol.operations import Idempotency, Route, requests_where
 from tq.task import TaskSpec
 
-IDEMPOTENT_WRITES: frozenset[type[Request]] = frozenset(
-    {Submit, PauseQueue, ResumeQueue, DrainWorker, AddNode}
+IDEMPOTENT_WRITES = requests_where(
+    lambda op: op.idempotency is Idempotency.SAFE_WRITE and op.route is not Route.SESSION
 )
-REPEATABLE: frozenset[type[Request]] = frozenset(
-    {
-        *(GetTask, ListTasks, GetStats, ListWorkers, ListQueues, ListFailures, GroupDeadLetters, GetSeries),
-        *(Watch, Register, *IDEMPOTENT_WRITES),
-    }
-)
+REPEATABLE = IDEMPOTENT_WRITES | requests_where(lambda op: op.idempotency is Idempotency.READ) | {Register}
 """What may be sent again when nobody knows whether it happened: reads, and what has the same effect twice."""
 RETRY_SECONDS = 0.05
 """How often what waits for a leader is tried again."""

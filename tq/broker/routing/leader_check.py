@@ -20,31 +20,25 @@ from tq.messages import (
     LINEARIZABLE,
     LOCAL,
     AddNode,
-    Backup,
     GetCluster,
-    GetHealth,
-    GetStats,
-    GetTask,
-    ListTasks,
-    Ping,
     RemoveNode,
     Request,
     TransferLeadership,
 )
+from tq.protocol.operations import Route, requests_where
 from tq.task import TaskSpec
 
-NODE_LOCAL: frozenset[type[Request]] = frozenset({GetCluster, GetHealth, Backup, Ping})
+NODE_LOCAL = requests_where(lambda op: op.route is Route.LOCAL)
 """Answered by the node that is asked, whoever leads."""
-_LEVELLED: frozenset[type[Request]] = frozenset({GetTask, ListTasks, GetStats})
-"""Reads that name their consistency."""
-_LOOKED_AT = NODE_LOCAL | _LEVELLED | {AddNode, RemoveNode, TransferLeadership}
+_WITH_CONSISTENCY = requests_where(lambda op: op.route is Route.BY_CONSISTENCY)
+_LOOKED_AT = requests_where(lambda op: op.route not in (Route.LEADER, Route.SESSION))
 CONFIRMING_MAX = 1_000
 """Linearizable reads that wait for their confirmation."""
 
 
 def read_consistency(request: Request) -> int:
     """LOCAL, LEADER or LINEARIZABLE; writes and what has no choice are the leader's."""
-    return request.consistency if isinstance(request, GetTask | ListTasks | GetStats) else LEADER
+    return getattr(request, "consistency", LEADER) if type(request) in _WITH_CONSISTENCY else LEADER
 
 
 class LeaderCheck:

@@ -10,11 +10,10 @@ from tq.broker.backend import Answer, Backend, Peer
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClient, PeerClients
 from tq.errors import NotLeader
-from tq.messages import Claim, Deregister, Extend, Heartbeat, Register, Request, SetCapacity, Settle
+from tq.messages import Register, Request, Settle
+from tq.protocol.operations import Route, requests_where
 
-_OF_SESSIONS: frozenset[type[Request]] = frozenset(
-    {Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister}
-)
+_OF_SESSIONS = requests_where(lambda op: op.route is Route.SESSION)
 
 
 def needs_session(request: Request) -> bool:
