@@ -21,14 +21,16 @@ from tq.broker.replication.cluster.peer_disks import PeerDisks, disk_mismatch_er
 from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
 from tq.broker.replication.cluster.reconfiguration import Reconfigurator
 from tq.broker.replication.cluster.snapshots import Checkpointed, StoreSnapshots
+from tq.broker.replication.cluster.versioning import VersionCoordinator, VersionedState
 from tq.broker.replication.disk import Disk
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.log import OnFatal
 from tq.broker.replication.raft.interfaces import RaftStatus, RaftTimeouts
 from tq.broker.replication.raft.membership import Configuration
-from tq.broker.replication.raft.messages import Message, Refusal, SnapshotChunk, WallTime
+from tq.broker.replication.raft.messages import Message, Refusal, SnapshotChunk, StateDigest, WallTime
 from tq.broker.replication.raft.voter_identity import PeerIdentity
+from tq.broker.replication.transport.handshake import UNVERSIONED, PeerVersions
 from tq.broker.replication.transport.peers import PeerTransport
 from tq.broker.replication.transport.security import load_peer_security, reload_peer_certificates
 from tq.clock import Clock
@@ -125,6 +127,8 @@ class ClusterMember:
         self._telling: asyncio.TimerHandle | None = None
         self._directory = place.directory
         self._book: PeerDisks
+        self._state: VersionedState | None = None
+        self._coordinator: VersionCoordinator | None = None
         self._whereabouts = ConfiguredAddresses(initial_configuration(raft))
         self.transport = PeerTransport(
             self.node_id,
@@ -134,6 +138,8 @@ class ClusterMember:
             check_disk=self._check_disk,
             client_address=hooks.client_address,
             by_file=self._whereabouts.by_file,
+            versions=self._own_versions,
+            cluster_version=self._cluster_version,
         )
         self.snapshots = StoreSnapshots(
             place.directory,
@@ -146,8 +152,20 @@ class ClusterMember:
             wake_up=lambda: self.log.wake_up(),
             elapsed_ns=clock.monotonic_ns,
         )
+        self.log: RaftLog = self._build_log(place, journal, disk, hooks)
+        self.reconfigurator = Reconfigurator(
+            self.node_id,
+            self.log,
+            loop,
+            is_connected=self.transport.is_connected,
+            disk_of=self.transport.disk_of,
+            missing_at=self._missing_at,
+        )
+
+    def _build_log(self, place: NodeStorage, journal: Journal, disk: Disk, hooks: MemberHooks) -> RaftLog:
+        raft, clock = self._raft, self._own_clock
         begins_as_observer = place.begins_as_observer or raft.join
-        self.log = RaftLog(
+        return RaftLog(
             NodeIdentity(
                 self.node_id,
                 initial_configuration(raft, begins_as_observer=begins_as_observer),
@@ -168,14 +186,17 @@ class ClusterMember:
             on_members=self._members_changed,
             installed=place.installed,
         )
-        self.reconfigurator = Reconfigurator(
-            self.node_id,
-            self.log,
-            loop,
-            is_connected=self.transport.is_connected,
-            disk_of=self.transport.disk_of,
-            missing_at=self._missing_at,
-        )
+
+    def attach(self, state: VersionedState) -> None:
+        """Enable version negotiation and digest checks. Call before `open`; the state is built on `log`."""
+        self._state = state
+        self._coordinator = VersionCoordinator(state, self.log, self.transport, self._loop)
+
+    def _own_versions(self) -> PeerVersions:
+        return PeerVersions(self._state.supported, self._state.allowed) if self._state else UNVERSIONED
+
+    def _cluster_version(self) -> int:
+        return self._state.current if self._state else UNVERSIONED.supported
 
     def load_peer_disks(self) -> None:
         """Read who the peers are, to be called before `open`, once the log has been started. Raises StoreDamaged, OSError."""
@@ -190,12 +211,16 @@ class ClusterMember:
         self._is_open = True
         self._members_changed(self.log.configuration)
         self.reconfigurator.start()
+        if self._coordinator is not None:
+            self._coordinator.start()
         self._tell_time()
         return address
 
     async def close(self) -> None:
         """Hang up. Calling it twice is allowed."""
         self.reconfigurator.stop()
+        if self._coordinator is not None:
+            self._coordinator.stop()
         if self._telling is not None:
             self._telling.cancel()
         await self.transport.close()
@@ -242,6 +267,16 @@ class ClusterMember:
             holds_nothing=not self.log.last_index,
             disk=self.transport.disk_of(self.node_id),
         )
+
+    @property
+    def diverged_peers(self) -> dict[str, str]:
+        """The peers whose state digest differed from this node's, each with a description."""
+        return self._coordinator.diverged if self._coordinator else {}
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """Clock skew and diverged state, for health reports."""
+        return tuple(filter(None, (self.clock.problem, *self.diverged_peers.values())))
 
     def not_leader(self) -> NotLeader:
         known, why = self.log.not_leader(), self.no_leader_reasons
@@ -307,11 +342,16 @@ class ClusterMember:
     # ------------------------------------------------------------ links and ears
 
     def send(self, peer: str, message: Message) -> None:
+        if type(message) is SnapshotChunk:
+            # The version may have been raised since the last poll, and an older peer must not install it.
+            self.transport.recheck()
         self.transport.send(peer, message)
 
     def connected(self, peer: str, epoch: int, disk: str) -> None:
         # First of all: whoever leads next must know what time it is.
         self.transport.send(peer, self._wall_time())
+        if self._coordinator is not None:
+            self._coordinator.on_connected(peer)
         self.log.connected(peer, epoch, PeerIdentity(disk, self._book.knows(peer, disk)))
         self._tell_strangers([peer])
 
@@ -321,6 +361,10 @@ class ClusterMember:
     def receive(self, peer: str, epoch: int, message: Message) -> None:
         if type(message) is WallTime:
             self.clock.on_peer_time(peer, message.now_ms)
+            return
+        if type(message) is StateDigest:
+            if self._coordinator is not None:
+                self._coordinator.on_digest(peer, message)
             return
         if type(message) is SnapshotChunk and self.snapshots.is_backing_off:
             # Without an answer the leader asks again with its next heartbeat, and sends nothing of it.

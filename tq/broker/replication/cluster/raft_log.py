@@ -26,13 +26,12 @@ from typing import NamedTuple
 
 from tq.broker.metrics.samples import LogMeasures
 from tq.broker.replication.disk import Disk, run_on_disk
-from tq.broker.replication.journal.records import EntryId
+from tq.broker.replication.journal.records import EntryId, LogSlice
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import MARKER_SYNC_SECONDS
 from tq.broker.replication.log import OnCommit, OnFatal
 from tq.broker.replication.raft.core import RaftCore
 from tq.broker.replication.raft.interfaces import (
-    LogSlice,
     Monotonic,
     PeerSender,
     RaftStatus,

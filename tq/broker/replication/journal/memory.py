@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq.broker.replication.journal.records import CONTROL, LOG_START, Entry, EntryId, pack_entry
-from tq.broker.replication.raft.interfaces import LogSlice
+from tq.broker.replication.journal.records import CONTROL, LOG_START, Entry, EntryId, LogSlice, pack_entry
 from tq.errors import StoreDamaged
 
 CACHED_ENTRIES = 16

@@ -47,6 +47,13 @@ class Entry:
     data: bytes
 
 
+class LogSlice(NamedTuple):
+    """The entries that follow `previous`, each as (term, data)."""
+
+    previous: EntryId
+    entries: tuple[tuple[int, bytes], ...]
+
+
 class HardState(NamedTuple):
     """What a node must remember beside entries.
 

@@ -29,6 +29,7 @@ from tq.broker.replication.journal.records import (
     Entry,
     EntryId,
     HardState,
+    LogSlice,
     SyncPoint,
     check_sync_point,
     entry_key,
@@ -42,7 +43,6 @@ from tq.broker.replication.journal.records import (
     unpack_sync_point,
     verified_entries,
 )
-from tq.broker.replication.raft.interfaces import LogSlice
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.opening import corruption_error

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from tq.broker.replication.journal.records import Entry, EntryId
+from tq.broker.replication.journal.records import Entry, EntryId, LogSlice
 from tq.broker.replication.raft.messages import Message
 from tq.errors import TqError
 
@@ -30,13 +30,6 @@ Monotonic = Callable[[], float]
 """Seconds that never go back."""
 Rng = Callable[[], float]
 """The next random number, 0 <= n < 1."""
-
-
-class LogSlice(NamedTuple):
-    """Entries of the log behind one that is held, each (term, data)."""
-
-    previous: EntryId
-    entries: tuple[tuple[int, bytes], ...]
 
 
 Fetch = Callable[[int, int, Callable[[LogSlice | None], None]], None]

@@ -136,6 +136,14 @@ class WallTime(NamedTuple):
     now_ms: int
 
 
+class StateDigest(NamedTuple):
+    """The digest of the sender's state machine after an entry. `term` is always 0. Unknown to 0.1.0."""
+
+    term: int
+    log_index: int
+    digest: bytes
+
+
 class SnapshotChunk(NamedTuple):
     """A piece of the snapshot that ends with entry (last_index, last_term, crc), is `size` bytes long and has this digest.
 
@@ -178,6 +186,7 @@ Message: TypeAlias = (
     | Voucher
     | Refusal
     | WallTime
+    | StateDigest
 )
 
 _KINDS: dict[int, type[Any]] = {
@@ -195,6 +204,7 @@ _KINDS: dict[int, type[Any]] = {
     12: Voucher,
     13: Refusal,
     14: WallTime,
+    15: StateDigest,
 }
 """Numbers are never given to another kind."""
 _NUMBERS = {kind: number for number, kind in _KINDS.items()}

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from tq.broker.replication.raft.interfaces import Fetch, LogSlice, Monotonic, RaftJournal, RaftTimeouts
+from tq.broker.replication.journal.records import LogSlice
+from tq.broker.replication.raft.interfaces import Fetch, Monotonic, RaftJournal, RaftTimeouts
 from tq.broker.replication.raft.messages import (
     APPEND_BYTES_MAX,
     APPEND_ENTRIES_MAX,

@@ -13,7 +13,9 @@ change packets, use TLS.
 from __future__ import annotations
 
 import hmac
+import secrets
 from enum import IntEnum
+from struct import Struct
 from typing import NamedTuple
 
 import msgpack
@@ -26,6 +28,19 @@ NONCE_BYTES = 32
 HELLO_BYTES_MAX = 4_096
 TEXT_CHARS_MAX = 300
 _TEXTS = ("node_id", "node_uuid", "target", "client_address")
+_VERSIONS_TAG = b"tq-vers1"
+_VERSIONS = Struct(">8sHH")
+
+
+class PeerVersions(NamedTuple):
+    """The highest cluster version that a node can apply, and the highest that it agrees to raise to."""
+
+    supported: int
+    allowed: int
+
+
+UNVERSIONED = PeerVersions(1, 1)
+"""Release 0.1.0, which advertises nothing."""
 
 
 class ConnectionPurpose(IntEnum):
@@ -50,6 +65,16 @@ class PeerHello(NamedTuple):
     client_address: str
     nonce: bytes
     purpose: ConnectionPurpose = ConnectionPurpose.RAFT
+
+
+def make_nonce(versions: PeerVersions) -> bytes:
+    """Return the versions and 20 random bytes. Release 0.1.0 rejects new fields but accepts any nonce."""
+    return _VERSIONS.pack(_VERSIONS_TAG, *versions) + secrets.token_bytes(NONCE_BYTES - _VERSIONS.size)
+
+
+def advertised_versions(hello: PeerHello) -> PeerVersions:
+    tag, supported, allowed = _VERSIONS.unpack_from(hello.nonce)
+    return PeerVersions(supported, allowed) if tag == _VERSIONS_TAG else UNVERSIONED
 
 
 def pack_hello(hello: PeerHello) -> bytes:

@@ -21,7 +21,6 @@ finds the port can open as many connections as he likes. One line a minute says 
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, Protocol
@@ -33,12 +32,20 @@ from tq.broker.replication.raft.messages import (
     Message,
     Refusal,
     SnapshotChunk,
+    StateDigest,
     WallTime,
     pack_message,
     unpack_message,
 )
 from tq.broker.replication.transport.connection import HANDSHAKE_SECONDS, PeerConnection
-from tq.broker.replication.transport.handshake import NONCE_BYTES, ConnectionPurpose, PeerHello
+from tq.broker.replication.transport.handshake import (
+    UNVERSIONED,
+    ConnectionPurpose,
+    PeerHello,
+    PeerVersions,
+    advertised_versions,
+    make_nonce,
+)
 from tq.broker.replication.transport.security import PeerSecurity
 from tq.errors import AuthenticationFailed, BrokerUnavailable
 from tq.telemetry.logs import get_logger
@@ -177,6 +184,8 @@ class PeerTransport:
         check_disk: Callable[[str, str], bool],
         client_address: Callable[[], str],
         by_file: Mapping[str, str],
+        versions: Callable[[], PeerVersions] = lambda: UNVERSIONED,
+        cluster_version: Callable[[], int] = lambda: UNVERSIONED.supported,
     ) -> None:
         """disk: this node's uuid and generation. check_disk(node, disk): whether it is believed to be the node's; raises
         AuthenticationFailed where nobody else is let in. by_file: node id -> where it may be, too (`whereabouts`)."""
@@ -187,6 +196,10 @@ class PeerTransport:
         self._check_disk = check_disk
         self._client_address = client_address
         self._by_file = by_file
+        self._versions = versions
+        self._cluster_version = cluster_version
+        self.peer_versions: dict[str, PeerVersions] = {}
+        """What each peer advertised on its latest Raft connection."""
         self._server: asyncio.Server | None = None
         self._peers: dict[str, _Peer] = {}
         self._dialled: dict[str, str] = {}
@@ -239,6 +252,7 @@ class PeerTransport:
         """Which disk counts as whose has changed: cut the streams with others."""
         for node, stream in list(self._streams.items()):
             try:
+                self._check_version(node, self.peer_versions[node])
                 self._take_in(node, self._disks[node])
             except AuthenticationFailed as error:
                 self._believed.discard(node)
@@ -377,7 +391,7 @@ class PeerTransport:
 
     def hello(self, target: str, purpose: ConnectionPurpose) -> PeerHello:
         uuid, generation = self._disk
-        nonce = secrets.token_bytes(NONCE_BYTES)
+        nonce = make_nonce(self._versions())
         return PeerHello(self.node_id, uuid, generation, target, self._client_address(), nonce, purpose)
 
     def admit(self, stream: PeerConnection) -> bool:
@@ -418,7 +432,15 @@ class PeerTransport:
             raise AuthenticationFailed(
                 f"{hello.node_id} looks for {hello.target}, and this is {self.node_id}"
             )
+        self._check_version(hello.node_id, advertised_versions(hello))
         self._check_disk(hello.node_id, _disk_of(hello))
+
+    def _check_version(self, node: str, versions: PeerVersions) -> None:
+        if versions.supported < self._cluster_version():
+            raise AuthenticationFailed(
+                f"the cluster is at version {self._cluster_version()}, but {node} supports only up to"
+                f" {versions.supported}; upgrade {node}"
+            )
 
     def joined(self, stream: PeerConnection, hello: PeerHello) -> int:
         """The stream is the peer's now; its epoch."""
@@ -429,6 +451,7 @@ class PeerTransport:
         self._strangers.pop(stream, None)
         self._epoch += 1
         self._streams[peer] = stream
+        self.peer_versions[peer] = advertised_versions(hello)
         self._client_addresses[peer] = hello.client_address
         self._disks[peer] = disk = _disk_of(hello)
         self._take_in(peer, disk)
@@ -458,7 +481,10 @@ class PeerTransport:
         message = unpack_message(frame)
         if type(message) is Refusal:
             self._was_refused(peer, message.text)
-        elif self.refusals and type(message) is not WallTime:  # which strangers are told as well
+        elif self.refusals and type(message) not in (
+            WallTime,
+            StateDigest,
+        ):  # which strangers are told as well
             self.refusals.pop(peer, None)
         self._late_beats.heard(peer, message)
         self._ears.receive(peer, epoch, message)
