@@ -320,7 +320,10 @@ class Node:
         needed = servers * self._config.broker.max_connections + RESERVED_FILES
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if hard != resource.RLIM_INFINITY and hard < needed:
-            text = f"the open file limit is {hard}, but {servers} listeners may need {needed}; raise `ulimit -Hn`"
+            text = (
+                f"the open file limit is {hard}, but {servers} listeners may need {needed}; raise "
+                "`ulimit -Hn`"
+            )
             _log.warning("files_limited", text, allowed=hard, needed=needed)
             needed = hard
         idlers = IDLERS_MAX

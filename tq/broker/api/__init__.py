@@ -1,1 +1,1 @@
-"""The doors."""
+"""The TCP, REST and gRPC servers and the dashboard."""

@@ -1,7 +1,4 @@
-"""From a token to whoever holds it, for doors that await.
-
-Who may scrape the metrics at their own port: with keys on, whoever may read tasks, as at the REST port.
-"""
+"""Awaitable authentication for the REST, gRPC and metrics servers."""
 
 from __future__ import annotations
 
@@ -19,17 +16,13 @@ from tq.telemetry.logs import get_logger
 from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection
 
 WAIT_S_MAX = 30.0
-"""Longest wait for a key that is checked: with a dozen hashes of cost 12 and a crowd before it, a check takes seconds."""
+"""A key check can take seconds with many hashes and a long queue."""
 
 
 async def recognise(
     service: Service, token: str, address: str, *, wait_s_max: float = WAIT_S_MAX
 ) -> Principal:
-    """Whoever holds the token; nobody in particular while keys are off.
-
-    address: the caller's host, empty = not known. Raises AuthenticationFailed, and BrokerUnavailable when too many
-    keys are being checked.
-    """
+    """Return the token's principal. Raises AuthenticationFailed, or BrokerUnavailable under overload."""
     verdict = _Verdict()
     service.authenticate(token, verdict, address)
     found = verdict.found or await verdict.later(wait_s_max)
@@ -39,7 +32,7 @@ async def recognise(
 
 
 def bearer_of(authorization: str) -> str:
-    """The key in the value of an HTTP header `Authorization`, empty when there is none. Raises AuthenticationFailed."""
+    """Extract the key from an Authorization header, or "" if it is empty. Raises AuthenticationFailed."""
     if not authorization:
         return ""
     scheme, _, token = authorization.partition(" ")
@@ -52,7 +45,7 @@ def bearer_of(authorization: str) -> str:
 
 
 class _Verdict:
-    """Takes a verdict that mostly comes at once, and makes no future unless it does not."""
+    """Receives the result, creating a future only if it does not arrive inline."""
 
     def __init__(self) -> None:
         self.found: Principal | TqError | None = None
@@ -64,7 +57,7 @@ class _Verdict:
             self._waiter.set_result(found)
 
     async def later(self, wait_s_max: float) -> Principal | TqError:
-        """A key that is not remembered: its hash takes a thread and a tenth of a second."""
+        """Wait for the bcrypt check of an uncached key."""
         self._waiter = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(wait_s_max):
@@ -77,7 +70,7 @@ _log = get_logger("metrics")
 
 
 class ScrapeGate:
-    """A `tq.telemetry.metrics_server.Gate` over the broker's keys."""
+    """Requires the read_tasks permission on the metrics port, as on the REST port."""
 
     def __init__(self, service: Service, observer: Observer) -> None:
         self._service = service
@@ -85,7 +78,7 @@ class ScrapeGate:
 
     async def __call__(self, authorization: str, address: str) -> ScrapeRejection | None:
         try:
-            # An answer that comes later than the request may take would find the connection closed.
+            # Reply before the metrics server's own timeout closes the connection.
             who = await recognise(
                 self._service, bearer_of(authorization), address, wait_s_max=REQUEST_WAIT_S / 2
             )

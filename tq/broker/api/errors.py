@@ -1,12 +1,7 @@
-"""What each error of `tq.errors` is called at the doors that have status codes of their own: HTTP and gRPC.
+"""Translate tq errors for REST and gRPC.
 
-One table, total over the tree (a test checks it), so that a new error class without a row fails the tests, and
-the doors cannot come to different answers. Which request may be sent again is not said here: that is the error's
-`outcome`, which every door passes on beside the status.
-
-Errors name fields as the broker has them; a caller knows those of its door.
-
-A submit that may have happened names its tasks: who left their ids to the broker could neither look nor repeat it.
+One table covers every error class, so the two APIs agree. Whether a request may be retried is given
+separately, by the error's `outcome`.
 """
 
 from __future__ import annotations
@@ -21,7 +16,7 @@ from tq.ids import to_text
 from tq.messages import Submit
 
 
-class DoorStatus(NamedTuple):
+class ApiStatus(NamedTuple):
     """http: the status code. word: REST's `code`. grpc: the name of a `grpc.StatusCode`."""
 
     http: int
@@ -29,53 +24,54 @@ class DoorStatus(NamedTuple):
     grpc: str
 
 
-STATUS_OF: dict[str, DoorStatus] = {
-    errors.BadRequest.code: DoorStatus(400, "BAD_REQUEST", "INVALID_ARGUMENT"),
-    # Not RESOURCE_EXHAUSTED: clients take that for something that passes, and a payload does not shrink.
-    errors.PayloadTooLarge.code: DoorStatus(413, "PAYLOAD_TOO_LARGE", "INVALID_ARGUMENT"),
-    errors.TaskNotFound.code: DoorStatus(404, "TASK_NOT_FOUND", "NOT_FOUND"),
-    errors.WorkerNotFound.code: DoorStatus(404, "WORKER_NOT_FOUND", "NOT_FOUND"),
-    errors.InvalidStatus.code: DoorStatus(409, "INVALID_STATUS", "FAILED_PRECONDITION"),
-    errors.LeaseLost.code: DoorStatus(409, "LEASE_LOST", "FAILED_PRECONDITION"),
-    errors.Unsupported.code: DoorStatus(501, "UNSUPPORTED", "UNIMPLEMENTED"),
-    errors.AuthenticationFailed.code: DoorStatus(401, "AUTHENTICATION_FAILED", "UNAUTHENTICATED"),
-    errors.PermissionDenied.code: DoorStatus(403, "PERMISSION_DENIED", "PERMISSION_DENIED"),
-    errors.ProtocolError.code: DoorStatus(400, "BAD_REQUEST", "INVALID_ARGUMENT"),
-    errors.QueueFull.code: DoorStatus(503, "QUEUE_DEPTH_EXCEEDED", "RESOURCE_EXHAUSTED"),
-    errors.RateLimited.code: DoorStatus(429, "RATE_LIMIT_EXCEEDED", "RESOURCE_EXHAUSTED"),
-    errors.BrokerUnavailable.code: DoorStatus(503, "BROKER_UNAVAILABLE", "UNAVAILABLE"),
-    # Callers of these doors do not choose a leader; to them a broker without one is unavailable.
-    errors.NotLeader.code: DoorStatus(503, "BROKER_UNAVAILABLE", "UNAVAILABLE"),
-    errors.TooManyConnections.code: DoorStatus(503, "BROKER_UNAVAILABLE", "UNAVAILABLE"),
-    # DEADLINE_EXCEEDED is gRPC's word for "it may have been done all the same".
-    errors.OutcomeUnknown.code: DoorStatus(504, "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED"),
-    errors.TaskFailed.code: DoorStatus(409, "TASK_FAILED", "FAILED_PRECONDITION"),
-    errors.StoreDamaged.code: DoorStatus(500, "STORE_DAMAGED", "DATA_LOSS"),
-    TqError.code: DoorStatus(500, "INTERNAL", "INTERNAL"),
+STATUS_OF: dict[str, ApiStatus] = {
+    errors.BadRequest.code: ApiStatus(400, "BAD_REQUEST", "INVALID_ARGUMENT"),
+    # Not RESOURCE_EXHAUSTED, which clients treat as transient.
+    errors.PayloadTooLarge.code: ApiStatus(413, "PAYLOAD_TOO_LARGE", "INVALID_ARGUMENT"),
+    errors.TaskNotFound.code: ApiStatus(404, "TASK_NOT_FOUND", "NOT_FOUND"),
+    errors.WorkerNotFound.code: ApiStatus(404, "WORKER_NOT_FOUND", "NOT_FOUND"),
+    errors.InvalidStatus.code: ApiStatus(409, "INVALID_STATUS", "FAILED_PRECONDITION"),
+    errors.LeaseLost.code: ApiStatus(409, "LEASE_LOST", "FAILED_PRECONDITION"),
+    errors.Unsupported.code: ApiStatus(501, "UNSUPPORTED", "UNIMPLEMENTED"),
+    errors.AuthenticationFailed.code: ApiStatus(401, "AUTHENTICATION_FAILED", "UNAUTHENTICATED"),
+    errors.PermissionDenied.code: ApiStatus(403, "PERMISSION_DENIED", "PERMISSION_DENIED"),
+    errors.ProtocolError.code: ApiStatus(400, "BAD_REQUEST", "INVALID_ARGUMENT"),
+    errors.QueueFull.code: ApiStatus(503, "QUEUE_DEPTH_EXCEEDED", "RESOURCE_EXHAUSTED"),
+    errors.RateLimited.code: ApiStatus(429, "RATE_LIMIT_EXCEEDED", "RESOURCE_EXHAUSTED"),
+    errors.BrokerUnavailable.code: ApiStatus(503, "BROKER_UNAVAILABLE", "UNAVAILABLE"),
+    # REST and gRPC clients do not follow redirects to the leader.
+    errors.NotLeader.code: ApiStatus(503, "BROKER_UNAVAILABLE", "UNAVAILABLE"),
+    errors.TooManyConnections.code: ApiStatus(503, "BROKER_UNAVAILABLE", "UNAVAILABLE"),
+    # In gRPC, DEADLINE_EXCEEDED means that the call may have taken effect.
+    errors.OutcomeUnknown.code: ApiStatus(504, "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED"),
+    errors.TaskFailed.code: ApiStatus(409, "TASK_FAILED", "FAILED_PRECONDITION"),
+    errors.StoreDamaged.code: ApiStatus(500, "STORE_DAMAGED", "DATA_LOSS"),
+    TqError.code: ApiStatus(500, "INTERNAL", "INTERNAL"),
 }
-"""error code -> what the doors say."""
 
 
-def status_of(error: TqError) -> DoorStatus:
-    """The row of an error's class."""
+def status_of(error: TqError) -> ApiStatus:
     return STATUS_OF[error.code]
 
 
 _PATH = re.compile(r"(?:^|(?<=; ))[\w.\[\]]+(?=: )")
-"""Of each fault in `tasks[3].priority: 300 is out of range; 0 to 255; tasks[4].queue: ...`."""
+"""Matches each field path in `tasks[3].priority: 300 is out of range; tasks[4].queue: ...`."""
 
 
 def renamed(error: TqError, name: Callable[[str], str]) -> TqError:
-    """The error with each field by another name. name: from the path of a field to what the caller calls it."""
+    """Rewrite the field paths in a validation error to the API's own field names."""
     if not isinstance(error, BadRequest | PayloadTooLarge):
         return error
     return type(error)(_PATH.sub(lambda found: name(found[0]), error.text))
 
 
-def with_task_ids(error: TqError, verb: object) -> TqError:
-    """What a door tells of this error of this verb. A copy: one error answers everybody who shared an entry."""
-    if not isinstance(error, OutcomeUnknown) or not isinstance(verb, Submit):
+def with_task_ids(error: TqError, request: object) -> TqError:
+    """Attach the task ids to a submit's unknown outcome, so that the caller can check or resend it.
+
+    Returns a copy, because all requests in a log entry share one error.
+    """
+    if not isinstance(error, OutcomeUnknown) or not isinstance(request, Submit):
         return error
-    told = OutcomeUnknown(error.text, retry_after_ms=error.retry_after_ms, leader=error.leader)
-    told.task_ids = tuple(to_text(task.task_id) for task in verb.tasks)
-    return told
+    copy = OutcomeUnknown(error.text, retry_after_ms=error.retry_after_ms, leader=error.leader)
+    copy.task_ids = tuple(to_text(task.task_id) for task in request.tasks)
+    return copy

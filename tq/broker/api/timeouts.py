@@ -1,7 +1,4 @@
-"""Looks at every connection of a door about once a second: has it overstepped one of the times it is given?
-
-One timer for all of them; nobody is held up by the idle, for they are looked at in slices.
-"""
+"""Check the timeouts of all a server's connections with one timer, in slices."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from typing import Protocol
 SWEEP_MS_MAX = 1_000
 SWEEP_MS_MIN = 10
 SWEEP_SLICE = 500
-"""Connections looked at in one go: about half a millisecond."""
+"""Connections checked per event loop iteration: about half a millisecond."""
 
 
 class Swept(Protocol):
@@ -28,28 +25,25 @@ class Sweeper:
         now_ms: Callable[[], int],
         connections: Callable[[], Iterable[Swept]],
         before: Callable[[], None],
-        *time_outs_ms: int,
+        *timeouts_ms: int,
     ) -> None:
-        """now_ms: the monotonic clock. before: called before each sweep, also one that judges nobody.
-
-        time_outs_ms: what connections are given; it sweeps four times in the shortest, so that none is late by more.
-        """
+        """Sweep four times per shortest timeout. `before` runs ahead of each sweep, even a skipped one."""
         self._loop = loop
         self._now_ms = now_ms
         self._connections = connections
         self._before = before
-        self._interval_ms = max(SWEEP_MS_MIN, min(SWEEP_MS_MAX, min(time_outs_ms) // 4))
+        self._interval_ms = max(SWEEP_MS_MIN, min(SWEEP_MS_MAX, min(timeouts_ms) // 4))
         self._swept_ms = 0
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Calling it again changes nothing."""
+        """Idempotent."""
         if self._timer is None:
             self._swept_ms = self._now_ms()
             self._set_timer()
 
     def stop(self) -> None:
-        """Calling it twice is allowed, and without `start`, too."""
+        """Idempotent, and safe before `start`."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -59,16 +53,16 @@ class Sweeper:
 
     def _sweep(self) -> None:
         now_ms = self._now_ms()
-        # A sweep that comes so late finds peers silent because we did not listen; it judges nobody.
-        stood_still = now_ms - self._swept_ms > 2 * self._interval_ms
+        # After an event loop stall, peers only appear idle, so skip this sweep.
+        stalled = now_ms - self._swept_ms > 2 * self._interval_ms
         self._swept_ms = now_ms
         self._set_timer()
         self._before()
-        if not stood_still:
+        if not stalled:
             self._sweep_some(list(self._connections()))
 
     def _sweep_some(self, rest: list[Swept]) -> None:
-        """A slice now, the next one after whatever else waits for the loop."""
+        """Check one slice and yield to the event loop before the next."""
         for connection in rest[-SWEEP_SLICE:]:
             connection.sweep(self._swept_ms)
         del rest[-SWEEP_SLICE:]

@@ -1,23 +1,13 @@
-"""Keys: a token becomes a principal when it fits one of the bcrypt hashes in the configuration.
+"""Authenticate API keys against the configured bcrypt hashes.
 
-Rules of the file:
-- A token is never kept. What is remembered of one is its digest under a secret that this process alone has, so that
-  neither the memory's keys nor the time a look-up takes say anything about tokens.
-- A token seen before costs a look-up. A new one costs a check against every hash, off the loop (`checks`). Many who
-  come with the same new token share one check.
-- What is remembered is dropped when the keys are replaced; a verdict on the keys of before counts for nothing then:
-  the token is checked again.
-- Whoever is refused again and again is told later: an attacker waits for each answer before the next try, and what
-  answers cost is taken from everybody else.
-- Principals of keys that did not change stay the same objects, which is how `knows` tells.
-
-The bcrypt checks of tokens nobody has seen before: on one thread, in a bounded queue that is fair to hosts.
-
-A check takes a good part of a second of a processor, and anybody may ask for one. So:
-- There is one thread, and it yields to the event loop, the disk and everybody else on the machine.
-- A host has only so many checks waiting, all hosts together so many; hosts are served in turn. Whoever floods the
-  broker with wrong keys waits behind himself.
-- A check looks at one token against every hash. `take` puts the next into a thread when one is free.
+- Tokens are cached only as digests keyed with a per-process secret, so neither memory nor timing reveals
+  them.
+- An uncached token is checked against every hash on one low-priority thread. The queue is bounded and served
+  round robin by host, so a flood of wrong keys delays only its sender.
+- Concurrent requests with the same token share one check.
+- Replacing the keys clears the cache and repeats the checks in progress. Unchanged keys keep their Principal
+  object, which is how revocation is detected.
+- Repeated failures from one host are answered after a delay, to slow down guessing.
 """
 
 from __future__ import annotations
@@ -40,27 +30,26 @@ from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.telemetry.logs import get_logger
 
 THREADS = 1
-"""Two would take both processors of a small machine while somebody floods the broker with wrong keys."""
+"""More would let a flood of wrong keys occupy every core of a small machine."""
 NICENESS = 15
-"""A check gets what the event loop and the disk leave, and about a thirtieth of a processor when they leave nothing."""
+"""On a saturated machine this leaves key checks about 3 % of a core."""
 WAITING_MAX = 256
-"""Checks that wait, of all hosts."""
 WAITING_PER_HOST_MAX = 16
-"""A machine starts that many programs with different keys at a time; programs that share a key share a check."""
+"""Distinct keys that one host may present at once."""
 
 _log = get_logger("broker")
 
 
 class Check(NamedTuple):
-    """One token to be looked at. told: called on the loop with the position of the hash that fits, -1 for none."""
+    """A token to verify. `on_done` gets the matching hash's index, or -1, on the event loop."""
 
     token: bytes
     hashes: Sequence[bytes]
-    told: Callable[[int], None]
+    on_done: Callable[[int], None]
 
 
 class Checks:
-    """Only the event loop's thread may call it."""
+    """The queue of bcrypt checks. Use it only from the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -71,100 +60,99 @@ class Checks:
         self._is_closed = threading.Event()
 
     def add(self, check: Check, host: str) -> bool:
-        """Begin it, at once or later. False, and nothing is done, when too many wait."""
-        own = self._waiting.get(host)
-        is_full = self._waiting_count >= WAITING_MAX or (own is not None and len(own) >= WAITING_PER_HOST_MAX)
+        """Queue a check, or return False if the queue is full."""
+        host_queue = self._waiting.get(host)
+        is_full = self._waiting_count >= WAITING_MAX or (
+            host_queue is not None and len(host_queue) >= WAITING_PER_HOST_MAX
+        )
         if is_full or self._is_closed.is_set():
             return False
-        if own is None:
-            own = self._waiting[host] = deque()
-        own.append(check)
+        if host_queue is None:
+            host_queue = self._waiting[host] = deque()
+        host_queue.append(check)
         self._waiting_count += 1
-        self._begin()
+        self._start_next()
         return True
 
     def close(self) -> None:
-        """Begin no more; who waits is not told. A hash that is being looked at is not waited for."""
+        """Drop the queued checks without calling back or waiting."""
         self._is_closed.set()
         self._waiting.clear()
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _begin(self) -> None:
-        """Start what there is a thread for, one of each host in turn."""
+    def _start_next(self) -> None:
+        """Start checks on free threads, round robin by host."""
         while self._waiting and self._running < THREADS:
-            host, own = self._waiting.popitem(last=False)
-            check = own.popleft()
-            if own:
-                self._waiting[host] = own
+            host, host_queue = self._waiting.popitem(last=False)
+            check = host_queue.popleft()
+            if host_queue:
+                self._waiting[host] = host_queue
             self._waiting_count -= 1
             self._running += 1
             if self._threads is None:
-                self._threads = ThreadPoolExecutor(THREADS, "key-check", initializer=_yield_to_others)
-            self._threads.submit(self._look, check)
+                self._threads = ThreadPoolExecutor(THREADS, "key-check", initializer=_lower_thread_priority)
+            self._threads.submit(self._verify, check)
 
-    def _look(self, check: Check) -> None:
-        """On one of the threads."""
+    def _verify(self, check: Check) -> None:
+        """Runs in the check thread."""
         found = -1
         for position, key_hash in enumerate(check.hashes):
             if self._is_closed.is_set():
                 return
-            if _fits(check.token, key_hash):
+            if _matches(check.token, key_hash):
                 found = position
                 break
-        with suppress(RuntimeError):  # the loop was closed meanwhile: nobody waits
-            self._loop.call_soon_threadsafe(self._looked, check, found)
+        with suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(self._on_verified, check, found)
 
-    def _looked(self, check: Check, found: int) -> None:
+    def _on_verified(self, check: Check, found: int) -> None:
         self._running -= 1
         if not self._is_closed.is_set():
-            check.told(found)
-            self._begin()
+            check.on_done(found)
+            self._start_next()
 
 
-def _fits(token: bytes, key_hash: bytes) -> bool:
+def _matches(token: bytes, key_hash: bytes) -> bool:
     try:
-        return bcrypt.checkpw(
-            token, key_hash
-        )  # compares in constant time, and leaves the interpreter to others
+        return bcrypt.checkpw(token, key_hash)  # constant-time comparison; releases the GIL
     except ValueError:
         _log.error(
             "key_hash_unusable",
-            "a configured key hash is no bcrypt hash; make a new one with tq-admin hash-key",
+            "a configured key hash is not a bcrypt hash; generate one with tq-admin hash-key",
         )
         return False
 
 
-def _yield_to_others() -> None:
-    """On Linux each thread has a priority of its own; elsewhere it would be the whole process's."""
+def _lower_thread_priority() -> None:
+    """Only Linux has per-thread priorities."""
     if sys.platform == "linux":
         with suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
 
 
 TOKEN_BYTES_MAX = 72
-"""bcrypt looks no further: two longer tokens with the same beginning would be one."""
+"""bcrypt ignores anything beyond this length."""
 REFUSED_MS = 30_000
-"""How long a wrong token is remembered. Keys only change with `replace`, which forgets; this bounds the memory."""
+"""How long a wrong token is cached."""
 REFUSED_MAX = 4_096
-"""Wrong tokens remembered; beyond it the oldest is forgotten."""
+"""The size of the cache of wrong tokens."""
 SHARING_MAX = 10_000
-"""Who may wait for one check: more connections than that are not let in anyway, but calls of doors come on top."""
+"""The most callers that may wait for one check."""
 
 REFUSALS_AT_ONCE = 20
-"""Of one host in a second: programs with a wrong key that try again, and several of them behind one address."""
+"""Failures per host and second that are answered without delay."""
 REFUSAL_DELAY_MS = 1_000
-"""Then a refusal is told so much later. A thousand connections that try keys get a thousand answers a second, about a
-tenth of what a broker could give."""
+"""The minimum delay after that. It limits each connection to one guess per second."""
 REFUSAL_STEPS = 64
-"""Up to twice that, in so many steps."""
+"""Delays are spread up to twice the minimum, in this many steps."""
 DELAYED_MAX = 10_000
-"""Refusals that wait; more are told at once."""
+"""Beyond this many delayed failures, further ones are answered at once."""
 HOSTS_MAX = 1_024
-"""Hosts whose refusals are counted; beyond it whoever came first is forgotten."""
+"""Hosts whose failures are counted; the oldest is evicted."""
 
 Later: TypeAlias = Callable[[float, Callable[[], None]], object]
-"""(seconds, what to do then)"""
+"""The signature of `loop.call_later`."""
 
 
 class Key(NamedTuple):
@@ -188,8 +176,8 @@ class KeyAccess:
         secret: bytes,
         later: Later,
     ) -> None:
-        """now_ms: the monotonic clock. secret: random bytes of this process, 16 to 64. later: the loop's `call_later`."""
-        self._refusals = _Refusals(now_ms, later)
+        """`now_ms` is the monotonic clock, and `secret` 16 to 64 random bytes."""
+        self._failures = _FailureThrottle(now_ms, later)
         self._keys = tuple(keys)
         self._checks = checks
         self._now_ms = now_ms
@@ -200,12 +188,11 @@ class KeyAccess:
         self._by_name = {key.who.name: key.who for key in self._keys}
 
     def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
-        """Verdicts: a Principal, AuthenticationFailed, or BrokerUnavailable while too many new tokens are checked."""
         if not token:
-            text = "this broker asks for a key; give one (--api-key, TQ_API_KEY)"
-            self._refusals.tell(verdict, AuthenticationFailed(text), address)
+            text = "this broker requires an API key (--api-key, TQ_API_KEY)"
+            self._failures.report(verdict, AuthenticationFailed(text), address)
         elif not _can_be_a_key(token):
-            self._refusals.tell(verdict, _unknown(), address)
+            self._failures.report(verdict, _unknown(), address)
         else:
             self._find(token.encode(), verdict, address)
 
@@ -213,7 +200,7 @@ class KeyAccess:
         return self._by_name.get(who.name) is who
 
     def replace(self, keys: Sequence[Key]) -> None:
-        """From now on these keys. Principals whose key is the same in all are kept; the others are known no more."""
+        """Replace the keys, revoking every principal whose key changed in any way."""
         before = {key: key for key in self._keys}
         self._keys = tuple(before.get(key, key) for key in keys)
         self._by_name = {key.who.name: key.who for key in self._keys}
@@ -226,39 +213,39 @@ class KeyAccess:
         if known is not None:
             verdict(known)
         elif self._refused.get(digest, 0) > self._now_ms():
-            self._refusals.tell(verdict, _unknown(), host)
+            self._failures.report(verdict, _unknown(), host)
         elif digest not in self._waiting:
             self._check(token, digest, verdict, host)
         elif len(self._waiting[digest]) < SHARING_MAX:
             self._waiting[digest].append(verdict)
         else:
-            self._refusals.tell(verdict, _busy(), host)
+            self._failures.report(verdict, _busy(), host)
 
     def _check(self, token: bytes, digest: bytes, verdict: Verdict, host: str) -> None:
         keys = self._keys
 
-        def told(position: int) -> None:
+        def on_done(position: int) -> None:
             verdicts = self._waiting.pop(digest)
             if keys is not self._keys:
                 for each in verdicts:
                     self._find(token, each, host)
                 return
             found = keys[position].who if position >= 0 else None
-            self._remember(digest, found)
+            self._cache(digest, found)
             for each in verdicts:
                 if found is None:
-                    self._refusals.tell(each, _unknown(), host)
+                    self._failures.report(each, _unknown(), host)
                 else:
                     each(found)
 
-        if self._checks.add(Check(token, [key.key_hash for key in keys], told), host):
+        if self._checks.add(Check(token, [key.key_hash for key in keys], on_done), host):
             self._waiting[digest] = [verdict]
         else:
-            self._refusals.tell(verdict, _busy(), host)
+            self._failures.report(verdict, _busy(), host)
 
-    def _remember(self, digest: bytes, found: Principal | None) -> None:
+    def _cache(self, digest: bytes, found: Principal | None) -> None:
         if found is not None:
-            # Bounded by the keys: no two tokens of this length fit one hash.
+            # Bounded, because only one token matches each hash.
             self._accepted[digest] = found
             return
         self._refused[digest] = self._now_ms() + REFUSED_MS
@@ -266,34 +253,34 @@ class KeyAccess:
             self._refused.popitem(last=False)
 
 
-class _Refusals:
-    """Tells them, at once or later. One count for each host and second."""
+class _FailureThrottle:
+    """Reports failures, delaying them for hosts that fail often."""
 
     def __init__(self, now_ms: Callable[[], int], later: Later) -> None:
         self._now_ms = now_ms
         self._later = later
         self._hosts: OrderedDict[str, tuple[int, int]] = OrderedDict()
-        """host -> the second, refusals in it"""
+        """host -> (current second, failures in it)"""
         self._delayed = 0
 
-    def tell(self, verdict: Verdict, error: TqError, host: str) -> None:
+    def report(self, verdict: Verdict, error: TqError, host: str) -> None:
         if self._count(host) <= REFUSALS_AT_ONCE or self._delayed >= DELAYED_MAX:
             verdict(error)
             return
         self._delayed += 1
 
-        def told() -> None:
+        def on_done() -> None:
             self._delayed -= 1
             verdict(error)
 
-        # Spread, or all who wait would come again at the same moment.
+        # Spread the delays, so that the callers do not all retry together.
         spread = self._delayed % REFUSAL_STEPS / REFUSAL_STEPS
-        self._later(REFUSAL_DELAY_MS * (1 + spread) / 1000, told)
+        self._later(REFUSAL_DELAY_MS * (1 + spread) / 1000, on_done)
 
     def _count(self, host: str) -> int:
         second = self._now_ms() // 1000
         seen, count = self._hosts.get(host, (second, 0))
-        # Half of the last second's count: a flood does not begin anew with every second.
+        # Carry over half of the previous second's count, so that a flood stays throttled.
         count = count + 1 if seen == second else 1 + (count >> 1 if seen == second - 1 else 0)
         self._hosts[host] = (second, count)
         if len(self._hosts) > HOSTS_MAX:
@@ -306,7 +293,7 @@ def _can_be_a_key(token: str) -> bool:
 
 
 def _unknown() -> TqError:
-    """Each caller its own: an exception raised in two places would mix their tracebacks."""
+    """A new instance per caller, because a shared exception would mix tracebacks."""
     return AuthenticationFailed("the key is not known to this broker")
 
 

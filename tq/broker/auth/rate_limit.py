@@ -1,11 +1,9 @@
-"""How often: a token bucket for each key or, while keys are off and a limit is set, for each address.
+"""Token buckets per API key or, with authentication off, per address.
 
-A bucket holds one second's worth of requests, at least one, and fills at its rate. A request takes what it costs:
-one, and a submit one for each of its tasks. A batch that is larger than the bucket goes when the bucket is full and
-leaves it in debt, so that batches pass at any rate and the rate holds over time all the same.
+A bucket holds one second of requests. A submit costs one token per task. A batch larger than the bucket
+passes when the bucket is full and leaves it in debt, so the average rate still holds.
 
-What a worker sends to take tasks, keep and end them costs nothing: throttled, it would lose its leases, and work
-that was done would be done again. How much a worker may hold is bounded by its slots.
+Worker requests are exempt: a throttled worker would lose its leases, and its slots already bound it.
 """
 
 from __future__ import annotations
@@ -18,36 +16,25 @@ from typing import NamedTuple
 
 from tq.errors import RateLimited
 from tq.messages import (
-    Claim,
-    Deregister,
-    Extend,
-    GetHealth,
-    Heartbeat,
-    Ping,
-    Register,
     Request,
-    SetCapacity,
-    Settle,
     Submit,
 )
+from tq.protocol.operations import requests_where
+from tq.telemetry.logs import get_logger
 
 BUCKETS_MAX = 10_000
-"""Keys or addresses remembered. Beyond it those not heard of for longest are forgotten: they start with a full bucket."""
-
+"""Beyond this, the least recently used bucket is evicted."""
 ROUNDING = 1e-6
-"""A part of a request that sums of fractions may be off by: who waits as told must get through."""
+"""Tolerance for float error, so that a caller who waits as advised is accepted."""
+WARNING_INTERVAL_MS = 10_000
 
-UNMETERED: frozenset[type[Request]] = frozenset(
-    {Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister, Ping, GetHealth}
-)
-"""What costs nothing: a worker's own verbs, and those that only ask whether the broker is there."""
+UNMETERED = requests_where(lambda operation: not operation.is_rate_limited)
+
+_log = get_logger("broker")
 
 
 class Quota(NamedTuple):
-    """How a caller stands. limit: requests a second, as configured. remaining: requests that would pass now.
-
-    reset_ms: until the bucket is full again.
-    """
+    """A caller's limit per second, the requests that would pass now, and the time until a full bucket."""
 
     limit: float
     remaining: int
@@ -87,61 +74,65 @@ class Bucket:
 
 
 class Rates:
-    """The buckets of one broker. Only the event loop may call it.
+    """A broker's rate limits. Use it only from the event loop.
 
-    per_address: requests a second of one address, for callers whose key has no limit of its own; None = any number.
+    `per_address` is the limit per second for callers without a key's limit, or None.
     """
 
     def __init__(self, now_ms: Callable[[], int], per_address: float | None = None) -> None:
         self._now_ms = now_ms
         self.per_address = per_address
         self._buckets: OrderedDict[str, Bucket] = OrderedDict()
-        """by key name or by address: a broker either has keys or goes by addresses"""
+        """by key name or by address; a broker never uses both"""
+        self._next_warning_ms = 0
 
     def refuse(
         self, request: Request, *, name: str, rate_per_s: float | None, address: str
     ) -> RateLimited | None:
-        """None when the request passes, and is paid for.
-
-        name, rate_per_s: the caller's key and its limit. address: the caller's host, empty = not known.
-        """
+        """Charge for the request, or return an error if the caller is over its limit."""
         if type(request) in UNMETERED:
             return None
         cost = max(1, len(request.tasks)) if isinstance(request, Submit) else 1
         return self.charge(cost, name=name, rate_per_s=rate_per_s, address=address)
 
     def charge(self, cost: int, *, name: str, rate_per_s: float | None, address: str) -> RateLimited | None:
-        """The same for what is known by its cost alone."""
+        """Like `refuse`, for a given number of tokens."""
         bucket = self._bucket(name, rate_per_s, address)
         if bucket is None:
             return None
         wait_ms = bucket.take(cost, self._now_ms())
         if not wait_ms:
             return None
-        who = f"the key {name!r}" if rate_per_s is not None else f"the address {address}"
-        return RateLimited(
-            f"{who} may make {bucket.rate_per_s:g} requests a second (each task of a batch counts); "
-            f"try again in {wait_ms} ms",
-            retry_after_ms=wait_ms,
+        if rate_per_s is not None:
+            who, setting = f"API key {name!r}", "the key's rate_limit_per_second"
+        else:
+            who, setting = f"address {address}", "auth.address_rate_limit_per_second"
+        text = (
+            f"{who} is limited to {bucket.rate_per_s:g} requests per second (each task of a batch counts); "
+            f"try again in {wait_ms} ms, or raise {setting}"
         )
+        if self._now_ms() >= self._next_warning_ms:
+            self._next_warning_ms = self._now_ms() + WARNING_INTERVAL_MS
+            _log.warning("rate_limited", text)
+        return RateLimited(text, retry_after_ms=wait_ms)
 
     def quota(self, *, name: str, rate_per_s: float | None, address: str) -> Quota | None:
-        """How the caller stands; None when nothing limits it."""
+        """The caller's quota, or None if it is unlimited."""
         bucket = self._bucket(name, rate_per_s, address)
         return None if bucket is None else bucket.quota(self._now_ms())
 
     def _bucket(self, name: str, rate_per_s: float | None, address: str) -> Bucket | None:
         if rate_per_s is not None:
-            # At most as many as the configuration has keys, so their order does not matter.
+            # The configuration bounds the number of keys, so they need no LRU order.
             bucket = self._buckets.get(name)
             if bucket is None or bucket.rate_per_s != rate_per_s:
                 bucket = self._add(name, rate_per_s)
             return bucket
         if self.per_address is None or not address:
             return None
-        holder = _holder_of(address)
-        bucket = self._buckets.get(holder) or self._add(holder, self.per_address)
-        self._buckets.move_to_end(holder)
+        network = _network_of(address)
+        bucket = self._buckets.get(network) or self._add(network, self.per_address)
+        self._buckets.move_to_end(network)
         return bucket
 
     def _add(self, subject: str, rate_per_s: float) -> Bucket:
@@ -151,8 +142,8 @@ class Rates:
         return bucket
 
 
-def _holder_of(address: str) -> str:
-    """Whose address it is: the holder of one IPv6 address mostly holds the 2^64 beside it, too."""
+def _network_of(address: str) -> str:
+    """Group IPv6 addresses by /64, since one client usually controls the whole prefix."""
     if ":" not in address:
         return address
     try:

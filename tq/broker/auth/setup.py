@@ -1,4 +1,4 @@
-"""Who gets in, as configured: keys, rates and TLS of one broker, put together at the start and again at a reload."""
+"""Build a broker's authentication, rate limits and TLS from its configuration."""
 
 from __future__ import annotations
 
@@ -18,10 +18,7 @@ SECRET_BYTES = 32
 
 
 class Security:
-    """Made on the running event loop, which alone may call it.
-
-    tls: as `tls_of` made it; None = the doors speak in the clear.
-    """
+    """Create and use it on the event loop. `tls` is None for plaintext listeners."""
 
     def __init__(self, config: BrokerConfig, clock: Clock, tls: TlsContext | None) -> None:
         self.tls = tls
@@ -33,16 +30,18 @@ class Security:
         if config.auth.enabled:
             secret = secrets.token_bytes(SECRET_BYTES)
             self._keys = KeyAccess(
-                *(_keys_of(config.auth), self._checks, clock.monotonic_ms),
+                _keys_of(config.auth),
+                self._checks,
+                clock.monotonic_ms,
                 secret=secret,
                 later=loop.call_later,
             )
             self.access = self._keys
 
     async def prepare(self, config: BrokerConfig) -> Callable[[], None]:
-        """Read keys and certificates from here; nothing changes until what is returned is called. Raises ConfigProblems.
+        """Load new keys and certificates and return a function that applies them. Raises ConfigProblems.
 
-        Whether there are keys, TLS and client certificates at all stays as it was: that takes a restart.
+        Turning authentication, TLS or client certificates on or off needs a restart.
         """
         tls, files = self.tls, _files_of(config.api)
         loaded = None
@@ -63,12 +62,12 @@ class Security:
         return use
 
     def close(self) -> None:
-        """Keys that are being checked get no verdict any more."""
+        """Abandon the key checks in progress."""
         self._checks.close()
 
 
 def is_open_to_all(config: BrokerConfig) -> bool:
-    """Whether whoever reaches this host over the network may do anything."""
+    """Whether the broker accepts unauthenticated clients from the network."""
     if config.auth.enabled or (config.api.enable_tls and config.api.tls_client_ca_path is not None):
         return False
     try:
@@ -78,7 +77,7 @@ def is_open_to_all(config: BrokerConfig) -> bool:
 
 
 def tls_of(api: ApiSection, clock: Clock) -> TlsContext | None:
-    """What the doors show; None when TLS is off. Raises ConfigProblems when the files cannot be used."""
+    """The listeners' TLS context, or None if TLS is off. Raises ConfigProblems for unusable files."""
     files = _files_of(api)
     if files is None:
         return None
@@ -105,7 +104,7 @@ def _keys_of(auth: AuthSection) -> Sequence[Key]:
 
 
 def _rates_of(auth: AuthSection, clock: Clock) -> Rates | None:
-    """None when nobody is limited, so that nobody pays for it. With keys a reload may bring limits at any time."""
+    """None skips rate limiting entirely. With authentication on, a reload can add limits at any time."""
     if auth.enabled:
         return Rates(clock.monotonic_ms)
     if auth.address_rate_limit_per_second is None:

@@ -1,1 +1,1 @@
-"""The broker's numbers as Prometheus reads them."""
+"""The broker's Prometheus metrics."""

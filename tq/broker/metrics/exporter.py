@@ -1,4 +1,4 @@
-"""What the parts of one broker measure, read when somebody asks: nothing here runs while nobody scrapes."""
+"""The Prometheus collector. It does no work between scrapes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CONTENT_TYPE = metrics_server.CONTENT_TYPE
 
 
 class Exporter(Collector):
-    """Only the event loop's thread may call it: it reads what others own, between their turns."""
+    """Use it only from the event loop, which owns the state that it reads."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class Exporter(Collector):
         node_id: str,
         stores: Callable[[], StoreMeasures] | None = None,
     ) -> None:
-        """stores: of a backend on foreign stores."""
+        """`stores` is given for the StackDuck backend."""
         self._backend = backend
         self._log = log
         self._observer = observer
@@ -49,7 +49,7 @@ class Exporter(Collector):
         return metrics_server.page_for(self.registry, accept)
 
     def describe(self) -> list[Metric]:
-        """Registering it must not ask a broker that is not running yet."""
+        """Empty, so that registration does not collect from a broker that has not started."""
         return []
 
     def collect(self) -> Iterator[Metric]:

@@ -1,7 +1,4 @@
-"""Plain numbers to families of metrics: names, types, units and labels. docs/metrics.md tells the same to people.
-
-One function for each part that measures; each name stands here once.
-"""
+"""The name, type, unit and labels of each metric. docs/metrics.md documents them."""
 
 from __future__ import annotations
 
@@ -15,13 +12,13 @@ from tq.broker.metrics.samples import Histogram, LogMeasures, Measures, StoreMea
 
 MS = 1_000
 NS = 1_000_000_000
-"""How many there are in a second."""
+"""Units per second."""
 
 
 def of_backend(measures: Measures) -> Iterator[Metric]:
     yield _counters(
         "tq_tasks",
-        "Tasks that came to a status: submitted, failed (a retry followed), or one of the ends.",
+        "Tasks that reached a status: submitted, failed (a retry followed), or a final one.",
         ("status", "task_type"),
         measures.came,
     )
@@ -42,36 +39,36 @@ def of_backend(measures: Measures) -> Iterator[Metric]:
     yield _gauges("tq_queue_pending", "Pending tasks by queue.", "queue", measures.pending)
     yield _gauges(
         "tq_oldest_pending_age_seconds",
-        "How long the longest waiting of the next tasks has been ready.",
+        "How long the oldest task at the front of the queue has been ready.",
         "queue",
         {queue: ms / MS for queue, ms in measures.oldest_pending_ms.items()},
     )
     yield _histograms(
         "tq_task_processing_duration_seconds",
-        "Attempts, from lease to end, however they ended.",
+        "Duration of attempts, from lease to settle, with any outcome.",
         "task_type",
         measures.runs,
     )
     yield _histograms(
         "tq_task_queue_wait_seconds",
-        "From ready to handed out, for every attempt.",
+        "Time from ready to dispatched, per attempt.",
         "queue",
         measures.waits,
     )
     yield _histogram(
         "tq_commit_seconds",
-        "From an entry's proposal to its commit: what every write waits for.",
+        "Time from a log entry's proposal to its commit.",
         measures.commits,
     )
 
 
 def of_log(measures: LogMeasures) -> Iterator[Metric]:
     yield _gauge("tq_raft_term", "The term; 0 on a broker without a cluster.", measures.term)
-    yield _gauge("tq_raft_leader", "1 on the node that leads.", int(measures.is_leader))
+    yield _gauge("tq_raft_leader", "1 on the leader.", int(measures.is_leader))
     yield _gauge("tq_raft_commit_index", "The last entry known to be committed.", measures.commit_index)
     yield _gauges(
         "tq_raft_follower_lag_entries",
-        "Entries a follower is behind; told by the leader.",
+        "Log entries by which a follower lags, reported by the leader.",
         "node",
         measures.follower_lag,
     )
@@ -80,22 +77,20 @@ def of_log(measures: LogMeasures) -> Iterator[Metric]:
 
 def of_stores(measures: StoreMeasures) -> Iterator[Metric]:
     up = {store: int(is_up) for store, is_up in measures.up.items()}
-    yield _gauges("tq_stackduck_store_up", "1 while the store is reached.", "store", up)
+    yield _gauges("tq_stackduck_store_up", "1 while the store is reachable.", "store", up)
     yield _counters(
         "tq_stackduck_store_outages",
-        "How often the store was not reached any more.",
+        "Times that the store became unreachable.",
         ("store",),
         _single(measures.outages),
     )
     yield _gauge(
         "tq_stackduck_memory_jobs", "Jobs that wait in memory until Redis is back.", measures.in_memory
     )
-    yield _gauge(
-        "tq_stackduck_untold_ends", "Ends of jobs that Redis is still to be told of.", measures.untold
-    )
+    yield _gauge("tq_stackduck_untold_ends", "Job results not yet written to Redis.", measures.untold)
     yield _counters(
         "tq_stackduck_repairs",
-        "What was put right: members set aside, jobs of lost workers, rows that were in no queue.",
+        "Repairs: invalid queue entries, jobs of lost workers, and rows missing from their queue.",
         ("repair",),
         _single(measures.events),
     )
@@ -104,19 +99,19 @@ def of_stores(measures: StoreMeasures) -> Iterator[Metric]:
 def of_observer(observer: Observer) -> Iterator[Metric]:
     connections = observer.connections_open + observer.http_connections_open
     yield _gauge("tq_connections", "Connections that are open at the TCP and REST ports.", connections)
-    yield _counter("tq_connections_opened", "Connections that came.", observer.connections_total)
+    yield _counter("tq_connections_opened", "Connections accepted.", observer.connections_total)
     yield _counters(
         "tq_connections_closed", "Connections that ended.", ("reason",), _single(observer.connections_closed)
     )
     verbs = {(verb.__name__,): count for verb, count in observer.requests.items()}
-    yield _counters("tq_requests", "Requests that arrived, at any door.", ("verb",), verbs)
+    yield _counters("tq_requests", "Requests received over all APIs.", ("verb",), verbs)
     yield _counters(
         "tq_rejections", "Requests answered with an error.", ("code",), _single(observer.rejections)
     )
 
 
 def build(version: str, node_id: str) -> Metric:
-    family = GaugeMetricFamily("tq_build_info", "1; what runs here.", labels=("version", "node"))
+    family = GaugeMetricFamily("tq_build_info", "Always 1; see the labels.", labels=("version", "node"))
     family.add_metric((version, node_id), 1)
     return family
 
@@ -165,7 +160,7 @@ def _histograms(name: str, meaning: str, label: str, values: Mapping[str, Histog
 
 
 def _shape(histogram: Histogram, unit: int) -> tuple[list[tuple[str, float]], float]:
-    """Cumulative buckets in seconds, and the sum. The counts are copied first: their writer goes on."""
+    """Return cumulative buckets and the sum, in seconds. Copies the counts, which may be changing."""
     counts, total = list(histogram.counts), histogram.total
     bounds = [str(bound / unit) for bound in histogram.bounds]
     return list(zip([*bounds, "+Inf"], accumulate(counts), strict=True)), total / unit

@@ -1,4 +1,4 @@
-"""What the doors and the service count, in plain integers. The exporter reads them; nothing here talks to it."""
+"""Request and connection counters, updated by the API servers and read by the exporter."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from tq.messages import Request
 from tq.telemetry.logs import get_logger
 
 DEPTH_WARNING = 10_000
-"""Waiting tasks from which on the log says so: well before the threshold that refuses submits."""
+"""The number of waiting tasks that triggers a warning, well before submits are rejected."""
 DEPTH_CALM = 8_000
-"""The warning is armed again below this, so that a depth that swings around the mark does not fill the log."""
+"""The warning is rearmed below this depth."""
 
 _log = get_logger("broker")
 
 
 class Observer:
-    """Counters of one broker; only the event loop touches them.
+    """Use it only from the event loop.
 
-    requests: verb -> how many arrived. rejections: error code -> how many answers carried it.
-    connections_open: now, at the TCP door, refused ones not counted in; http_connections_open: at the REST door. connections_closed: reason -> how many.
+    `requests` is keyed by request type, `rejections` by error code and `connections_closed` by reason.
+    `connections_open` counts accepted TCP protocol connections.
     """
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class Observer:
             self._warned = True
             _log.warning(
                 "depth_high",
-                f"{depth} tasks wait; are there enough workers?",
+                f"{depth} tasks are waiting; are there enough workers?",
                 depth=depth,
                 mark=DEPTH_WARNING,
             )

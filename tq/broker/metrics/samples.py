@@ -1,9 +1,6 @@
-"""What is measured, as plain numbers: the parts that measure fill these, the exporter reads them.
+"""Raw measurements, cheap to update. `families` gives them names, units and labels.
 
-Rules of the file:
-- Measuring costs an addition or two. Names, units and labels of metrics are the exporter's business.
-- A histogram has one writer, perhaps on another thread; readers copy the counts first and derive the rest from them, so
-  what they see adds up.
+A histogram has one writer, possibly on another thread. Readers copy its counts to get a consistent view.
 """
 
 from __future__ import annotations
@@ -13,7 +10,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 LABELS_MAX = 100
-"""Names of task types or queues that get a label of their own; names made from data must not fill a database."""
+"""Bounds label cardinality, in case task types or queue names are generated from data."""
 OTHER = "other"
 """The label all further names share."""
 
@@ -21,7 +18,7 @@ _SECOND_MS = 1_000
 TASK_BOUNDS_MS = tuple(
     int(seconds * _SECOND_MS) for seconds in (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1800)
 )
-"""From a no-op to half an hour, the default time limit between; no more, for every bound is a line for each label."""
+"""Few buckets, because each adds a time series per label."""
 _MICRO_NS = 1_000
 DISK_BOUNDS_NS = tuple(
     micros * _MICRO_NS
@@ -31,7 +28,7 @@ DISK_BOUNDS_NS = tuple(
 
 
 class Histogram:
-    """How often values fell between bounds. counts: one for each bound, values up to it; and one for the rest."""
+    """`counts` has one non-cumulative bucket per upper bound, and one for larger values."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -62,11 +59,11 @@ class Labels:
 
 
 class Measures(NamedTuple):
-    """What a backend measures. Counters begin with the process; labels are capped already.
+    """A backend's metrics. Counters start with the process, and labels are already capped.
 
-    came: (status, task type) -> tasks that came to it; status is a word of the REST interface, or `submitted`.
-    stored: status -> tasks there are. depths: `high`, `normal`, `low` -> pending tasks. pending, oldest_pending_ms: by
-        queue. runs: task type -> attempts, lease to end, ms. waits: queue -> ready to lease, ms. commits: ns.
+    transitions: (REST status or `submitted`, task type) -> tasks that reached it.
+    stored: status -> tasks. depths: priority tier -> pending tasks. pending, oldest_pending_ms: by queue.
+    runs: attempt durations by task type (ms). waits: queue waits by queue (ms). commits: latency (ns).
     """
 
     came: Mapping[tuple[str, str], int]
@@ -81,10 +78,7 @@ class Measures(NamedTuple):
 
 
 class LogMeasures(NamedTuple):
-    """What a log measures. term: 0 when nobody votes. follower_lag: node -> entries it is behind; for leaders.
-
-    syncs: ns.
-    """
+    """A log's metrics. `term` is 0 when standalone, `follower_lag` is in entries, and `syncs` in ns."""
 
     term: int
     is_leader: bool
@@ -94,11 +88,7 @@ class LogMeasures(NamedTuple):
 
 
 class StoreMeasures(NamedTuple):
-    """What a backend on foreign stores measures beside. up, outages: store -> is it reached, how often it was not.
-
-    in_memory: tasks that wait in memory for a store. untold: ends that a store is still to be told of. events: what
-    was put right -> how often.
-    """
+    """The StackDuck backend's metrics: availability by store, buffered work, and repairs by kind."""
 
     up: Mapping[str, bool]
     outages: Mapping[str, int]
@@ -108,5 +98,5 @@ class StoreMeasures(NamedTuple):
 
 
 def no_time() -> int:
-    """The stopwatch of those whose times nobody reads."""
+    """A clock for callers that do not measure durations."""
     return 0

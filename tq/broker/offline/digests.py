@@ -1,4 +1,4 @@
-"""What a node's store holds, in one short text per table: equal on nodes that stand at the same entry."""
+"""Per-table hashes of a store. They are equal on nodes at the same log index."""
 
 from __future__ import annotations
 
@@ -22,17 +22,14 @@ DIGEST_BYTES = 16
 
 @dataclass(frozen=True)
 class Digest:
-    """index: of the entry the store ends with. tables: name -> hash over its rows in order, as hexadecimal digits."""
+    """The store's applied index, and a hexadecimal hash of each table."""
 
     index: int
     tables: dict[str, str]
 
 
 def digest_directory(path: str | Path) -> Digest:
-    """Of a data directory that no broker uses; nothing in it is changed.
-
-    Raises BrokerUnavailable when a broker has it open, StoreDamaged.
-    """
+    """Hash a data directory's store. Raises BrokerUnavailable if it is in use, or StoreDamaged."""
     directory = Path(path).absolute()
     with data_dir.locked(directory):
         store = str(directory / data_dir.STORE_NAME)

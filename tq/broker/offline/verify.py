@@ -1,8 +1,7 @@
-"""Looking through a data directory, a backup or a checkpoint from end to end, without changing it: but for the remains
-of a write that a crash tore off the journal's end, which a start would remove as well.
+"""Read a whole data directory, backup or checkpoint and list all corruption found.
 
-A broker that starts stops at the first damage; this goes on and lists what it finds. A directory in use is refused:
-what is half written would look like damage.
+The only modification is truncating a torn write at the journal's end, as start-up would. A directory in use
+is refused, because writes in progress would look corrupt.
 """
 
 from __future__ import annotations
@@ -32,15 +31,14 @@ from tq.errors import BadRequest, StoreDamaged
 CACHE_BYTES = 16 * 1024**2
 
 OnProgress = Callable[[str, int], None]
-"""Told what is being read ("store/payload") and how many rows of it were found good so far."""
+"""Receives the table being read ("store/payload") and its verified row count."""
 
 
 class Report(NamedTuple):
-    """What a directory holds, and what is wrong with it.
+    """The result of a verification.
 
-    rows: of all tables. applied_index: the entry the store ends with; None when there is no readable store.
-    first_index, last_index: what the journal holds; None when there is no readable journal. damage: one sentence
-    each, empty = everything is there and can be read.
+    `applied_index` is the store's, and `first_index` and `last_index` the journal's; None if unreadable.
+    `damage` has one message per problem.
     """
 
     rows: int
@@ -51,30 +49,28 @@ class Report(NamedTuple):
 
 
 def verify_directory(path: str | Path, on_progress: OnProgress) -> Report:
-    """Read all of a data directory, a backup or a bare checkpoint.
+    """Verify a data directory, backup or bare checkpoint.
 
-    Raises BadRequest when it is none of them, BrokerUnavailable when a broker has it open, Unsupported when a newer
-    tq wrote it. Reading takes a second or two per gigabyte.
+    Raises BadRequest for any other directory, BrokerUnavailable if it is in use, and Unsupported if a newer
+    tq wrote it.
     """
     directory = Path(path).absolute()
-    search = _Search(on_progress)
+    verifier = _Verifier(on_progress)
     if has_database(str(directory)):
-        search.store(directory)
+        verifier.store(directory)
     elif (directory / data_dir.MARKER_NAME).exists():
         with data_dir.locked(directory):
-            search.marker(directory)
-            search.store(directory / data_dir.STORE_NAME)
-            search.journal(directory / data_dir.JOURNAL_NAME)
+            verifier.marker(directory)
+            verifier.store(directory / data_dir.STORE_NAME)
+            verifier.journal(directory / data_dir.JOURNAL_NAME)
     elif (directory / data_dir.STORE_NAME).exists():
-        search.store(directory / data_dir.STORE_NAME)
+        verifier.store(directory / data_dir.STORE_NAME)
     else:
         raise BadRequest(f"{directory} is neither a data directory nor a backup of tq")
-    return search.report()
+    return verifier.report()
 
 
-class _Search:
-    """Gathers what is found on the way."""
-
+class _Verifier:
     def __init__(self, on_progress: OnProgress) -> None:
         self._on_progress = on_progress
         self._damage: list[str] = []
@@ -96,7 +92,7 @@ class _Search:
         try:
             data_dir.read_marker(directory)
         except StoreDamaged as error:
-            self._found(error)
+            self._record_damage(error)
 
     def store(self, path: Path) -> None:
         def read(rdict: Rdict) -> None:
@@ -110,15 +106,15 @@ class _Search:
         def read(rdict: Rdict) -> None:
             state_rows = dict(_rows(rdict, journal.STATE, str(path)))
             if journal.STATE_KEY not in state_rows:
-                raise StoreDamaged(f"{path} is damaged: the record of term, vote and commit index is missing")
+                raise StoreDamaged(f"{path} is corrupt: the record of term, vote and commit index is missing")
             state = records.unpack_state(state_rows[journal.STATE_KEY])
-            note = records.unpack_sync_point(read_sync_marker(str(path))[1].note)
-            last = witnessed = state.base
+            sync_point = records.unpack_sync_point(read_sync_marker(str(path))[1].sync_point)
+            last = synced = state.base
             held = _rows(rdict, journal.ENTRIES, str(path), records.entry_key(last.index + 1))
             for last, _ in records.verified_entries(held, state.base):
-                witnessed = last if last.index == note.last.index else witnessed
+                synced = last if last.index == sync_point.last.index else synced
             self._journal = (state.base.index + 1, last.index)
-            records.check_sync_point(note, state, witnessed, last)
+            records.check_sync_point(sync_point, state, synced, last)
 
         truncate_torn_write(str(path))
         self._read(path, journal.FAMILIES, read)
@@ -131,12 +127,14 @@ class _Search:
 
         cache = Cache(CACHE_BYTES)
         try:
-            with open_verified(str(path), families, cache, on_verified=count, on_damage=self._found) as rdict:
+            with open_verified(
+                str(path), families, cache, on_verified=count, on_damage=self._record_damage
+            ) as rdict:
                 read(rdict)
         except StoreDamaged as error:
-            self._found(error)
+            self._record_damage(error)
 
-    def _found(self, error: StoreDamaged) -> None:
+    def _record_damage(self, error: StoreDamaged) -> None:
         if error.text not in self._damage:
             self._damage.append(error.text)
 
