@@ -36,13 +36,15 @@ def to_text(task_id: bytes) -> str:
     return f"{task_id[:4].hex()}-{task_id[4:10].hex('-', 2)}-{task_id[10:].hex()}"
 
 
-def from_text(text: str) -> bytes:
+def from_text(text: str | uuid.UUID) -> bytes:
     """Parse a UUID in either case, with or without hyphens. Raises BadRequest."""
+    if isinstance(text, uuid.UUID):
+        return text.bytes
     try:
         # Fast path for the usual spellings: four times faster than uuid.UUID.
         digits = text.replace("-", "")
         if len(digits) == 2 * ID_BYTES and len(found := bytes.fromhex(digits)) == ID_BYTES:
             return found
-        return uuid.UUID(text).bytes
+        return uuid.UUID(text.strip()).bytes
     except (ValueError, AttributeError, TypeError) as error:
         raise BadRequest(f"{text!r} is not a task id; a task id is a UUID") from error

@@ -6,8 +6,10 @@ import os
 import random
 import ssl
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from types import TracebackType
 from typing import Self, TypeVar, cast
+from uuid import UUID
 
 from tq import ids, messages
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
@@ -38,6 +40,8 @@ BACKUP_SECONDS = 3600.0
 """A backup copies the whole store."""
 WAIT_SECONDS_MAX = 366 * 24 * 3600.0
 """Timeout of an unlimited wait. Exceeds the longest task delay."""
+REASON_SECONDS = 0.25
+"""Extra time that a timed-out wait takes to ask why the task has not finished."""
 PURGE_ROUNDS_MAX = 1_000_000
 """Requests per purge; each deletes up to 1,000 tasks."""
 
@@ -114,18 +118,18 @@ class AsyncClient:
 
     async def submit_task(
         self,
-        task_type: str,
+        task_type: str | Task,
         payload: bytes = b"",
         priority: PriorityLike = Priority.NORMAL,
         *,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         queue: str = DEFAULT_QUEUE,
         schedule_at: Timestamp | None = None,
         delay: Duration | None = None,
         timeout: Duration | None = None,
         max_retries: int = DEFAULT_MAX_RETRIES,
         retry: RetryLike | None = None,
-        dependencies: Sequence[str] = (),
+        dependencies: Sequence[str | UUID] = (),
         expires_at: Timestamp | None = None,
         unique_key: str = "",
         unique_ttl: Duration | None = None,
@@ -134,6 +138,7 @@ class AsyncClient:
     ) -> str:
         """Submit a task and return its id once it is durable (on a quorum, in a cluster).
 
+        task_type: the type, or a complete `Task`, in which case only `call_timeout` may also be given.
         payload: at most 10 MiB.
         priority: 0-255, higher first, or "high", "normal" or "low".
         task_id: a UUID, generated if omitted. Submitting an existing id is a no-op.
@@ -149,7 +154,7 @@ class AsyncClient:
         BrokerUnavailable after retrying until the deadline. OutcomeUnknown names the id to resubmit with.
         """
         spec = task_spec(
-            task_type,
+            task_type.task_type if isinstance(task_type, Task) else task_type,
             payload,
             priority,
             task_id=ids.new_id() if task_id is None else ids.from_text(task_id),
@@ -165,6 +170,10 @@ class AsyncClient:
             unique_ttl=unique_ttl,
             metadata=metadata,
         )
+        if isinstance(task_type, Task):
+            if task_id is not None or spec != TaskSpec(spec.task_id, spec.task_type):
+                raise BadRequest("submit_task got both a Task and task options; pass the options to Task")
+            spec = task_type.spec_with(spec.task_id)
         submit = messages.Submit((spec,))
         try:
             submitted = await self._submit(submit, call_timeout)
@@ -194,13 +203,13 @@ class AsyncClient:
     # ------------------------------------------------------------ reading and waiting
 
     async def get_task(
-        self, task_id: str, *, with_payload: bool = False, call_timeout: Duration | None = None
+        self, task_id: str | UUID, *, with_payload: bool = False, call_timeout: Duration | None = None
     ) -> TaskInfo:
         """Get a task, including its result and attempts. Raises TaskNotFound."""
         request = messages.GetTask(ids.from_text(task_id), with_payload=with_payload)
         return TaskInfo(await self._call(request, TaskView, call_timeout))
 
-    async def wait_for_result(self, task_id: str, timeout: Duration | None = None) -> bytes:
+    async def wait_for_result(self, task_id: str | UUID, timeout: Duration | None = None) -> bytes:
         """Wait for a task and return its result. The broker pushes it, and the wait survives reconnects.
 
         Raises TaskFailed (dead-lettered, cancelled or expired), TimeoutError or TaskNotFound.
@@ -208,7 +217,9 @@ class AsyncClient:
         (task,) = await self.wait_for_tasks([task_id], timeout)
         return task.result_or_raise()
 
-    async def wait_for_results(self, task_ids: Sequence[str], timeout: Duration | None = None) -> list[bytes]:
+    async def wait_for_results(
+        self, task_ids: Sequence[str | UUID], timeout: Duration | None = None
+    ) -> list[bytes]:
         """Wait for all tasks and return their results in order.
 
         Raises TaskFailed for the first failed task in the list, TimeoutError or TaskNotFound.
@@ -216,13 +227,17 @@ class AsyncClient:
         return [task.result_or_raise() for task in await self.wait_for_tasks(task_ids, timeout)]
 
     async def wait_for_tasks(
-        self, task_ids: Sequence[str], timeout: Duration | None = None
+        self, task_ids: Sequence[str | UUID], timeout: Duration | None = None
     ) -> list[TaskInfo]:
         """Wait for all tasks and return them in order, failed or not. Raises TimeoutError, TaskNotFound."""
         wanted = [ids.from_text(task_id) for task_id in task_ids]
         timeout_s = WAIT_SECONDS_MAX if timeout is None else duration_s(timeout, "timeout")
         found: dict[bytes, TaskView] = {}
-        await self._pool().watch(wanted, found, min(timeout_s, WAIT_SECONDS_MAX))
+        try:
+            await self._pool().watch(wanted, found, min(timeout_s, WAIT_SECONDS_MAX))
+        except TimeoutError as error:
+            first = next((task_id for task_id in wanted if task_id not in found), wanted[0])
+            raise TimeoutError(f"{await self._describe_unfinished(first)}; {error}") from error.__cause__
         return [TaskInfo(found[task_id]) for task_id in wanted]
 
     async def list_tasks(
@@ -252,7 +267,7 @@ class AsyncClient:
     # ------------------------------------------------------------ changing tasks and queues
 
     async def cancel_task(
-        self, task_id: str, *, force: bool = False, call_timeout: Duration | None = None
+        self, task_id: str | UUID, *, force: bool = False, call_timeout: Duration | None = None
     ) -> str:
         """Cancel a waiting task and return its status. With `force`, also abort a running task.
 
@@ -270,7 +285,7 @@ class AsyncClient:
         return STATUS_OF_STATE[ref.state]
 
     async def retry_task(
-        self, task_id: str, *, max_retries: int | None = None, call_timeout: Duration | None = None
+        self, task_id: str | UUID, *, max_retries: int | None = None, call_timeout: Duration | None = None
     ) -> str:
         """Requeue a dead-lettered or cancelled task, reset its counters and return its status.
 
@@ -281,7 +296,7 @@ class AsyncClient:
         return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
 
     async def set_priority(
-        self, task_id: str, priority: PriorityLike, *, call_timeout: Duration | None = None
+        self, task_id: str | UUID, priority: PriorityLike, *, call_timeout: Duration | None = None
     ) -> str:
         """Change a waiting task's priority and return its status.
 
@@ -291,7 +306,7 @@ class AsyncClient:
         request = messages.UpdateTask(ids.from_text(task_id), priority_number(priority))
         return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
 
-    async def run_now(self, task_id: str, *, call_timeout: Duration | None = None) -> str:
+    async def run_now(self, task_id: str | UUID, *, call_timeout: Duration | None = None) -> str:
         """Skip a task's remaining delay or retry backoff and return its status. A no-op if it is pending.
 
         Raises TaskNotFound, InvalidStatus (blocked, running or finished), Unsupported or OutcomeUnknown.
@@ -398,6 +413,13 @@ class AsyncClient:
 
     def _timeout_for(self, call_timeout: Duration | None) -> float:
         return self._timeout_s if call_timeout is None else duration_s(call_timeout, "call_timeout")
+
+    async def _describe_unfinished(self, task_id: bytes) -> str:
+        text = f"task {ids.to_text(task_id)}"
+        with suppress(TqError):
+            task = await self._call(messages.GetTask(task_id, with_result=False), TaskView, REASON_SECONDS)
+            return f"{text} is {task.status}: {task.state_reason}".removesuffix(": ")
+        return f"{text} could not be read"
 
     async def _is_cancelled(self, task_id: bytes, timeout_s: float) -> bool:
         """Returns False if the task cannot be read in time."""

@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from tq import ids
 from tq.client.durations import from_epoch_ms
-from tq.errors import BadRequest, TaskFailed
-from tq.task import COMPLETED, STATE_OF_STATUS, Attempt, Cause, Counters, State, TaskView
+from tq.errors import TaskFailed
+from tq.parsing import parse_status
+from tq.task import COMPLETED, Attempt, Cause, Counters, State, TaskView
 
 
 class TaskInfo(NamedTuple):
@@ -169,8 +170,6 @@ def failure_text(task: TaskInfo) -> str:
     return f"task {task.task_id} {task.task_type!r} is {task.status}{cause}{reason}{error}"
 
 
-def state_of(status: str) -> int:
+def state_of(status: str | State) -> int:
     """Convert a status string to its state number. Raises BadRequest listing the valid strings."""
-    if status not in STATE_OF_STATUS:
-        raise BadRequest(f"status is {status!r}; it must be one of {', '.join(sorted(STATE_OF_STATUS))}")
-    return STATE_OF_STATUS[status]
+    return parse_status(status)

@@ -1,18 +1,16 @@
-"""Address parsing, node selection and retry decisions. No I/O or clock; randomness is injected."""
+"""Node selection and retry decisions. No I/O or clock; randomness is injected."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from tq import messages
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, Outcome, OutcomeUnknown, TqError
+from tq.parsing import Address as Address
+from tq.parsing import parse_address as parse_address
+from tq.parsing import parse_addresses as parse_addresses
 from tq.protocol.operations import OPERATIONS, Idempotency
-
-DEFAULT_PORT = 6379
-ADDRESSES_MAX = 64
-"""Larger than any cluster."""
-SCHEME = "tq://"
 
 BACK_OFF_FIRST_S = 0.05
 """Initial backoff."""
@@ -33,59 +31,6 @@ class Rng(Protocol):
     def random(self) -> float:
         """A number from 0 up to but not including 1."""
         ...
-
-
-# ---------------------------------------------------------------- addresses
-
-
-class Address(NamedTuple):
-    """One broker. host: without brackets."""
-
-    host: str
-    port: int = DEFAULT_PORT
-
-    def __str__(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{host}:{self.port}"
-
-
-def parse_addresses(addresses: str | Sequence[str]) -> tuple[Address, ...]:
-    """Parse `a:6379,b`, `tq://a,[::1]:6380` or a list of these, dropping duplicates. Raises BadRequest."""
-    texts = [addresses] if isinstance(addresses, str) else list(addresses)
-    parts = [part.strip() for text in texts for part in text.split(",")]
-    if not any(parts):
-        raise BadRequest("no broker address given; write host:port, several separated by commas")
-    if len(parts) > ADDRESSES_MAX:
-        raise BadRequest(f"{len(parts)} broker addresses given, at most {ADDRESSES_MAX} are allowed")
-    return tuple(dict.fromkeys(parse_address(part) for part in parts))
-
-
-def parse_address(part: str) -> Address:
-    """One `host`, `host:port`, `[ipv6]` or `[ipv6]:port`, with or without `tq://` before it."""
-    text = part.removeprefix(SCHEME)
-    if not text:
-        raise BadRequest("a broker address is empty; check for an extra comma")
-    if "/" in text or "@" in text or any(letter.isspace() for letter in text):
-        raise BadRequest(f"broker address {part!r} is not host:port; the only allowed prefix is {SCHEME}")
-    if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
-        if not bracket or (rest and not rest.startswith(":")):
-            raise BadRequest(f"broker address {part!r}: an IPv6 address is written [address]:port")
-        port = rest[1:] if rest else str(DEFAULT_PORT)
-    elif text.count(":") > 1:
-        raise BadRequest(f"broker address {part!r}: an IPv6 address needs brackets, [{text}]")
-    else:
-        host, colon, port = text.partition(":")
-        port = port if colon else str(DEFAULT_PORT)
-    if not host:
-        raise BadRequest(f"broker address {part!r} names no host")
-    return Address(host, _port(port, part))
-
-
-def _port(text: str, part: str) -> int:
-    if not (text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= 65535):
-        raise BadRequest(f"broker address {part!r}: port {text!r} is not a number from 1 to 65535")
-    return int(text)
 
 
 # ---------------------------------------------------------------- node selection

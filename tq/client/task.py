@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol, TypeAlias
+from uuid import UUID
 
 from tq import ids
 from tq.client.durations import Duration, Timestamp, duration_ms, to_epoch_ms
 from tq.errors import BadRequest, PayloadTooLarge
+from tq.parsing import parse_priority
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
 from tq.task import (
     DEFAULT_MAX_RETRIES,
@@ -18,7 +20,6 @@ from tq.task import (
     METADATA_BYTES_MAX,
     NAME_CHARS_MAX,
     PAYLOAD_BYTES_MAX,
-    PRIORITY_MAX,
     RETRIES_MAX,
     TIMEOUT_MS_MAX,
     UNIQUE_KEY_CHARS_MAX,
@@ -55,14 +56,14 @@ class Task:
         payload: bytes = b"",
         priority: PriorityLike = Priority.NORMAL,
         *,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         queue: str = DEFAULT_QUEUE,
         schedule_at: Timestamp | None = None,
         delay: Duration | None = None,
         timeout: Duration | None = None,
         max_retries: int = DEFAULT_MAX_RETRIES,
         retry: RetryLike | None = None,
-        dependencies: Sequence[str] = (),
+        dependencies: Sequence[str | UUID] = (),
         expires_at: Timestamp | None = None,
         unique_key: str = "",
         unique_ttl: Duration | None = None,
@@ -100,6 +101,10 @@ class Task:
     def payload(self) -> bytes:
         return self._spec.payload
 
+    @property
+    def unique_key(self) -> str:
+        return self._spec.unique_key
+
     def spec_with(self, fresh_id: bytes) -> TaskSpec:
         """Return the TaskSpec, using `fresh_id` unless the task has an explicit id."""
         spec = self._spec
@@ -128,7 +133,7 @@ def task_spec(
     timeout: Duration | None,
     max_retries: int,
     retry: RetryLike | None,
-    dependencies: Sequence[str],
+    dependencies: Sequence[str | UUID],
     expires_at: Timestamp | None,
     unique_key: str,
     unique_ttl: Duration | None,
@@ -172,15 +177,7 @@ def task_spec(
 
 def priority_number(priority: PriorityLike) -> int:
     """Convert a number or case-insensitive name to 0-255. Raises BadRequest."""
-    if isinstance(priority, str):
-        member = Priority.__members__.get(priority.upper())
-        if member is not None:
-            return int(member)
-    elif isinstance(priority, int) and not isinstance(priority, bool) and 0 <= priority <= PRIORITY_MAX:
-        return int(priority)
-    raise BadRequest(
-        f'priority is {priority!r}; it must be a number from 0 to {PRIORITY_MAX}, "high", "normal" or "low"'
-    )
+    return parse_priority(priority)
 
 
 def _check_name(name: str, field: str) -> None:
@@ -195,7 +192,7 @@ def _bytes(payload: object) -> bytes:
 
 
 def _bounded_ms(value: Duration, field: str, low_ms: int, high_ms: int) -> int:
-    ms = duration_ms(value, field)
+    ms = duration_ms(value, field, allow_past=field == "delay")
     if not low_ms <= ms <= high_ms:
         raise BadRequest(f"{field} is {value!r}; it must be from {low_ms} ms to {high_ms // 86_400_000} days")
     return ms
@@ -216,7 +213,7 @@ def _policy(retry: RetryLike) -> RetryPolicy:
     return policy
 
 
-def _dependencies(task_ids: Sequence[str]) -> tuple[bytes, ...]:
+def _dependencies(task_ids: Sequence[str | UUID]) -> tuple[bytes, ...]:
     if isinstance(task_ids, str):
         raise BadRequest("dependencies is a string; it must be a list of task ids")
     if len(task_ids) > DEPENDENCIES_MAX:

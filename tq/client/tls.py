@@ -7,11 +7,11 @@ from collections.abc import Mapping
 
 from tq.client.routing import Address
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, ProtocolError, TqError
+from tq.parsing import FALSE_WORDS, TRUE_WORDS
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("tls")
 
-_ON, _OFF = frozenset({"1", "true", "yes", "on"}), frozenset({"", "0", "false", "no", "off"})
 _NO_TLS_THERE = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
 """OpenSSL reasons for a non-TLS response."""
 _CERTIFICATE_REFUSED = (
@@ -66,8 +66,8 @@ def context_of_environment(env: Mapping[str, str]) -> ssl.SSLContext | None:
     verification. Raises BadRequest like `client_context`.
     """
     ca, cert, key = (env.get(name) or None for name in ("TQ_TLS_CA", "TQ_TLS_CERT", "TQ_TLS_KEY"))
-    insecure = env.get("TQ_TLS_INSECURE", "").lower() in _ON
-    is_asked = env.get("TQ_TLS", "").lower() not in _OFF
+    insecure = env.get("TQ_TLS_INSECURE", "").lower() in TRUE_WORDS
+    is_asked = env.get("TQ_TLS", "").lower() not in {"", *FALSE_WORDS}
     if not (is_asked or insecure or ca or cert or key):
         return None
     return client_context(ca, insecure=insecure, cert=cert, key=key)

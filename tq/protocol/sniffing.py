@@ -54,7 +54,7 @@ def detect_server(first: bytes) -> str:
     if first in (b"-ERR", b"-NOA", b"+PON"):
         return "a Redis server answers at this address"
     if first[:2] == b"\x15\x03":
-        return "a TLS server answers at this address; switch TLS on (--tls-ca, TQ_TLS_CA; or --tls, TQ_TLS)"
+        return "a TLS server answers at this address; switch TLS on (--tls-ca or --tls; tls= in Python)"
     return ""
 
 

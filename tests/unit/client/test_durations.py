@@ -38,7 +38,7 @@ def test_duration_in_every_form_is_milliseconds(value: timedelta | float | str, 
     [
         -1,
         "",
-        "5 minutes",
+        "5 months",
         "m5",
         "5m-1s",
         "1e999",

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from tq import messages
 from tq.client.routing import (
-    ADDRESSES_MAX,
     BACK_OFF_CAP_S,
     Address,
     NodeSelector,
@@ -30,6 +29,7 @@ from tq.errors import (
     QueueFull,
     TqError,
 )
+from tq.parsing import ADDRESSES_MAX
 from tq.protocol.operations import OPERATIONS, Idempotency, requests_where
 
 A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)

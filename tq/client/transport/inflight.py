@@ -314,7 +314,7 @@ class InflightRequests:
         for watch in _distinct_watches(self._watches):
             if watch.waiter.deadline <= now:
                 self.unwatch(watch)
-                watch.waiter.settle(BrokerUnavailable("the tasks did not end in time"))
+                watch.waiter.settle(BrokerUnavailable("the wait timed out"))
             elif watch.waiter.deadline < earliest:
                 earliest = watch.waiter.deadline
         return earliest

@@ -6,10 +6,11 @@ Uses TCP_INFO on Linux. On other systems it never reports progress.
 from __future__ import annotations
 
 import socket
+import sys
 from struct import Struct
 from typing import Protocol
 
-_TCP_INFO: int | None = getattr(socket, "TCP_INFO", None)
+_TCP_INFO: int | None = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
 _PROGRESS = Struct("=120xQ16xI")
 """Of `struct tcp_info` in linux/tcp.h: tcpi_bytes_acked and tcpi_notsent_bytes."""
 

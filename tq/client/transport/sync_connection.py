@@ -46,8 +46,10 @@ READ_BYTES = 64 * 1024
 """Size of one recv. At twice this size, the allocator makes a system call per read."""
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_READ = select.POLLIN
-_READ_WRITE = select.POLLIN | select.POLLOUT
+_READ, _WRITE = getattr(select, "POLLIN", 1), getattr(select, "POLLOUT", 4)
+_READ_WRITE = _READ | _WRITE
+SELECT_SECONDS_MAX = 0.25
+"""Longest select on Windows, where Ctrl-C does not interrupt one."""
 
 
 class ThreadWaiter:
@@ -291,12 +293,16 @@ class ClientConnection:
 
     def _help_write(self, deadline: float) -> None:
         """Flush a follower's unsent data; the leader may be polling only for reads."""
-        self._poll(select.POLLOUT, min(deadline - time.monotonic(), POLL_SECONDS_MAX))
+        self._poll(_WRITE, min(deadline - time.monotonic(), POLL_SECONDS_MAX))
         with self._mutex, self._step:
             self._write()
 
     def _poll(self, events: int, seconds: float) -> None:
         """The caller must be in `_present` or own the connection, so that the socket stays open."""
+        if not hasattr(select, "poll"):
+            readers, writers = ([self._sock] if events & event else [] for event in (_READ, _WRITE))
+            select.select(readers, writers, [self._sock], min(max(seconds, 0.0) + 0.001, SELECT_SECONDS_MAX))
+            return
         poll = select.poll()
         poll.register(self._sock, events)
         # Round up: waking early would spin until the deadline.

@@ -1,0 +1,232 @@
+"""One parser per kind of value, shared by Python, the command lines, configuration files and REST.
+
+Parsers ignore letter case and surrounding spaces, and raise BadRequest naming the field. For task ids, see
+`tq.ids.from_text`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from numbers import Real
+from typing import NamedTuple, TypeAlias
+
+from tq.errors import BadRequest
+from tq.task import (
+    CANCELLED,
+    COMPLETED,
+    DEAD_LETTER,
+    IN_PROGRESS,
+    PENDING,
+    PRIORITY_MAX,
+    STATE_OF_STATUS,
+    Priority,
+    State,
+)
+
+Duration: TypeAlias = timedelta | float | str
+Timestamp: TypeAlias = datetime | str
+
+DURATION_MS_MAX = 100 * 365 * 24 * 3600 * 1000
+"""100 years. More is a unit mistake."""
+
+_UNITS = {
+    1: "ms msec msecs millis millisecond milliseconds",
+    1000: "s sec secs second seconds",
+    60_000: "m min mins minute minutes",
+    3_600_000: "h hr hrs hour hours",
+    86_400_000: "d day days",
+    604_800_000: "w wk wks week weeks",
+}
+_UNIT_MS = {name: ms for ms, names in _UNITS.items() for name in names.split()}
+_PIECE = re.compile(r"([0-9]*\.?[0-9]+)\s*([a-z]+)(?:,\s+|\s*)(?:and\s+)?")
+_ISO_DURATION = re.compile(r"p((?:[0-9.]+[wd])*)(?:t((?:[0-9.]+[hms])+))?")
+"""ISO 8601 without months and years, whose length varies."""
+_ZONE_SUFFIX = re.compile(r"\s*(Z|UTC|GMT)$|\s+(?=[+-])")
+_TEXT_CHARS_MAX = 64
+_EXAMPLES = 'a timedelta, seconds, or a string like "30s", "5m", "1h30m", "7d"'
+
+
+def duration_ms(value: Duration, name: str, *, allow_past: bool = False) -> int:
+    """Parse a timedelta, seconds, or a string such as "250ms", "5min", "1 day", "1h30m" or "PT5M".
+
+    A positive duration gives at least 1. With `allow_past`, a negative one gives 0 instead of an error.
+    """
+    if isinstance(value, timedelta):
+        ms = value.total_seconds() * 1000
+    elif isinstance(value, str):
+        ms = _text_ms(value, name)
+    elif isinstance(value, (int, float, Real)) and not isinstance(value, bool):
+        ms = float(value) * 1000 if abs(value) < DURATION_MS_MAX else math.inf
+    else:
+        raise BadRequest(f"{name} is {value!r}; a duration is {_EXAMPLES}")
+    if not (-DURATION_MS_MAX if allow_past else 0) <= ms <= DURATION_MS_MAX:
+        raise BadRequest(f"{name} is {value!r}; a duration is from 0 to 100 years")
+    return max(round(ms), 1) if ms > 0 else 0
+
+
+def duration_s(value: Duration, name: str) -> float:
+    """Like `duration_ms`, in seconds."""
+    return duration_ms(value, name) / 1000
+
+
+def to_epoch_ms(value: Timestamp, name: str) -> int:
+    """Parse a timestamp that has a time zone and is after 1970."""
+    ms = round((parse_timestamp(value, name) - _EPOCH) / _MILLISECOND)
+    if ms <= 0:
+        raise BadRequest(f"{name} is {value!r}; it must be after 1970")
+    return ms
+
+
+def parse_timestamp(value: Timestamp, name: str, *, allow_naive: bool = False) -> datetime:
+    """Parse a datetime or ISO 8601 string. A space may precede the time and the offset, `Z` or `UTC`."""
+    timestamp = value
+    if isinstance(timestamp, str):
+        try:
+            text = timestamp.strip().upper()
+            if len(text) > _TEXT_CHARS_MAX:
+                raise ValueError("too long")
+            timestamp = datetime.fromisoformat(_ZONE_SUFFIX.sub(lambda found: "Z" if found[1] else "", text))
+        except ValueError as error:
+            raise BadRequest(f"{name} is {value!r:.80}, which is not an ISO 8601 time") from error
+    if not isinstance(timestamp, datetime):
+        raise BadRequest(f"{name} is {value!r}; expected a datetime or an ISO 8601 string")
+    if timestamp.tzinfo is None and not allow_naive:
+        raise BadRequest(f"{name} is {value!r}, which has no time zone; use datetime.now(timezone.utc) + ...")
+    return timestamp
+
+
+def from_epoch_ms(ms: int) -> datetime | None:
+    """Return a UTC datetime, or None for 0."""
+    return _EPOCH + ms * _MILLISECOND if ms else None
+
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+
+
+def _text_ms(text: str, name: str) -> float:
+    rest = text.strip().lower()
+    if len(rest) <= _TEXT_CHARS_MAX and (iso := _ISO_DURATION.fullmatch(rest)):
+        rest = "".join(iso.groups(""))
+    if not rest or len(rest) > _TEXT_CHARS_MAX:
+        raise BadRequest(f"{name} is {text!r:.80}; a duration is {_EXAMPLES}")
+    try:
+        return float(rest) * 1000 if rest[-1].isdigit() else _pieces_ms(rest)
+    except ValueError as error:
+        raise BadRequest(f"{name} is {text!r:.80}; a duration is {_EXAMPLES}") from error
+
+
+def _pieces_ms(text: str) -> float:
+    total, at = 0.0, 0
+    while at < len(text):
+        piece = _PIECE.match(text, at)
+        if piece is None or piece[2] not in _UNIT_MS:
+            raise ValueError(text)
+        total += float(piece[1]) * _UNIT_MS[piece[2]]
+        at = piece.end()
+    return total
+
+
+def parse_priority(value: int | str, name: str = "priority") -> int:
+    """Accept 0-255, as a number or in digits, or high, normal or low."""
+    number: object = value
+    if isinstance(value, str):
+        text = value.strip().upper()
+        number = int(text) if re.fullmatch("[0-9]{1,9}", text) else Priority.__members__.get(text)
+    if hasattr(number, "__index__") and not isinstance(number, bool) and 0 <= int(number) <= PRIORITY_MAX:
+        return int(number)
+    raise BadRequest(
+        f'{name} is {value!r:.80}; it must be a number from 0 to {PRIORITY_MAX}, "high", "normal" or "low"'
+    )
+
+
+_STATES = {status.replace("_", ""): state for status, state in STATE_OF_STATUS.items()} | {
+    "running": IN_PROGRESS,
+    "canceled": CANCELLED,
+    "dead": DEAD_LETTER,
+    "deadlettered": DEAD_LETTER,
+    "dlq": DEAD_LETTER,
+    "succeeded": COMPLETED,
+    "queued": PENDING,
+}
+
+
+def parse_status(value: str | State, name: str = "status") -> int:
+    """Return the state number for a State or a status, such as `in_progress`, `InProgress` or `running`."""
+    state = value if isinstance(value, State) else _STATES.get(re.sub(r"[\s_-]", "", str(value).lower()))
+    if state is None:
+        raise BadRequest(f"{name} is {value!r:.80}; it must be one of {', '.join(sorted(STATE_OF_STATUS))}")
+    return int(state)
+
+
+TRUE_WORDS = frozenset({"1", "true", "yes", "on"})
+FALSE_WORDS = frozenset({"0", "false", "no", "off"})
+
+
+def parse_bool(value: bool | int | str, name: str) -> bool:
+    """Accept true/false, yes/no, on/off and 1/0."""
+    text = str(value).strip().lower()
+    if text not in TRUE_WORDS and text not in FALSE_WORDS:
+        raise BadRequest(f"{name} is {value!r:.80}; it must be true or false")
+    return text in TRUE_WORDS
+
+
+DEFAULT_PORT = 6379
+ADDRESSES_MAX = 64
+"""Larger than any cluster."""
+SCHEME = "tq://"
+
+
+class Address(NamedTuple):
+    """One broker. host: without brackets."""
+
+    host: str
+    port: int = DEFAULT_PORT
+
+    def __str__(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{host}:{self.port}"
+
+
+def parse_addresses(addresses: str | Sequence[str]) -> tuple[Address, ...]:
+    """Parse `a:6379,b`, `tq://a,[::1]:6380` or a list of these, dropping duplicates. Raises BadRequest."""
+    texts = [addresses] if isinstance(addresses, str) else list(addresses)
+    parts = [part.strip() for text in texts for part in text.split(",")]
+    if not any(parts):
+        raise BadRequest("no broker address given; write host:port, several separated by commas")
+    if len(parts) > ADDRESSES_MAX:
+        raise BadRequest(f"{len(parts)} broker addresses given, at most {ADDRESSES_MAX} are allowed")
+    return tuple(dict.fromkeys(parse_address(part) for part in parts))
+
+
+def parse_address(part: str) -> Address:
+    """One `host`, `host:port`, `[ipv6]` or `[ipv6]:port`, with or without `tq://` before it."""
+    text = part.strip()
+    if text.lower().startswith(SCHEME):
+        text = text[len(SCHEME) :].removesuffix("/")
+    if not text:
+        raise BadRequest("a broker address is empty; check for an extra comma")
+    if "/" in text or "@" in text or any(letter.isspace() for letter in text):
+        raise BadRequest(f"broker address {part!r} is not host:port; the only allowed prefix is {SCHEME}")
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        if not bracket or (rest and not rest.startswith(":")):
+            raise BadRequest(f"broker address {part!r}: an IPv6 address is written [address]:port")
+        port = rest[1:] if rest else str(DEFAULT_PORT)
+    elif text.count(":") > 1:
+        raise BadRequest(f"broker address {part!r}: an IPv6 address needs brackets, [{text}]")
+    else:
+        host, colon, port = text.partition(":")
+        port = port if colon else str(DEFAULT_PORT)
+    if not host:
+        raise BadRequest(f"broker address {part!r} names no host")
+    return Address(host, _port(port, part))
+
+
+def _port(text: str, part: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= 65535):
+        raise BadRequest(f"broker address {part!r}: port {text!r} is not a number from 1 to 65535")
+    return int(text)

@@ -1,0 +1,198 @@
+"""The msgpack extension types in task arguments and results, and their display as JSON.
+
+A scalar, such as a UUID, is an extension that holds its text. A compound value is a two-element array of a
+tag extension and its contents, so a payload is one msgpack document however deeply its values nest.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from base64 import b64encode
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import IntEnum
+from fractions import Fraction
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from typing import Any, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgpack
+
+DISPLAY_BYTES_MAX = 64 * 1024
+"""Larger data is not decoded for display by default, because that runs on the broker's event loop."""
+DISPLAY_DEPTH_MAX = 64
+_MICROSECOND = timedelta(microseconds=1)
+
+
+class Tag(IntEnum):
+    """Extension codes of compound values. They are stored, so they never change."""
+
+    OBJECT = 96
+    """An enum member, record or registered type. The extension holds `module:qualname`."""
+    TUPLE = 97
+    SET = 98
+    FROZENSET = 99
+
+
+class Scalar(NamedTuple):
+    """The extension code and text form of a standard type."""
+
+    code: int
+    parse: Callable[[str], Any]
+    format: Callable[[Any], str] = str
+
+
+def _format_zoned(value: datetime | time) -> str:
+    """Format as ISO 8601 with an RFC 9557 zone suffix, so that arithmetic still follows daylight saving."""
+    key = getattr(value.tzinfo, "key", None)
+    return f"{value.isoformat()}[{key}]" if key else value.isoformat()
+
+
+def _parse_datetime(text: str) -> datetime:
+    iso, _, zone = text.partition("[")
+    value = datetime.fromisoformat(iso)
+    if not zone:
+        return value
+    local = value.replace(tzinfo=ZoneInfo(zone[:-1]))
+    return local if local.utcoffset() == value.utcoffset() else local.replace(fold=1)
+
+
+def _parse_time(text: str) -> time:
+    iso, _, zone = text.partition("[")
+    value = time.fromisoformat(iso)
+    return value.replace(tzinfo=ZoneInfo(zone[:-1])) if zone else value
+
+
+SCALARS: dict[type, Scalar] = {
+    datetime: Scalar(100, _parse_datetime, _format_zoned),
+    date: Scalar(101, date.fromisoformat, date.isoformat),
+    time: Scalar(102, _parse_time, _format_zoned),
+    timedelta: Scalar(103, lambda text: int(text) * _MICROSECOND, lambda value: str(value // _MICROSECOND)),
+    UUID: Scalar(104, UUID),
+    Decimal: Scalar(105, Decimal),
+    Path: Scalar(106, Path),
+    PurePosixPath: Scalar(107, PurePosixPath),
+    PureWindowsPath: Scalar(108, PureWindowsPath),
+    int: Scalar(109, int),  # beyond 64 bits
+    complex: Scalar(110, complex),
+    Fraction: Scalar(111, lambda text: Fraction(*map(int, text.split("/")))),
+    IPv4Address: Scalar(112, IPv4Address),
+    IPv6Address: Scalar(113, IPv6Address),
+    IPv4Network: Scalar(114, IPv4Network),
+    IPv6Network: Scalar(115, IPv6Network),
+    ZoneInfo: Scalar(116, ZoneInfo),
+}
+SCALAR_OF_CODE = {scalar.code: scalar for scalar in SCALARS.values()}
+TAGS = frozenset(map(int, Tag))
+
+
+class Readable(NamedTuple):
+    """`value` holds only JSON types. `format` is `call`, `msgpack`, `json` or `text`."""
+
+    format: str
+    value: Any
+
+
+def readable_payload(data: bytes, bytes_max: int = DISPLAY_BYTES_MAX) -> Readable | None:
+    """Decode a payload for display, or return None if it is empty, binary or too large. Never raises.
+
+    A call sent by an App becomes `{"args": [...], "kwargs": {...}}`, which workers also accept as JSON.
+    """
+    found = readable_result(data, bytes_max=bytes_max)
+    match found:
+        case ("msgpack", [list(args), dict(kwargs)]):
+            return Readable("call", {"args": args, "kwargs": kwargs})
+    return found
+
+
+def readable_result(
+    data: bytes, *, is_call: bool = False, bytes_max: int = DISPLAY_BYTES_MAX
+) -> Readable | None:
+    """Like `readable_payload`, for a result.
+
+    is_call: the task is known to be an App function. One printable byte is then a msgpack integer, not text.
+    """
+    if not 0 < len(data) <= bytes_max:
+        return None
+    for read in (
+        (_read_msgpack, _read_json, _read_text) if is_call else (_read_json, _read_text, _read_msgpack)
+    ):
+        try:
+            return read(data)
+        except (ValueError, OverflowError, RecursionError, msgpack.UnpackException):
+            continue
+    return None
+
+
+def _read_json(data: bytes) -> Readable:
+    return Readable("json", _display(json.loads(data.decode(), object_pairs_hook=tuple), 0))
+
+
+def _read_text(data: bytes) -> Readable:
+    text = data.decode()
+    if not (text if len(text) == 1 else "".join(text.split())).isprintable():
+        raise ValueError("control characters")
+    return Readable("text", text)
+
+
+def _read_msgpack(data: bytes) -> Readable:
+    # Skipping allocates nothing. It rejects arrays that declare more items than the data holds.
+    scanner = msgpack.Unpacker(max_buffer_size=len(data))
+    scanner.feed(data)
+    scanner.skip()
+    return Readable(
+        "msgpack", _display(msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=tuple), 0)
+    )
+
+
+def _display(value: Any, depth: int) -> Any:
+    """Convert to JSON types. Maps arrive as tuples of pairs, because their keys may be unhashable."""
+    if depth > DISPLAY_DEPTH_MAX:
+        raise ValueError("nested too deeply")
+    kind = type(value)
+    if kind is list:
+        if len(value) == 2 and type(value[0]) is msgpack.ExtType and value[0].code in TAGS:
+            return _display_tagged(value[0].data, _display(value[1], depth + 1))
+        return [_display(item, depth + 1) for item in value]
+    if kind is tuple:
+        return {_display_key(key, depth + 1): _display(item, depth + 1) for key, item in value}
+    if kind is str:
+        return value if value.isascii() else value.encode(errors="replace").decode()
+    if kind is bytes:
+        return {"base64": b64encode(value).decode()}
+    if kind is msgpack.ExtType:
+        return _display_scalar(value.code, value.data)
+    if kind is msgpack.Timestamp:
+        return value.to_datetime().isoformat()
+    return str(value) if kind is float and not math.isfinite(value) else value
+
+
+def _display_key(key: Any, depth: int) -> str:
+    shown = _display(key, depth)
+    # Without the quotes, maps nested in keys cannot double their escapes at every level.
+    return (
+        shown
+        if type(shown) is str
+        else json.dumps(shown, ensure_ascii=False).replace('"', "").replace("\\", "")
+    )
+
+
+def _display_tagged(name: bytes, contents: Any) -> Any:
+    if name.startswith(b"pydantic.types:Secret"):
+        return "**********"
+    if type(contents) is dict:
+        return {key: item for key, item in contents.items() if not key.startswith("__")}
+    return contents
+
+
+def _display_scalar(code: int, data: bytes) -> Any:
+    if code not in SCALAR_OF_CODE:
+        return {"extension": code, "base64": b64encode(data).decode()}
+    if code == SCALARS[timedelta].code:
+        return int(data) / 1e6
+    is_zoned = code in (SCALARS[datetime].code, SCALARS[time].code)
+    return data.decode().partition("[")[0] if is_zoned else data.decode()
