@@ -16,7 +16,8 @@ import os
 import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from datetime import tzinfo
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -29,15 +30,20 @@ from typing import (
     cast,
     overload,
 )
+from uuid import UUID
 
 from tq import ids
+from tq.app.context import CURRENT
 from tq.app.definition import Definition, Kind, define, in_lane_of
 from tq.app.handle import Handle
+from tq.app.hints import warn_once
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
-from tq.app.options import SubmitOptions, TaskDefaults
+from tq.app.options import SubmitOptions, TaskOptions, check_options
 from tq.app.task_function import Prepared, TaskFunction
+from tq.app.value_types import Converter, ValueTypes, builtin_converter
 from tq.clock import Clock, SystemClock
-from tq.errors import BadRequest
+from tq.errors import BadRequest, BrokerUnavailable, TqError
+from tq.parsing import Duration, duration_s
 
 if TYPE_CHECKING:
     from tq.app.cron import Cron
@@ -51,6 +57,9 @@ Hook = TypeVar("Hook", bound=Callable[[], object])
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
 DEFAULT_BROKER = "127.0.0.1:6379"
+KEY_CHECK_INTERVAL_MS = 60_000
+"""How often, per task type, a deduplicated send looks up the type of the task that it matched."""
+KEY_CHECK_SECONDS = 1.0
 
 
 class Dialing(TypedDict):
@@ -73,6 +82,7 @@ class App:
         *,
         api_key: str | None = None,
         tls: ssl.SSLContext | bool | None = None,
+        send_timeout: Duration | None = None,
         clock: Clock | None = None,
         new_id: Callable[[], bytes] = ids.new_id,
     ) -> None:
@@ -81,6 +91,7 @@ class App:
         broker_addr: comma-separated `host:port` addresses. Defaults to TQ_BROKER_ADDR, then 127.0.0.1:6379.
         api_key: defaults to TQ_API_KEY.
         tls: True trusts the system CAs. Defaults to the TQ_TLS* environment variables.
+        send_timeout: deadline of a send, including retries. Defaults to 30 s.
         clock, new_id: for tests.
         """
         self.clock: Clock = clock or SystemClock()
@@ -90,6 +101,11 @@ class App:
         self._api_key = api_key
         self._tls = tls
         self._new_id = new_id
+        self._send_timeout_s = None if send_timeout is None else duration_s(send_timeout, "send_timeout")
+        self._converters: dict[type, Converter | None] = {}
+        self._functions: list[Callable[..., object]] = []
+        self._types = ValueTypes(self._functions, self._converters)
+        self._key_checked_ms: dict[str, int] = {}
         self._definitions: dict[str, Definition] = {}
         self._lifespans: list[Lifespan] = []
         self._start_hooks: list[Callable[[], object]] = []
@@ -109,20 +125,22 @@ class App:
     @overload
     def task(
         self,
+        task_type: str = ...,
+        /,
         *,
         name: str | None = None,
         kind: Kind = "auto",
         aliases: Sequence[str] = (),
-        **options: Unpack[TaskDefaults],
+        **options: Unpack[TaskOptions],
     ) -> Decorator: ...
     def task(
         self,
-        function: Callable[..., Any] | None = None,
+        function: Callable[..., Any] | str | None = None,
         *,
         name: str | None = None,
         kind: Kind = "auto",
         aliases: Sequence[str] = (),
-        **options: Unpack[TaskDefaults],
+        **options: Unpack[TaskOptions],
     ) -> Any:
         """Register a function as a task.
 
@@ -131,10 +149,14 @@ class App:
         kind: the executor, `async`, `thread` or `process`. `auto` picks `async` for an `async def` and
         `thread` for a `def`.
         options: defaults for `.options(...)`; see `SubmitOptions`. `timeout` is per attempt (default 300 s).
+        retry_on, no_retry_on: exception classes. An exception outside the first or inside the second
+        dead-letters the task immediately.
 
         Raises BadRequest at decoration time if an option is invalid.
         """
 
+        if isinstance(function, str):
+            name, function = function, None
         decorate = self._decorator(name, kind, aliases, options)
         return decorate if function is None else decorate(function)
 
@@ -142,11 +164,11 @@ class App:
         self,
         expression: str,
         *,
-        tz: str = "UTC",
+        tz: str | tzinfo = "UTC",
         name: str | None = None,
         kind: Kind = "auto",
         aliases: Sequence[str] = (),
-        **options: Unpack[TaskDefaults],
+        **options: Unpack[TaskOptions],
     ) -> Decorator:
         """Register a function without arguments as a periodic task. It can also be sent.
 
@@ -162,22 +184,30 @@ class App:
         name: str | None,
         kind: Kind,
         aliases: Sequence[str],
-        options: TaskDefaults,
+        options: TaskOptions,
         *,
         is_raw: bool = False,
         cron: Cron | None = None,
     ) -> Callable[[Callable[..., object]], TaskFunction[..., Any, Any]]:
+        defaults: dict[str, Any] = dict(options)
+        retry_on, no_retry_on = defaults.pop("retry_on", None), defaults.pop("no_retry_on", None)
+        check_options(defaults)
+
         def decorate(function: Callable[..., object]) -> TaskFunction[..., Any, Any]:
             definition = define(
                 function,
                 name=name,
                 kind=kind,
                 is_raw=is_raw,
-                options=SubmitOptions(**options),
-                aliases=tuple(aliases),
+                options=SubmitOptions(**defaults),
+                aliases=(aliases,) if isinstance(aliases, str) else tuple(aliases),
                 cron=cron,
+                types=ValueTypes([function], self._converters),
+                retry_on=retry_on,
+                no_retry_on=no_retry_on,
             )
             self._add(definition)
+            self._functions.append(function)
             return TaskFunction(self, definition)
 
         return decorate
@@ -188,7 +218,7 @@ class App:
         *,
         kind: Kind = "auto",
         aliases: Sequence[str] = (),
-        **options: Unpack[TaskDefaults],
+        **options: Unpack[TaskOptions],
     ) -> Callable[[Callable[[bytes], Any]], TaskFunction[[bytes], Any, bytes]]:
         """Register a raw handler, which receives the payload as bytes and returns bytes.
 
@@ -196,6 +226,23 @@ class App:
         """
 
         return self._decorator(task_type, kind, aliases, options, is_raw=True)
+
+    def register_type(
+        self,
+        kind: type[R],
+        encode: Callable[[R], object] | None = None,
+        decode: Callable[[Any], R] | None = None,
+    ) -> type[R]:
+        """Allow a class in the arguments and results of every task. Usable as a class decorator.
+
+        `encode` returns a serializable value and `decode` reverses it. Enums and records need neither.
+        """
+        if not (encode and decode) and (encode or decode or not builtin_converter(kind)):
+            raise BadRequest(f"register_type({kind.__qualname__}) needs both encode and decode")
+        self._converters[kind] = Converter(encode, decode) if encode and decode else None
+        for types in (self._types, *(each.types for each in self.definitions)):
+            types.reset()
+        return kind
 
     def _add(self, definition: Definition) -> None:
         for name in (definition.name, *definition.aliases):
@@ -285,16 +332,36 @@ class App:
         same errors as `send`.
         """
         prepared = list(calls)
-        return self._handles(prepared, self.client.submit_tasks([each.task for each in prepared]))
+        tasks = [each.task for each in prepared]
+        try:
+            task_ids = self.client.submit_tasks(tasks, call_timeout=self._send_timeout_s)
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+        for name, task_id in self._deduplicated(prepared, task_ids):
+            with suppress(TqError):  # the send succeeded, and the API key may not allow reads
+                matched = self.client.get_task(task_id, call_timeout=KEY_CHECK_SECONDS)
+                _warn_if_other_type(name, matched.task_type)
+        return self._handles(prepared, task_ids)
 
     async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """`submit_many` for async code."""
         prepared = list(calls)
-        return self._handles(prepared, await self.async_client.submit_tasks([each.task for each in prepared]))
+        tasks = [each.task for each in prepared]
+        try:
+            task_ids = await self.async_client.submit_tasks(tasks, call_timeout=self._send_timeout_s)
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+        for name, task_id in self._deduplicated(prepared, task_ids):
+            with suppress(TqError):  # the send succeeded, and the API key may not allow reads
+                matched = await self.async_client.get_task(task_id, call_timeout=KEY_CHECK_SECONDS)
+                _warn_if_other_type(name, matched.task_type)
+        return self._handles(prepared, task_ids)
 
-    def handle(self, task_id: str, *, is_raw: bool = False) -> Handle[Any]:
+    def handle(self, task_id: str | UUID, *, is_raw: bool = False) -> Handle[Any]:
         """Return a handle for an existing task. With `is_raw`, its result is returned as bytes."""
-        return Handle(self, task_id, is_raw=is_raw)
+        return Handle(self, str(task_id), is_raw=is_raw, types=self._types)
 
     def new_id(self) -> str:
         """Return a new task id as a UUID string."""
@@ -314,10 +381,30 @@ class App:
         if client is not None:
             await client.close()
 
+    def _deduplicated(self, prepared: list[Prepared[R]], task_ids: list[str]) -> list[tuple[str, str]]:
+        """Return the type and matched id of deduplicated sends that are due for a check."""
+        due = []
+        for each, task_id in zip(prepared, task_ids, strict=True):
+            if each.task.unique_key and task_id != each.task.task_id:
+                name, context, now_ms = each.task.task_type, CURRENT.get(None), self.clock.monotonic_ms()
+                checked_ms = self._key_checked_ms.get(name)
+                if context is not None and context.task_id == task_id:
+                    warn_once(f"{name} was not sent: the running task holds its unique_key; use tq.Snooze")
+                elif checked_ms is None or now_ms - checked_ms >= KEY_CHECK_INTERVAL_MS:
+                    self._key_checked_ms[name] = now_ms
+                    due.append((name, task_id))
+        return due
+
+    def _explain_address(self, error: BrokerUnavailable) -> None:
+        if isinstance(self._broker_addr, str) and ":" not in self._broker_addr:
+            error.add_note(
+                f"In App({self._broker_addr!r}), the argument is the broker's host, not an app name."
+            )
+
     def _handles(self, prepared: list[Prepared[R]], task_ids: list[str]) -> list[Handle[R]]:
         # Use the broker's ids: a unique key may have matched an existing task.
         return [
-            Handle(self, task_id, is_raw=each.is_raw)
+            Handle(self, task_id, is_raw=each.is_raw, types=each.types)
             for each, task_id in zip(prepared, task_ids, strict=True)
         ]
 
@@ -362,6 +449,14 @@ class Decorator(Protocol):
     ) -> TaskFunction[P, Coroutine[Any, Any, R], R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R, R]: ...
+
+
+def _warn_if_other_type(sent: str, matched: str) -> None:
+    if sent != matched:
+        warn_once(
+            f"{sent} was not sent: a {matched} task holds its unique_key; "
+            "keys are global, so include the task type in the key"
+        )
 
 
 async def _call_hook(hook: Callable[[], object]) -> None:

@@ -12,10 +12,10 @@ from typing import Protocol
 from tq import ids
 from tq.app.control import Stopped
 from tq.client.durations import Duration, duration_ms
-from tq.clock import Clock
+from tq.clock import Clock, SystemClock
 from tq.limits import PROGRESS_CHARS_MAX
 from tq.messages import Delivery
-from tq.task import TIMEOUT_MS_MAX, lease_ms
+from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX, lease_ms
 from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
 
@@ -30,6 +30,16 @@ class Reporter(Protocol):
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None: ...
 
     def request_extension(self, delivery: Delivery, ms: int) -> None: ...
+
+
+class NullReporter:
+    """Discards progress and extensions."""
+
+    def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
+        return
+
+    def request_extension(self, delivery: Delivery, ms: int) -> None:
+        return
 
 
 class TaskContext:
@@ -170,13 +180,30 @@ class TaskContext:
 
 CURRENT: ContextVar[TaskContext] = ContextVar("tq_current_task")
 """Set by the executors around each handler call."""
+DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")
+"""The type and queue of a task function that is being called directly."""
 
 
 def current() -> TaskContext:
-    """Return the running task's context. Raises RuntimeError outside a task, including in a direct call."""
-    try:
-        return CURRENT.get()
-    except LookupError:
-        raise RuntimeError(
-            "no task is running; tq.current() works inside a handler that a worker runs"
-        ) from None
+    """Return the running task's context. Raises RuntimeError outside a task.
+
+    In a direct call outside a worker, the context has the nil UUID as its id and discards progress.
+    """
+    if (context := CURRENT.get(None)) is not None:
+        return context
+    if (direct := DIRECT_CALL.get(None)) is None:
+        raise RuntimeError("no task is running; tq.current() works only inside a task function")
+    clock = SystemClock()
+    delivery = Delivery(
+        task_id=bytes(ids.ID_BYTES),
+        token=0,
+        task_type=direct[0],
+        payload=b"",
+        attempt=1,
+        timeout_ms=TIMEOUT_MS_MAX,
+        queue=direct[1],
+        priority=DEFAULT_PRIORITY,
+        created_ms=clock.now_ms(),
+        max_retries=0,
+    )
+    return TaskContext(delivery, NullReporter(), clock, clock.monotonic_ms())

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta, tzinfo
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
+from tq.app.hints import warn_once
 from tq.client.durations import from_epoch_ms, to_epoch_ms
 from tq.errors import BadRequest
 
 FIELDS = 5
+_FIELD_SIZES = (60, 24, 31, 12, 7)
+_MACROS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _SECOND = timedelta(seconds=1)
 
 
@@ -23,14 +36,13 @@ class Cron:
     Raises BadRequest for an invalid expression or time zone, or a date that never occurs.
     """
 
-    def __init__(self, expression: str, tz: str = "UTC") -> None:
+    def __init__(self, expression: str, tz: str | tzinfo = "UTC") -> None:
         self.expression = expression
-        self.tz = tz
-        self._zone = _zone(tz)
+        self.tz = str(tz)
+        self._zone = tz if isinstance(tz, tzinfo) else _zone(tz)
         try:
-            if len(expression.split()) != FIELDS:
-                raise CronSimError("Wrong number of fields")
-            next(CronSim(expression, datetime.now(self._zone)))
+            self._fields = _normalize(expression)
+            next(CronSim(self._fields, datetime.now(self._zone)))
         except CronSimError as error:
             raise BadRequest(
                 f"cron {expression!r}: {error}; expected five fields, such as '0 3 * * *' for 03:00 daily"
@@ -40,27 +52,51 @@ class Cron:
 
     def after(self, ms: int) -> int:
         """Return the first due time after `ms`. Both are milliseconds since the Unix epoch."""
-        return to_epoch_ms(next(CronSim(self.expression, self._local(ms))), "cron")
+        return to_epoch_ms(next(CronSim(self._fields, self._local(ms))), "cron")
 
     def latest(self, ms: int) -> int:
         """Return the last due time at or before `ms`."""
-        return to_epoch_ms(next(CronSim(self.expression, self._local(ms) + _SECOND, reverse=True)), "cron")
+        return to_epoch_ms(next(CronSim(self._fields, self._local(ms) + _SECOND, reverse=True)), "cron")
 
     def __str__(self) -> str:
         return f"{self.expression} ({self.tz})"
 
     def _local(self, ms: int) -> datetime:
         found = from_epoch_ms(ms)
-        assert found is not None, "time zero is no moment"
+        assert found is not None, "the time is after 1970"
         return found.replace(microsecond=0).astimezone(self._zone)
 
 
+def _normalize(expression: str) -> str:
+    """Expand macros, full day names and weekday ranges that wrap, none of which cronsim accepts."""
+    text = expression.strip().lower()
+    fields = _MACROS.get(text, text).split()
+    if len(fields) != FIELDS:
+        raise CronSimError("Wrong number of fields")
+    for field, size in zip(fields, _FIELD_SIZES, strict=True):
+        if any(int(step) > size for step in re.findall(r"/([0-9]{1,9})", field)):
+            warn_once(f"cron {expression!r}: the step of {field} exceeds the field, so it acts as /{size}")
+    days = re.sub(r"([a-z]{3})[a-z]*day", r"\1", fields[-1])
+    for number, day in enumerate(_DAYS):
+        days = days.replace(day, str(number))
+    fields[-1] = ",".join(map(_unwrap_days, days.split(",")))
+    return " ".join(fields)
+
+
+def _unwrap_days(part: str) -> str:
+    found = re.fullmatch("([0-7])-([0-6])", part)
+    return f"{found[1]}-7,0-{found[2]}" if found and found[1] > found[2] else part
+
+
 def _zone(name: str) -> tzinfo:
-    if name == "UTC":
+    if name.upper() == "UTC":
         return UTC
     try:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):
+        for known in available_timezones():
+            if known.lower() == name.lower():
+                return ZoneInfo(known)
         raise BadRequest(
             f"tz: no time zone {name!r} is installed; use a name such as Europe/Paris, or install tzdata"
         ) from None

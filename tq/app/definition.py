@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
-from tq.app.options import SubmitOptions
+from tq.app.hints import warn_once
+from tq.app.options import ExceptionTypes, SubmitOptions
+from tq.app.serialization import STANDARD_TYPES, unpack_arguments
+from tq.app.value_types import ValueTypes, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.task import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
     from tq.app.cron import Cron
+    from tq.app.json_arguments import JsonArguments
 
 Kind = Literal["auto", "async", "thread", "process"]
+_MSGPACK_PREFIXES = (b"\x92", b"", b"\xdc", b"\xdd")
+"""First byte of a two-element msgpack array, or of an empty payload. JSON starts with none of these."""
 TRIAL_ID = "00000000-0000-7000-8000-000000000000"
 
 
@@ -30,6 +37,7 @@ class Definition:
     is_raw: the function takes and returns bytes.
     aliases: earlier names, which workers also serve.
     cron: the schedule of a periodic task.
+    types: the application classes that its arguments and result may contain.
     """
 
     name: str
@@ -41,6 +49,34 @@ class Definition:
     options: SubmitOptions
     aliases: tuple[str, ...] = ()
     cron: Cron | None = None
+    types: ValueTypes = STANDARD_TYPES
+    retry_on: tuple[type[BaseException], ...] = (BaseException,)
+    no_retry_on: tuple[type[BaseException], ...] = ()
+
+    @cached_property
+    def signature(self) -> inspect.Signature:
+        """The signature of the outermost decorator, which may supply some of the function's arguments."""
+        return signature_of(self.function, follow_wrapped=False)
+
+    def decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
+        """Decode a msgpack or JSON call. Raises BadRequest."""
+        if payload[:1] in _MSGPACK_PREFIXES:
+            return unpack_arguments(payload, self.types)
+        return self._json_arguments.decode(payload)
+
+    def is_retryable(self, error: BaseException) -> bool:
+        """An exception group is retried if any of its members would be."""
+        if isinstance(error, self.no_retry_on):
+            return False
+        if isinstance(error, BaseExceptionGroup) and type(error) not in self.retry_on:
+            return any(map(self.is_retryable, error.exceptions))
+        return isinstance(error, self.retry_on)
+
+    @cached_property
+    def _json_arguments(self) -> JsonArguments:
+        from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
+
+        return JsonArguments(self.function, self.types)
 
 
 def define(
@@ -52,9 +88,15 @@ def define(
     options: SubmitOptions,
     aliases: tuple[str, ...] = (),
     cron: Cron | None = None,
+    types: ValueTypes = STANDARD_TYPES,
+    retry_on: ExceptionTypes | None = None,
+    no_retry_on: ExceptionTypes | None = None,
 ) -> Definition:
     """Validate and build a definition. Raises BadRequest naming the task."""
+    if not callable(function):
+        raise BadRequest(f"a task must be a function, not {type(function).__name__}")
     name = name or default_name(function)
+    _check_function(name, function)
     if cron is not None:
         _check_no_arguments(name, function)
     for each in (name, *aliases):
@@ -62,7 +104,9 @@ def define(
             raise BadRequest(
                 f"task name {each!r} has {len(each)} characters; 1 to {NAME_CHARS_MAX} are allowed"
             )
-    is_coroutine = inspect.iscoroutinefunction(function)
+    # A sync decorator around an async def may block or start its own loop, so it gets a thread by default.
+    callables = (function, type(function).__call__, underlying(function) if kind == "async" else None)
+    is_coroutine = any(map(inspect.iscoroutinefunction, callables))
     # Build a trial task so that invalid options fail at decoration time, before the first send.
     try:
         options.task(name, b"", new_id=TRIAL_ID, clock=SystemClock())
@@ -78,12 +122,34 @@ def define(
         options=options,
         aliases=aliases,
         cron=cron,
+        types=types,
+        retry_on=_exception_types(name, "retry_on", BaseException if retry_on is None else retry_on),
+        no_retry_on=_exception_types(name, "no_retry_on", no_retry_on or ()),
     )
+
+
+def _exception_types(name: str, option: str, given: ExceptionTypes) -> tuple[type[BaseException], ...]:
+    kinds = tuple(given) if isinstance(given, Sequence | set) else (given,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise BadRequest(f"task {name!r}: {option} is {given!r}; it must be one or more exception classes")
+    return kinds
+
+
+def _check_function(name: str, function: Callable[..., object]) -> None:
+    owner = getattr(function, "__qualname__", "").rpartition(".")[0]
+    first = next(iter(signature_of(function).parameters), "")
+    if owner and not owner.endswith("<locals>") and first in ("self", "cls"):
+        raise BadRequest(
+            f"task {name!r} is a method, and its instance cannot be sent; "
+            "use a function, a staticmethod or a bound method"
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        warn_once(f"task {name!r} is a generator, which a worker does not iterate; return a list instead")
 
 
 def _check_no_arguments(name: str, function: Callable[..., object]) -> None:
     try:
-        inspect.signature(function).bind()
+        signature_of(function, follow_wrapped=False).bind()
     except TypeError as error:
         raise BadRequest(f"task {name!r}: {error}; a periodic task takes no arguments") from None
 
@@ -113,6 +179,8 @@ def default_name(function: Callable[..., object]) -> str:
 
     A script's module name replaces `__main__`, so that `tq-worker script:app` derives the same name.
     """
+    if not hasattr(function, "__qualname__"):  # a partial or a callable object
+        return default_name(function.func if isinstance(function, partial) else type(function))
     module = function.__module__
     if module == "__main__":
         main = sys.modules["__main__"]

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
 
-from tq.app.serialization import unpack_result
+from tq.app.context import CURRENT
+from tq.app.hints import missing_attribute, warn_once
+from tq.app.serialization import STANDARD_TYPES, unpack_result
+from tq.app.value_types import ValueTypes
 from tq.client.durations import Duration
 
 if TYPE_CHECKING:
@@ -28,13 +31,16 @@ class ClientProvider(Protocol):
 class Handle(Generic[R]):
     """A reference to a task whose function returns R. `App.handle(id)` creates one in any process."""
 
-    __slots__ = ("_app", "_id", "_is_raw")
+    __slots__ = ("_app", "_id", "_is_raw", "_types")
 
-    def __init__(self, app: ClientProvider, task_id: str, *, is_raw: bool = False) -> None:
+    def __init__(
+        self, app: ClientProvider, task_id: str, *, is_raw: bool = False, types: ValueTypes = STANDARD_TYPES
+    ) -> None:
         """With `is_raw`, the result is returned as bytes."""
         self._app = app
         self._id = task_id
         self._is_raw = is_raw
+        self._types = types
 
     @property
     def id(self) -> str:
@@ -46,10 +52,12 @@ class Handle(Generic[R]):
 
         Raises TaskFailed if the task ended without a result, or TimeoutError. By default there is no timeout.
         """
+        _warn_if_in_task()
         return self._value(self._app.client.wait_for_result(self._id, timeout))
 
     async def aresult(self, timeout: Duration | None = None) -> R:
         """`result` for async code."""
+        _warn_if_in_task()
         return self._value(await self._app.async_client.wait_for_result(self._id, timeout))
 
     def info(self) -> TaskInfo:
@@ -78,7 +86,12 @@ class Handle(Generic[R]):
 
     def _value(self, result: bytes) -> R:
         # R comes from the function's annotation and is not checked at run time.
-        return cast("R", result if self._is_raw else unpack_result(result))
+        return cast("R", result if self._is_raw else unpack_result(result, self._types))
+
+    if not TYPE_CHECKING:  # type checkers should still reject unknown attributes
+
+        def __getattr__(self, name):
+            raise missing_attribute(self, name)
 
     def __eq__(self, other: object) -> bool:
         return self._id == other._id if isinstance(other, Handle) else NotImplemented
@@ -88,3 +101,11 @@ class Handle(Generic[R]):
 
     def __repr__(self) -> str:
         return f"Handle({self._id})"
+
+
+def _warn_if_in_task() -> None:
+    if (context := CURRENT.get(None)) is not None:
+        warn_once(
+            f"{context.task_type} holds a worker slot while it waits for another task's result, which "
+            "deadlocks when every slot does so; use dependencies= instead"
+        )

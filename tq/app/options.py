@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from typing import Literal, Protocol, TypedDict
+from typing import Literal, Protocol, TypeAlias, TypedDict
+from uuid import UUID
 
+from tq.app.hints import CELERY_OPTIONS, warn_once
 from tq.client.durations import Duration, Timestamp, duration_ms, from_epoch_ms
 from tq.client.task import PriorityLike, RetryLike, Task
 from tq.clock import Clock
@@ -72,9 +74,12 @@ class OptionChanges(TypedDict, total=False):
     unique_key: str
     unique_ttl: Duration | None
     expires: Duration | Timestamp | None
-    dependencies: Sequence[str | HasId]
+    dependencies: Sequence[str | UUID | HasId]
     metadata: Mapping[str, str] | None
-    task_id: str | None
+    task_id: str | UUID | None
+
+
+ExceptionTypes: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
 
 
 class TaskDefaults(TypedDict, total=False):
@@ -87,6 +92,13 @@ class TaskDefaults(TypedDict, total=False):
     retry: RetryLike | None
     unique_ttl: Duration | None
     expires: Duration | None
+
+
+class TaskOptions(TaskDefaults, total=False):
+    """All option keywords of `@app.task(...)`."""
+
+    retry_on: ExceptionTypes | None
+    no_retry_on: ExceptionTypes | None
 
 
 @dataclass(frozen=True)
@@ -112,18 +124,13 @@ class SubmitOptions:
     unique_key: str = ""
     unique_ttl: Duration | None = None
     expires: Duration | Timestamp | None = None
-    dependencies: Sequence[str | HasId] = ()
+    dependencies: Sequence[str | UUID | HasId] = ()
     metadata: Mapping[str, str] | None = None
-    task_id: str | None = None
+    task_id: str | UUID | None = None
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
-        unknown = changes.keys() - OPTION_NAMES
-        if unknown:
-            raise BadRequest(
-                f"{', '.join(sorted(unknown))}: no such option; "
-                f"valid options: {', '.join(sorted(OPTION_NAMES))}"
-            )
+        check_options(changes)
         changed = replace(self, **changes)
         if changes.get("unique_ttl") is not None and not changed.unique_key:
             raise BadRequest("unique_ttl requires a unique_key")
@@ -159,6 +166,17 @@ class SubmitOptions:
 OPTION_NAMES = frozenset(field.name for field in fields(SubmitOptions))
 
 
+def check_options(options: Mapping[str, object]) -> None:
+    """Raise BadRequest for an unknown option, and warn about a misleading one."""
+    if unknown := sorted(options.keys() - OPTION_NAMES):
+        hints = "".join(f" ({name}: {CELERY_OPTIONS[name]})" for name in unknown if name in CELERY_OPTIONS)
+        raise BadRequest(
+            f"{', '.join(unknown)}: no such option{hints}; valid options: {', '.join(sorted(OPTION_NAMES))}"
+        )
+    if options.get("timeout", 0) is None:
+        warn_once('timeout=None means the default of 300 s; the longest timeout is "30d"')
+
+
 def _expiry(expires: Duration | Timestamp | None, from_ms: int) -> Timestamp | None:
     """Resolve `expires` to a timestamp, counting a duration from `from_ms`."""
     # ISO 8601 dates contain hyphens; durations do not.
@@ -167,5 +185,5 @@ def _expiry(expires: Duration | Timestamp | None, from_ms: int) -> Timestamp | N
     return from_epoch_ms(from_ms + duration_ms(expires, "expires"))
 
 
-def _id_text(task: str | HasId) -> str:
-    return task if isinstance(task, str) else task.id
+def _id_text(task: str | UUID | HasId) -> str:
+    return str(task) if isinstance(task, str | UUID) else task.id

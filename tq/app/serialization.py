@@ -1,30 +1,60 @@
-"""msgpack serialization of task arguments and results. Values are validated when they are encoded."""
+"""msgpack serialization of task arguments and results. `tq.payloads` defines the extension types.
+
+Plain values are encoded and decoded entirely by msgpack; the hooks here run only for other types.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, cast
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
+from functools import partial
+from typing import Any
 
 import msgpack
+from msgpack import ExtType
 
+from tq.app.hints import warn_once
+from tq.app.value_types import ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
+from tq.payloads import SCALAR_OF_CODE, SCALARS, TAGS, Tag
 from tq.task import PAYLOAD_BYTES_MAX
 
 DEPTH_MAX = 64
 """Depth limit of the search for an unserializable value. Deeper nesting is reported as a likely cycle."""
-_PLAIN = (type(None), bool, float, str, bytes)
+STANDARD_TYPES = ValueTypes((), {})
+"""No application classes."""
+
+_PLAIN = (type(None), bool, float, str, bytes, bytearray, memoryview, ExtType, msgpack.Timestamp)
+_CONTAINERS = frozenset({tuple, list, dict})
+_TO_PLAIN: dict[type, Callable[[Any], object]] = {
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: bytes,
+    bytearray: bytes,
+    list: list,
+    tuple: list,
+    dict: lambda value: dict(value.items()),
+}
+"""Subclasses of these, such as defaultdict, are sent as the base type."""
+_TUPLE, _SET, _FROZENSET = (ExtType(tag, b"") for tag in (Tag.TUPLE, Tag.SET, Tag.FROZENSET))
 
 
-def pack_arguments(args: tuple[object, ...], kwargs: dict[str, object], *, of: str) -> bytes:
-    """Encode a call to the task named `of` as msgpack `[args, kwargs]`. Tuples decode as lists.
+def pack_arguments(
+    args: Iterable[object], kwargs: dict[str, object], *, of: str, types: ValueTypes = STANDARD_TYPES
+) -> bytes:
+    """Encode a call to the task named `of` as msgpack `[args, kwargs]`.
 
     Raises BadRequest naming an unserializable argument, or PayloadTooLarge above 10 MiB.
     """
     try:
-        packed = cast("bytes", msgpack.packb((args, kwargs)))
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(
+            [list(args), kwargs]
+        )
+    except Exception as error:  # a registered encoder may raise anything
         named = [*((f"argument {n}", value) for n, value in enumerate(args, 1)), *kwargs.items()]
-        raise BadRequest(f"{of}: {_first_problem(named) or error}") from error
+        raise BadRequest(f"{of}: {_first_problem(named, types) or error}") from error
     if len(packed) > PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge(
             f"{of}: the arguments take {len(packed)} bytes, more than {PAYLOAD_BYTES_MAX}; "
@@ -33,16 +63,18 @@ def pack_arguments(args: tuple[object, ...], kwargs: dict[str, object], *, of: s
     return packed
 
 
-def unpack_arguments(payload: bytes) -> tuple[list[object], dict[str, object]]:
+def unpack_arguments(
+    payload: bytes, types: ValueTypes = STANDARD_TYPES
+) -> tuple[list[object], dict[str, object]]:
     """Decode the output of `pack_arguments`. Raises BadRequest for any other payload."""
     try:
-        args, kwargs = cast("Any", _unpack(payload)) if payload else ((), {})
+        args, kwargs = _unpack(payload, types) if payload else ([], {})
         if (
-            isinstance(args, list | tuple)
-            and isinstance(kwargs, dict)
-            and all(type(k) is str for k in kwargs)
+            type(args) is list
+            and type(kwargs) is dict
+            and (not kwargs or all(type(k) is str for k in kwargs))
         ):
-            return list(args), kwargs
+            return args, kwargs
     except (ValueError, TypeError):
         pass
     raise BadRequest(
@@ -50,13 +82,13 @@ def unpack_arguments(payload: bytes) -> tuple[list[object], dict[str, object]]:
     )
 
 
-def pack_result(value: object) -> bytes:
+def pack_result(value: object, types: ValueTypes = STANDARD_TYPES) -> bytes:
     """Encode a return value. Raises BadRequest if it is unserializable, or PayloadTooLarge above 10 MiB."""
     try:
-        packed = cast("bytes", msgpack.packb(value))
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise BadRequest(f"{_first_problem([('the result', value)]) or error}") from error
-    return checked_result(packed)
+        packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(value)
+    except Exception as error:  # a registered encoder may raise anything
+        raise BadRequest(f"{_first_problem([('the result', value)], types) or error}") from error
+    return packed if len(packed) <= PAYLOAD_BYTES_MAX else checked_result(packed)
 
 
 def checked_result(result: object) -> bytes:
@@ -71,54 +103,142 @@ def checked_result(result: object) -> bytes:
     return bytes(result)
 
 
-def unpack_result(result: bytes) -> object:
+def unpack_result(result: bytes, types: ValueTypes = STANDARD_TYPES) -> object:
     """Decode the output of `pack_result`. Raises BadRequest for any other bytes."""
     try:
-        return _unpack(result)
+        return _unpack(result, types)
     except (ValueError, TypeError) as error:
         raise BadRequest("the result is not msgpack; pass is_raw=True for a raw handler's result") from error
 
 
-def _unpack(data: bytes) -> object:
+# Encoding
+
+
+def _encode(types: ValueTypes, value: Any) -> Any:
+    """Replace a value that msgpack cannot encode. Raises TypeError with the remedy."""
+    kind = type(value)
+    if kind is tuple:
+        return list(value)
+    if scalar := SCALARS.get(kind):
+        return ExtType(scalar.code, scalar.format(value).encode())
+    if encoder := types.encoder(kind):
+        return [encoder[0], _keep_tuples(encoder[1](value))]
+    if isinstance(value, set | frozenset):
+        return [_SET if isinstance(value, set) else _FROZENSET, list(value)]
+    for base in kind.__mro__:
+        if base in _TO_PLAIN:
+            if isinstance(value, Enum):
+                warn_once(f"{kind.__qualname__} is sent as a plain {base.__name__}; name it in an annotation")
+            return _TO_PLAIN[base](value)
+        if (scalar := SCALARS.get(base)) and scalar.parse(text := scalar.format(value)) == value:
+            return ExtType(scalar.code, text.encode())
+    if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.generic):
+        item = value.item()
+        # Nanosecond times would become bare integers.
+        if type(item) in (bool, int, float) and value.dtype.kind not in "mM":
+            return item
+        if type(item) in SCALARS and type(item) is not int:
+            return _encode(types, item)
+    if builtin_converter(kind):
+        raise TypeError("name the class in the task's annotations, or pass it to app.register_type")
+    raise TypeError("convert it, or call app.register_type(cls, encode, decode)")
+
+
+def _keep_tuples(value: Any) -> Any:
+    """Tag the tuples inside a record, which would otherwise decode as lists."""
+    kind = type(value)
+    if kind is dict and not _CONTAINERS.isdisjoint(map(type, value.values())):
+        return {key: _keep_tuples(item) for key, item in value.items()}
+    if kind is list and not _CONTAINERS.isdisjoint(map(type, value)):
+        return [_keep_tuples(item) for item in value]
+    return [_TUPLE, _keep_tuples(list(value))] if kind is tuple else value
+
+
+def _first_problem(named: list[tuple[str, object]], types: ValueTypes) -> str:
+    return next(
+        (problem for name, value in named for problem in _problems(name, value, types, DEPTH_MAX)), ""
+    )
+
+
+def _problems(path: str, value: Any, types: ValueTypes, depth_left: int) -> Iterator[str]:
+    kind = type(value)
+    if kind is str and value.encode(errors="replace").decode() != value:
+        yield f"{path} is not valid Unicode; send it as bytes"
+    elif kind in _PLAIN:
+        return
+    elif depth_left == 0:
+        yield f"{path} is nested more than {DEPTH_MAX} deep or contains itself"
+    elif kind is list and value and type(value[0]) is ExtType and value[0].code in TAGS:
+        yield from _problems(path, value[-1], types, depth_left - 1)
+    elif kind is list:
+        for position, item in enumerate(value):
+            yield from _problems(f"{path}[{position}]", item, types, depth_left - 1)
+    elif kind is dict:
+        for key, item in value.items():
+            yield from _problems(f"a key of {path}", key, types, depth_left - 1)
+            yield from _problems(f"{path}[{key!r}]", item, types, depth_left - 1)
+    else:
+        try:
+            encoded = _encode(types, value)
+        except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
+            name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+            yield f"cannot serialize {path} ({name}); {error}"
+        else:
+            yield from _problems(path, encoded, types, depth_left - 1)
+
+
+# Decoding
+
+
+class _HasTags(Exception):
+    """Restarts decoding with a list hook, which would slow down plain values."""
+
+
+def _unpack(data: bytes, types: ValueTypes) -> Any:
     try:
-        return cast("object", msgpack.unpackb(data, strict_map_key=False))
-    except TypeError:
-        # A tuple key was decoded as a list, which is unhashable.
-        return cast("object", msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=_with_tuple_keys))
+        try:
+            return msgpack.unpackb(data, strict_map_key=False, ext_hook=_decode_untagged)
+        except _HasTags:
+            return msgpack.unpackb(
+                data, strict_map_key=False, ext_hook=_decode_scalar, list_hook=partial(_decode_list, types)
+            )
+    except TypeError:  # a tuple key was decoded as a list, which is unhashable
+        return msgpack.unpackb(
+            data,
+            strict_map_key=False,
+            ext_hook=_decode_scalar,
+            list_hook=partial(_decode_list, types),
+            object_pairs_hook=lambda pairs: {_as_key(key): value for key, value in pairs},
+        )
 
 
-def _with_tuple_keys(pairs: list[tuple[object, object]]) -> dict[object, object]:
-    return {_as_key(key): value for key, value in pairs}
+def _decode_untagged(code: int, data: bytes) -> object:
+    if code in TAGS:
+        raise _HasTags
+    return _decode_scalar(code, data)
+
+
+def _decode_scalar(code: int, data: bytes) -> object:
+    scalar = SCALAR_OF_CODE.get(code)
+    try:
+        return ExtType(code, data) if scalar is None else scalar.parse(data.decode())
+    except (ValueError, ArithmeticError, LookupError, OSError) as error:
+        raise BadRequest(f"cannot deserialize extension {code}: {error!r:.200}") from error
+
+
+def _decode_list(types: ValueTypes, items: list[Any]) -> object:
+    if len(items) != 2 or type(items[0]) is not ExtType or items[0].code not in TAGS:
+        return items
+    tag, contents = items
+    try:
+        if tag.data:
+            return types.decoder(tag.data)(contents)
+        if tag == _TUPLE:
+            return tuple(contents)
+        return (set if tag == _SET else frozenset)(map(_as_key, contents))
+    except Exception as error:  # a registered decoder may raise anything
+        raise BadRequest(f"cannot deserialize a value: {type(error).__name__}: {error}") from error
 
 
 def _as_key(key: object) -> object:
     return tuple(map(_as_key, key)) if isinstance(key, list) else key
-
-
-def _first_problem(named: list[tuple[str, object]]) -> str:
-    for name, value in named:
-        for problem in _problems(name, value, DEPTH_MAX):
-            return problem
-    return ""
-
-
-def _problems(path: str, value: object, depth_left: int) -> Iterator[str]:
-    if isinstance(value, _PLAIN):
-        return
-    if depth_left == 0:
-        yield f"{path} is nested more than {DEPTH_MAX} deep or contains itself"
-    elif isinstance(value, int):
-        if not -(2**63) <= value < 2**64:
-            yield f"{path} is an integer of more than 64 bits; send it as a string"
-    elif isinstance(value, list | tuple):
-        for position, item in enumerate(value):
-            yield from _problems(f"{path}[{position}]", item, depth_left - 1)
-    elif isinstance(value, dict):
-        for key, item in value.items():
-            yield from _problems(f"a key of {path}", key, depth_left - 1)
-            yield from _problems(f"{path}[{key!r}]", item, depth_left - 1)
-    else:
-        yield (
-            f"cannot serialize {path} ({type(value).__name__}); "
-            "use None, bool, int, float, str, bytes, list, tuple or dict"
-        )

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable
-from typing import Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
+import sys
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
+from tq.app.context import DIRECT_CALL
 from tq.app.definition import Definition
 from tq.app.handle import Handle
+from tq.app.hints import missing_attribute
 from tq.app.options import OptionChanges, SubmitOptions
-from tq.app.serialization import pack_arguments
+from tq.app.serialization import STANDARD_TYPES, pack_arguments
+from tq.app.value_types import ValueTypes
 from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest
@@ -23,11 +29,12 @@ R = TypeVar("R")
 class Prepared(Generic[R]):
     """A validated, serialized call with its task id, ready for `App.submit_many`."""
 
-    __slots__ = ("is_raw", "task")
+    __slots__ = ("is_raw", "task", "types")
 
-    def __init__(self, task: Task, *, is_raw: bool) -> None:
+    def __init__(self, task: Task, *, is_raw: bool, types: ValueTypes = STANDARD_TYPES) -> None:
         self.task = task
         self.is_raw = is_raw
+        self.types = types
 
 
 class Submitter(Protocol):
@@ -49,7 +56,7 @@ class Sender(Generic[P, R]):
         self._app = app
         self._definition = definition
         self._options = options
-        self._signature = inspect.signature(definition.function)
+        self._signature = definition.signature
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
@@ -80,11 +87,11 @@ class Sender(Generic[P, R]):
 
         For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """
-        return self._app.submit_many([self._prepare(args, {}) for args in calls])
+        return self._app.submit_many([self._prepare(_positional(args), {}) for args in calls])
 
     async def asend_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
-        return await self._app.asubmit_many([self._prepare(args, {}) for args in calls])
+        return await self._app.asubmit_many([self._prepare(_positional(args), {}) for args in calls])
 
     def _prepare(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Prepared[R]:
         name = self._definition.name
@@ -92,9 +99,13 @@ class Sender(Generic[P, R]):
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
             raise BadRequest(f"{name}{self._signature}: {error}") from None
-        payload = cast("bytes", args[0]) if self._definition.is_raw else pack_arguments(args, kwargs, of=name)
+        payload = (
+            cast("bytes", args[0])
+            if self._definition.is_raw
+            else pack_arguments(args, kwargs, of=name, types=self._definition.types)
+        )
         task = self._options.task(name, payload, new_id=self._app.new_id(), clock=self._app.clock)
-        return Prepared(task, is_raw=self._definition.is_raw)
+        return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
 
 
 class TaskFunction(Sender[P, R], Generic[P, C, R]):
@@ -106,11 +117,34 @@ class TaskFunction(Sender[P, R], Generic[P, C, R]):
 
     def __init__(self, app: Submitter, definition: Definition) -> None:
         super().__init__(app, definition, definition.options)
-        functools.update_wrapper(cast("Callable[..., object]", self), definition.function)
+        functools.update_wrapper(
+            cast("Callable[..., object]", self),
+            definition.function,
+            updated=("__dict__",) if inspect.isroutine(definition.function) else (),
+        )
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
         """Call the function in this process, without the broker."""
-        return cast("C", self._definition.function(*args, **kwargs))
+        task = self.name, self._options.queue
+        token = DIRECT_CALL.set(task)
+        try:
+            result = self._definition.function(*args, **kwargs)
+        finally:
+            DIRECT_CALL.reset(token)
+        return cast("C", _DirectCoroutine(task, result).run() if inspect.iscoroutine(result) else result)
+
+    def __reduce__(self) -> str | tuple[object, ...]:
+        """Pickle by reference, like a function, for multiprocessing and similar callers."""
+        name = getattr(self, "__qualname__", "")
+        with suppress(AttributeError):
+            if attrgetter(name)(sys.modules.get(self.__module__)) is self:
+                return name
+        return functools.partial, (self._definition.function,)
+
+    if not TYPE_CHECKING:  # type checkers should still reject unknown attributes
+
+        def __getattr__(self, name):
+            raise missing_attribute(self, name)
 
     @property
     def name(self) -> str:
@@ -123,3 +157,31 @@ class TaskFunction(Sender[P, R], Generic[P, C, R]):
 
     def __repr__(self) -> str:
         return f"<task {self.name}>"
+
+
+class _DirectCoroutine:
+    """Awaits a directly called task with `current()` available."""
+
+    def __init__(self, task: tuple[str, str], coroutine: Coroutine[Any, Any, object]) -> None:
+        self._task, self._coroutine = task, coroutine
+
+    async def run(self) -> object:
+        token = DIRECT_CALL.set(self._task)
+        try:
+            return await self._coroutine
+        finally:
+            with suppress(ValueError):  # closed by the garbage collector, in another context
+                DIRECT_CALL.reset(token)
+
+    def __del__(self) -> None:
+        # If `run` is cancelled before it starts, the inner coroutine must not warn that it was never awaited.
+        self._coroutine.close()
+
+
+def _positional(call: object) -> tuple[object, ...]:
+    if not isinstance(call, (tuple, list)):
+        raise BadRequest(
+            f"send_many takes a tuple of arguments per call, not a {type(call).__name__}; write (value,), "
+            "or use app.submit_many with .prepare(...) for keywords"
+        )
+    return tuple(call)

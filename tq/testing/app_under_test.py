@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from tq import ids
 from tq.app.app import App
-from tq.app.context import TaskContext
+from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import Definition
-from tq.app.serialization import unpack_arguments, unpack_result
+from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
 from tq.client.durations import Duration
@@ -22,6 +22,7 @@ from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
+from tq.errors import BadRequest
 from tq.messages import Claim, Claimed, Delivery, Deregister, Register, Settle, SettleItem
 from tq.testing.memory_broker import MemoryBroker
 from tq.version import VERSION
@@ -220,7 +221,7 @@ class AppUnderTest:
     async def _invoke(
         self, app: App, definition: Definition, delivery: Delivery, call_sync: CallPlain
     ) -> AttemptResult:
-        context = TaskContext(delivery, _NullReporter(), self.clock, self.clock.monotonic_ms())
+        context = TaskContext(delivery, NullReporter(), self.clock, self.clock.monotonic_ms())
         if definition.is_coroutine:
             # A separate asyncio task isolates the handler's context variables.
             return await asyncio.create_task(invoke_async(app, definition, context, delivery.payload))
@@ -231,7 +232,12 @@ class AppUnderTest:
         entry = self._registry().get(info.task_type)
         is_raw = entry is not None and entry[1].is_raw
         payload = info.payload or b""
-        args, kwargs = ((payload,), {}) if is_raw else unpack_arguments(payload)
+        args: Sequence[object] = (payload,)
+        kwargs: dict[str, object] = {}
+        if not is_raw:
+            with suppress(BadRequest):  # the task's error gives the reason
+                args, kwargs = entry[1].decode_arguments(payload) if entry else unpack_arguments(payload)
+        types = entry[1].types if entry else STANDARD_TYPES
         result = info.result
         return Sent(
             task_id=task_id,
@@ -239,7 +245,7 @@ class AppUnderTest:
             status=info.status,
             args=tuple(args),
             kwargs=kwargs,
-            result=result if is_raw or result is None else unpack_result(result),
+            result=result if is_raw or result is None else unpack_result(result, types),
             error=info.error,
         )
 
@@ -250,22 +256,12 @@ class AppUnderTest:
         wanted = signature.bind_partial(*args, **kwargs).arguments
         all_sent = self.tasks(task)
         for sent in all_sent:
-            given = signature.bind(*sent.args, **sent.kwargs)
+            given = signature.bind_partial(*sent.args, **sent.kwargs)
             given.apply_defaults()
             if (not status or sent.status == status) and wanted.items() <= given.arguments.items():
                 return sent
         what = f"no {task.name} {'is ' + status if status else 'was sent'} with {wanted or 'any arguments'}"
         raise AssertionError("\n  ".join([f"{what}; there are:", *map(_line, all_sent)]))
-
-
-class _NullReporter:
-    """A Reporter that discards progress and extensions."""
-
-    def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
-        return
-
-    def request_extension(self, delivery: Delivery, ms: int) -> None:
-        return
 
 
 def _registration(registry: dict[str, tuple[App, Definition]]) -> Register:

@@ -30,19 +30,21 @@ class AttemptResult(NamedTuple):
 
 
 def result_from_value(definition: Definition, value: object) -> AttemptResult:
-    """Convert a return value. An unserializable or oversized value fails the attempt."""
+    """Convert a return value. An unserializable or oversized one is fatal: the work must not be repeated."""
     if isinstance(value, Snooze):
         return AttemptResult(SNOOZED, delay_ms=value.delay_ms)
     try:
-        return AttemptResult(DONE, checked_result(value) if definition.is_raw else pack_result(value))
+        return AttemptResult(
+            DONE, checked_result(value) if definition.is_raw else pack_result(value, definition.types)
+        )
     except TqError as error:
         sentry.report_exception(error)
         return AttemptResult(
-            ERROR, error=truncate_error(f"{type(error).__name__}: {definition.name}: {error.text}")
+            FATAL, error=truncate_error(f"{type(error).__name__}: {definition.name}: {error.text}")
         )
 
 
-def result_from_exception(error: BaseException) -> AttemptResult:
+def result_from_exception(error: BaseException, definition: Definition | None = None) -> AttemptResult:
     """Convert a handler's exception. Even SystemExit and KeyboardInterrupt fail only the attempt."""
     if isinstance(error, Snooze):
         return AttemptResult(SNOOZED, delay_ms=error.delay_ms)
@@ -58,7 +60,8 @@ def result_from_exception(error: BaseException) -> AttemptResult:
     if isinstance(error, RetryLater):
         return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms)
     sentry.report_exception(error)
-    return AttemptResult(FATAL if isinstance(error, Fatal) else ERROR, error=text)
+    is_fatal = isinstance(error, Fatal) or (definition is not None and not definition.is_retryable(error))
+    return AttemptResult(FATAL if is_fatal else ERROR, error=text)
 
 
 def error_text(error: BaseException) -> str:

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from types import CoroutineType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.context import CURRENT, TaskContext
+from tq.app.control import Fatal
 from tq.app.middleware import wrap_async, wrap_sync
-from tq.app.serialization import unpack_arguments
+from tq.errors import BadRequest
 from tq.telemetry.tracing import run_span
 from tq.worker import sentry
 from tq.worker.attempt import AttemptResult, result_from_exception, result_from_value
@@ -49,7 +51,7 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
             call = wrap_async(app.async_middleware, call, context)
         return result_from_value(definition, await call())
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
-        return result_from_exception(error)
+        return result_from_exception(error, definition)
 
 
 def invoke_sync(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
@@ -73,18 +75,27 @@ def invoke_sync(app: App, definition: Definition, context: TaskContext, payload:
 
 def _run_sync(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
     try:
-        call = _bound(definition, payload)
+        call: Callable[[], object] = partial(_call_to_completion, _bound(definition, payload))
         if app.sync_middleware:
             call = wrap_sync(app.sync_middleware, call, context)
         return result_from_value(definition, call())
     except BaseException as error:  # noqa: BLE001  as above
-        return result_from_exception(error)
+        return result_from_exception(error, definition)
+
+
+def _call_to_completion(call: Callable[[], object]) -> object:
+    """Also run the coroutine that a sync decorator around an async def returns."""
+    value = call()
+    return asyncio.run(value) if type(value) is CoroutineType else value
 
 
 def _bound(definition: Definition, payload: bytes) -> Callable[[], object]:
     if definition.is_raw:
         return partial(definition.function, payload)
-    args, kwargs = unpack_arguments(payload)
+    try:
+        args, kwargs = definition.decode_arguments(payload)
+    except BadRequest as error:
+        raise Fatal(f"{definition.name}: {error.text}") from None
     return partial(definition.function, *args, **kwargs)
 
 

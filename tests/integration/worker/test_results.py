@@ -116,9 +116,9 @@ def test_system_exit_in_a_spawned_asyncio_task_fails_only_its_handler() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ({1, 2}, "cannot serialize the result (set)"),
+        (range(2), "cannot serialize the result (range)"),
         ({"a": [object()]}, "the result['a'][0] (object)"),
-        (2**70, "integer of more than 64 bits"),
+        ([10**5000], "the result[0] (int)"),
         (b"x" * (PAYLOAD_BYTES_MAX + 1), "more than 10485760"),
     ],
 )
@@ -126,7 +126,7 @@ def test_unserializable_result_fails_with_the_reason(executor: str, value: objec
     async def scenario() -> None:
         async with running_worker(returning(value)) as it:
             outcome = await it.broker.settlement(it.broker.submit(executor, NO_ARGUMENTS))
-            assert outcome.cause == Cause.ERROR
+            assert outcome.cause == Cause.FATAL
             assert message in outcome.error
 
     run(scenario())

@@ -64,3 +64,24 @@ def test_periodic_task_cannot_require_arguments() -> None:
 
         @App().cron("0 3 * * *")
         def report(to: str) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("spelling", "standard"),
+    [
+        ("@Daily", "0 0 * * *"),
+        ("0 9 * * sat-sun", "0 9 * * 6,0"),
+        ("0 9 * * Friday-Monday", "0 9 * * 5,6,0,1"),
+    ],
+)
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Paris"])
+def test_common_spellings_are_accepted(spelling: str, standard: str, zone: str) -> None:
+    days = [day * 86_400_000 for day in range(20_000, 20_007)]
+
+    assert list(map(Cron(spelling, zone.lower()).after, days)) == list(map(Cron(standard, zone).after, days))
+
+
+def test_step_larger_than_its_field_warns(caplog: pytest.LogCaptureFixture) -> None:
+    Cron("*/90 * * * *")
+
+    assert "acts as /60" in caplog.text

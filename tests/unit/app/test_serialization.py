@@ -57,10 +57,11 @@ def cyclic_list() -> list[object]:
 @pytest.mark.parametrize(
     ("args", "kwargs", "message"),
     [
-        ((1, {2}), {}, "argument 2 (set)"),
+        ((1, range(2)), {}, "argument 2 (range)"),
         ((), {"when": object()}, "when (object)"),
-        (([1, {"a": {1}}],), {}, "argument 1[1]['a'] (set)"),
-        ((2**64,), {}, "argument 1 is an integer of more than 64 bits"),
+        (([1, {"a": range(1)}],), {}, "argument 1[1]['a'] (range)"),
+        ((10**5000,), {}, "argument 1 (int)"),
+        (("\ud800",), {}, "argument 1 is not valid Unicode"),
         ((cyclic_list(),), {}, "nested more than 64 deep or contains itself"),
         (({(1, 2): 3, (1, object()): 4},), {}, "a key of argument 1[1] (object)"),
     ],

@@ -1,0 +1,48 @@
+"""Warnings about likely mistakes, and tq's equivalents of Celery's names."""
+
+from __future__ import annotations
+
+import logging
+from functools import lru_cache
+
+WARNINGS_REMEMBERED_MAX = 1_024
+
+CELERY_OPTIONS = {
+    "bind": "call tq.current() in the task instead",
+    "autoretry_for": "use retry_on=",
+    "dont_autoretry_for": "use no_retry_on=",
+    "retries": "use max_retries=",
+    "retry_backoff": "use retry=Retry(...)",
+    "default_retry_delay": "use retry=Retry('fixed', base=...)",
+    "time_limit": "use timeout=",
+    "soft_time_limit": "use timeout=",
+    "acks_late": "tq always acknowledges after the task",
+    "countdown": "use delay=",
+    "eta": "use schedule_at=",
+    "headers": "use metadata=",
+}
+CELERY_ATTRIBUTES = {
+    "apply_async": "use .options(delay=..., queue=...).send(*args)",
+    "apply": "call the task directly",
+    "s": "use .prepare(*args)",
+    "si": "use .prepare(*args)",
+    "retry": "raise tq.RetryLater",
+    "request": "use tq.current()",
+    "get": "use .result(timeout)",
+    "wait": "use .result(timeout)",
+    "ready": "use .info().has_ended",
+    "successful": "use .info().succeeded",
+    "state": "use .status()",
+    "revoke": "use .cancel()",
+}
+
+
+def missing_attribute(owner: object, name: str) -> AttributeError:
+    hint = f"; {CELERY_ATTRIBUTES[name]}" if name in CELERY_ATTRIBUTES else ""
+    return AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}{hint}")
+
+
+@lru_cache(maxsize=WARNINGS_REMEMBERED_MAX)
+def warn_once(text: str) -> None:
+    """Log a warning. `warnings.warn` would break working programs that turn warnings into errors."""
+    logging.getLogger("tq.app").warning(text)

@@ -1,0 +1,157 @@
+"""Calls sent as JSON by REST, gRPC or the CLI. pydantic converts each value to its parameter's annotation."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import InitVar
+from functools import partial
+from types import UnionType
+from typing import Annotated, Any, NotRequired, Required, Union, get_args, get_origin, is_typeddict
+
+from pydantic import ConfigDict, PlainValidator, TypeAdapter, ValidationError
+
+from tq.app.value_types import ValueTypes, class_hints, function_hints, signature_of
+from tq.errors import BadRequest
+
+ERRORS_SHOWN_MAX = 10
+Call = tuple[list[Any], dict[str, Any]]
+
+
+class JsonArguments:
+    """Decodes JSON calls of one function."""
+
+    def __init__(self, function: Callable[..., object], types: ValueTypes) -> None:
+        self._signature = signature_of(function)
+        self._outer_signature = signature_of(function, follow_wrapped=False)
+        self._hints = function_hints(function)
+        self._types = types
+        self._adapters: dict[object, TypeAdapter[Any]] = {}
+
+    def decode(self, payload: bytes) -> Call:
+        """Raises BadRequest, naming the argument where there is one."""
+        try:
+            document = json.loads(payload)
+        except (ValueError, RecursionError) as error:
+            raise BadRequest(
+                f"the payload is not msgpack of [args, kwargs] or JSON ({error}); "
+                "use a raw handler (app.handler) for other formats"
+            ) from None
+        calls = list(self._readings(document))
+        for args, kwargs in calls:
+            try:
+                bound = self._signature.bind(*args, **kwargs)
+            except TypeError:
+                continue
+            for name, value in bound.arguments.items():
+                bound.arguments[name] = self._convert_parameter(name, value)
+            # Keywords stay keywords: a decorator may look for them.
+            by_name = {**bound.arguments, **bound.kwargs}
+            return list(bound.args[: len(args)]), {name: by_name[name] for name in kwargs}
+        args, kwargs = calls[0]
+        try:
+            self._outer_signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise BadRequest(f"the JSON arguments do not match {self._signature}: {error}") from None
+        # A decorator supplies some arguments, so only keywords can be matched to annotations.
+        return args, {name: self._convert(name, value) for name, value in kwargs.items()}
+
+    def _readings(self, document: Any) -> Iterator[Call]:
+        """Yield the calls that a document could mean, most specific first."""
+        parameters = self._signature.parameters
+        named = {
+            name
+            for name, each in parameters.items()
+            if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+        }
+        if isinstance(document, dict):
+            args, kwargs = document.get("args", []), document.get("kwargs", {})
+            if document.keys() <= {"args", "kwargs"} - named and (type(args), type(kwargs)) == (list, dict):
+                yield args, kwargs
+            yield [], document
+        elif isinstance(document, list):
+            if list(map(type, document)) == [list, dict]:
+                yield document[0], document[1]
+            if len(parameters) == len(named) == 1 and self._is_valid_sequence(min(named), document):
+                yield [document], {}
+            yield document, {}
+        first = self._hints.get(next(iter(parameters), ""), Any)
+        if not isinstance(document, dict | list) or first not in (Any, object, str, int, float, bool):
+            yield [document], {}
+
+    def _is_valid_sequence(self, name: str, items: list[Any]) -> bool:
+        """Whether `[1]` is the list that `f(ids: list[int])` takes, as `[1, 2]` would be."""
+        hint = self._hints.get(name)
+        if not get_args(hint) or Any in get_args(hint):
+            return False
+        try:
+            self._convert(name, items)
+        except BadRequest:
+            return False
+        return True
+
+    def _convert_parameter(self, name: str, value: Any) -> Any:
+        kind = self._signature.parameters[name].kind
+        if kind is inspect.Parameter.VAR_POSITIONAL:
+            return tuple(self._convert(name, item) for item in value)
+        if kind is inspect.Parameter.VAR_KEYWORD:
+            return {key: self._convert(name, item) for key, item in value.items()}
+        return self._convert(name, value)
+
+    def _convert(self, name: str, value: Any) -> Any:
+        if name not in self._hints:
+            return value
+        try:
+            return self._validate(name, self._hints[name], value)
+        except ValidationError as error:
+            problems = (
+                f"{'.'.join(map(str, (name, *each['loc'][1:])))}: {each['msg']}"
+                for each in error.errors()[:ERRORS_SHOWN_MAX]
+            )
+            raise BadRequest(f"invalid argument {'; '.join(problems)}") from None
+        except Exception as error:  # raised by the application's constructor or decoder
+            raise BadRequest(f"invalid argument {name}: {type(error).__name__}: {error}") from error
+
+    def _validate(self, key: object, hint: Any, value: Any) -> Any:
+        if key not in self._adapters:
+            # Wrapped in a tuple, because pydantic rejects a config for a bare model or dataclass.
+            wrapped: Any = tuple.__class_getitem__(self._adapt(hint))
+            self._adapters[key] = TypeAdapter(wrapped, config=ConfigDict(arbitrary_types_allowed=True))
+        # JSON mode lets strict models accept strings for dates and UUIDs.
+        return self._adapters[key].validate_json(json.dumps([value]))[0]
+
+    def _adapt(self, hint: Any) -> Any:
+        """Replace classes that pydantic cannot build, or that may contain such classes, with validators."""
+        origin, args = get_origin(hint), get_args(hint)
+        if origin is not None:
+            adapted = tuple(map(self._adapt, args))
+            return hint if adapted == args else (Union if origin is UnionType else origin)[adapted]
+        if not isinstance(hint, type):
+            return hint
+        if converter := self._types.registered.get(hint):
+            return Annotated[Any, PlainValidator(converter.decode)]
+        is_record = (
+            is_typeddict(hint) or hasattr(hint, "__attrs_attrs__") or hasattr(hint, "__dataclass_fields__")
+        )
+        if is_record and not hasattr(hint, "__pydantic_validator__"):
+            return Annotated[Any, PlainValidator(partial(self._build, hint, class_hints(hint)))]
+        return hint
+
+    def _build(self, kind: Any, hints: dict[str, Any], fields: Any) -> Any:
+        """Construct a record. pydantic reports only ValueError as invalid input."""
+        if not isinstance(fields, dict):
+            raise ValueError(f"expected an object for {kind.__qualname__}")
+        values = dict(fields)
+        for name in fields.keys() & hints.keys():
+            hint = getattr(hints[name], "type", None) if isinstance(hints[name], InitVar) else hints[name]
+            if get_origin(hint) in (Required, NotRequired):
+                (hint,) = get_args(hint)
+            try:
+                values[name] = self._validate((kind, name), hint, fields[name])
+            except ValidationError as error:
+                raise ValueError(f"{name}: {error.errors()[0]['msg']}") from None
+        try:
+            return kind(**values)
+        except TypeError as error:
+            raise ValueError(str(error)) from None

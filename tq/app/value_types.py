@@ -1,0 +1,309 @@
+"""The application classes that a task may send: enums, records and registered types.
+
+A payload selects a class by name, but only among those that the application's own code refers to. Nothing is
+imported. Records are restored field by field, so validators and `__post_init__` do not run a second time.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, partial
+from operator import attrgetter, methodcaller
+from types import SimpleNamespace
+from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
+
+from msgpack import ExtType
+
+from tq.payloads import Tag
+
+
+class Converter(NamedTuple):
+    """Converts an instance to and from serializable values."""
+
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
+
+
+class ValueTypes:
+    """The classes available to some task functions. Found on first use, once forward references resolve."""
+
+    def __init__(
+        self, functions: Iterable[Callable[..., object]], registered: Mapping[type, Converter | None]
+    ) -> None:
+        """Both collections may grow later. A registered None selects the built-in converter."""
+        self._functions = functions
+        self.registered = registered
+        self._encoders: dict[type, tuple[ExtType, Callable[[Any], Any]] | None] = {}
+        self._decoders: dict[bytes, Callable[[Any], Any]] = {}
+
+    def reset(self) -> None:
+        """Clear the caches after a registration."""
+        self._encoders, self._decoders = {}, {}
+
+    def encoder(self, kind: type) -> tuple[ExtType, Callable[[Any], Any]] | None:
+        """Return the tag and encoder of a class, or None if it is not available."""
+        encoders = self._encoders
+        if kind not in encoders:
+            # A custom converter also covers subclasses.
+            base = next((each for each in kind.__mro__ if self.registered.get(each)), kind)
+            converter = self._converter(base)
+            if converter and base in self._classes():
+                encoders[kind] = ExtType(Tag.OBJECT, _name(base).encode()), converter.encode
+            else:
+                encoders[kind] = None
+        return encoders[kind]
+
+    def decoder(self, tag: bytes) -> Callable[[Any], Any]:
+        """Return the decoder for a tag. A class may have moved if its name is unique. Raises ValueError."""
+        decoders = self._decoders
+        if tag not in decoders:
+            name = tag.decode()
+            found = [kind for kind in self._classes() if kind.__qualname__ == name.partition(":")[2]]
+            found = [kind for kind in found if _name(kind) == name][:1] or found
+            converter = self._converter(found[0]) if len(found) == 1 else None
+            if converter is None:
+                raise ValueError(
+                    f"unknown class {name!r:.200}; name it in an annotation or app.register_type"
+                )
+            decoders[tag] = converter.decode
+        return decoders[tag]
+
+    def _converter(self, kind: type) -> Converter | None:
+        return self.registered.get(kind) or builtin_converter(kind)
+
+    def _classes(self) -> dict[type, None]:
+        pending: list[Any] = []
+        for function in self._functions:
+            # A NamedTuple that no annotation names is sent as a list, like any tuple.
+            visible = _namespace(function).values()
+            pending += [
+                each
+                for each in visible
+                if _is_class(each) and not issubclass(each, tuple) and builtin_converter(each)
+            ]
+            pending += function_hints(function).values()
+        pending += self.registered
+        seen: dict[int, Any] = {}
+        while pending:
+            hint = pending.pop()
+            if id(hint) not in seen:
+                seen[id(hint)] = hint
+                pending += _referenced(hint)
+        return dict.fromkeys(filter(_is_class, seen.values()))
+
+
+def _is_class(value: object) -> bool:
+    # Unlike isinstance, this does not evaluate lazy proxies such as Django's settings.
+    return issubclass(type(value), type)
+
+
+def _name(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def _referenced(hint: Any) -> Iterator[Any]:
+    """Yield the arguments of an annotation, or the field types and subclasses of a record."""
+    if get_origin(hint) is not None:
+        yield from (get_origin(hint), *get_args(hint))
+    elif isinstance(hint, Enum):  # in a Literal
+        yield type(hint)
+    elif isinstance(hint, TypeVar):
+        yield from (hint.__bound__, *hint.__constraints__)
+    elif not _is_class(hint):  # a NewType or a `type` statement
+        yield getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
+    elif _is_application_class(hint):
+        yield from type.__subclasses__(hint)
+        if _is_model(hint):
+            yield from (field.annotation for field in hint.model_fields.values())
+        if builtin_converter(hint) or is_typeddict(hint) or issubclass(hint, dict):
+            yield from class_hints(hint).values()
+
+
+def _is_application_class(kind: type) -> bool:
+    """False for bases such as object, Enum and BaseModel, whose subclasses belong to every library."""
+    package = kind.__module__.partition(".")[0]
+    return package != "pydantic" and package not in sys.stdlib_module_names
+
+
+# Annotations
+
+
+def underlying(function: Any) -> Any:
+    """Return the function behind decorators, partials and callable objects."""
+    function = inspect.unwrap(function)
+    if isinstance(function, partial):
+        return underlying(function.func)
+    return function if inspect.isroutine(function) else inspect.unwrap(type(function).__call__)
+
+
+def _namespace(function: Callable[..., object]) -> dict[str, Any]:
+    inner = underlying(function)
+    names = dict(getattr(inner, "__globals__", {}))
+    with suppress(TypeError, ValueError):  # a builtin, or a variable that is not assigned yet
+        names.update(inspect.getclosurevars(inner).nonlocals)
+    return names
+
+
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but a builtin without one accepts any arguments."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        options["annotation_format"] = Format.FORWARDREF  # names may exist only under TYPE_CHECKING
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    except ValueError:
+        return inspect.signature(lambda *args, **kwargs: None)
+
+
+def function_hints(function: Callable[..., object]) -> dict[str, Any]:
+    """Return the annotations that can be resolved, including `return`."""
+    signature = signature_of(function)
+    hints = {name: each.annotation for name, each in signature.parameters.items()}
+    hints["return"] = signature.return_annotation
+    return _resolve(
+        {name: hint for name, hint in hints.items() if hint is not signature.empty}, _namespace(function)
+    )
+
+
+def class_hints(kind: type) -> dict[str, Any]:
+    """Return the field annotations that can be resolved, including inherited ones."""
+    hints: dict[str, Any] = {}
+    for base in filter(_is_application_class, reversed(kind.__mro__)):
+        names = {**vars(base), **getattr(sys.modules.get(base.__module__), "__dict__", {})}
+        with suppress(NameError):
+            hints |= _resolve(inspect.get_annotations(base), names)
+    return hints
+
+
+def _resolve(annotations: Mapping[str, Any], names: dict[str, Any]) -> dict[str, Any]:
+    """Resolve one by one, so that a name imported only under TYPE_CHECKING does not hide the others."""
+    hints: dict[str, Any] = {}
+    for name, annotation in annotations.items():
+        with suppress(NameError, AttributeError, SyntaxError, TypeError):
+            hints |= get_type_hints(
+                SimpleNamespace(__annotations__={name: annotation}), names, {}, include_extras=True
+            )
+    return hints
+
+
+# Built-in converters
+
+
+def builtin_converter(kind: Any) -> Converter | None:
+    """Return the converter of an enum, NamedTuple, dataclass, attrs class or pydantic type."""
+    if issubclass(kind, Enum):
+        return Converter(attrgetter("value"), kind)
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return Converter(methodcaller("_asdict"), lambda fields: kind(**fields))
+    if _is_model(kind):
+        fields = kind.model_fields
+        return Converter(partial(_model_state, fields), partial(_restore_model, kind, fields))
+    if hasattr(kind, "__dataclass_fields__") or hasattr(kind, "__attrs_attrs__"):
+        defaults = _field_defaults(kind)
+        return Converter(partial(_record_state, defaults), partial(_restore_record, kind, defaults))
+    if kind.__module__.startswith("pydantic"):
+        if hasattr(kind, "get_secret_value"):
+            return Converter(methodcaller("get_secret_value"), kind)
+        if hasattr(kind, "unicode_string"):  # URLs
+            return Converter(str, kind)
+    return None
+
+
+def _is_model(kind: type) -> bool:
+    module = sys.modules.get("pydantic.main")  # applications that do not use pydantic do not load it
+    return module is not None and issubclass(kind, module.BaseModel)
+
+
+def _model_state(fields: Mapping[str, Any], model: Any) -> dict[str, Any]:
+    state = {name: value for name, value in model.__dict__.items() if name in fields}
+    if unset := fields.keys() - model.__pydantic_fields_set__:
+        state["__unset__"] = sorted(unset)
+    if model.__pydantic_extra__:
+        state.update(model.__pydantic_extra__)
+    if model.__pydantic_private__ is not None:
+        state["__private__"] = model.__pydantic_private__
+    return state
+
+
+def _restore_model(kind: Any, fields: Mapping[str, Any], state: dict[str, Any]) -> Any:
+    private, unset = state.pop("__private__", None), state.pop("__unset__", ())
+    fields_set, extra = state.keys() - unset, {}
+    if state.keys() != fields.keys():
+        extra = {name: state.pop(name) for name in list(state) if name not in fields}
+        for name in fields.keys() - state.keys():
+            if fields[name].is_required():
+                raise ValueError(f"{kind.__qualname__}.{name} is missing")
+            state[name] = fields[name].get_default(call_default_factory=True)
+    model = kind.__new__(kind)
+    # `model_construct` would run `model_post_init` again.
+    model.__setstate__(
+        {
+            "__dict__": state,
+            "__pydantic_fields_set__": fields_set,
+            "__pydantic_extra__": extra if kind.model_config.get("extra") == "allow" else None,
+            "__pydantic_private__": private,
+        }
+    )
+    return model
+
+
+class _Default(NamedTuple):
+    """How to fill a field that an older sender's class did not have."""
+
+    value: Any
+    factory: Any
+    is_init: bool
+
+
+def _field_defaults(kind: Any) -> dict[str, _Default]:
+    if hasattr(kind, "__dataclass_fields__"):
+        return {
+            each.name: _Default(each.default, each.default_factory, each.init)
+            for each in dataclasses.fields(kind)
+        }
+    nothing = sys.modules["attr"].NOTHING
+    return {
+        each.name: _Default(
+            dataclasses.MISSING if each.default is nothing else each.default,
+            getattr(each.default, "factory", None),
+            each.init,
+        )
+        for each in kind.__attrs_attrs__
+    }
+
+
+def _record_state(fields: Mapping[str, _Default], record: Any) -> dict[str, Any]:
+    state = {name: getattr(record, name) for name in fields if hasattr(record, name)}
+    for name, value in getattr(record, "__dict__", {}).items():  # such as those set by __post_init__
+        if name not in state and _is_plain_attribute(type(record), name):
+            state[name] = value
+    return state
+
+
+def _is_plain_attribute(kind: type, name: str) -> bool:
+    return not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property)
+
+
+def _restore_record(kind: Any, fields: Mapping[str, _Default], state: dict[str, Any]) -> Any:
+    record = object.__new__(kind)
+    for name, default in fields.items():
+        if name in state:
+            object.__setattr__(record, name, state.pop(name))
+        elif callable(default.factory):
+            object.__setattr__(record, name, default.factory())
+        elif default.value is not dataclasses.MISSING:
+            object.__setattr__(record, name, default.value)
+        elif default.is_init:
+            raise ValueError(f"{kind.__qualname__}.{name} is missing")
+    if state and hasattr(record, "__dict__"):
+        record.__dict__.update(
+            {name: value for name, value in state.items() if _is_plain_attribute(kind, name)}
+        )
+    return record
