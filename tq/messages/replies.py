@@ -141,6 +141,7 @@ class Member(NamedTuple):
     is_joining: an observer that becomes a voter once it has caught up.
     first_index, last_index: the range of its log.
     snapshot_age_ms: age of the newest snapshot created or installed since it started; -1 if none.
+    cluster_version, max_cluster_version: the version it has applied and the highest it allows; 0 if unknown.
     """
 
     node_id: str
@@ -157,6 +158,8 @@ class Member(NamedTuple):
     last_index: int = 0
     snapshot_age_ms: IntOrUnset = -1
     version: str = ""
+    cluster_version: int = 0
+    max_cluster_version: int = 0
 
 
 class Cluster(NamedTuple):
