@@ -194,6 +194,7 @@ def _open_cluster_node(
     stack.push_async_callback(member.close)
     stack.push_async_callback(member.log.close)
     native = _native_backend(context, directory, store, member.log, disk, member)
+    member.attach(native.versions)
     peers = PeerClients(member)
     leader_check = LeaderCheck(native, member, ClusterAdmin(member, peers))
     timeout_s = FORWARD_ELECTION_TIMEOUTS * raft.election_timeout_ms / 1000

@@ -1,1 +1,1 @@
-"""Ordering entries and keeping them."""
+"""The durable, ordered log: local for a single broker, Raft for a cluster."""

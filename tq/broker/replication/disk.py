@@ -1,4 +1,4 @@
-"""The disk thread, as far as logs need it, and how they wait for it."""
+"""The interface through which logs use the disk thread."""
 
 from __future__ import annotations
 

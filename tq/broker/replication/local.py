@@ -1,10 +1,7 @@
-"""The log of one node: the journal without consensus. What is synced is committed.
+"""The log of a single broker: an entry is committed once the disk thread has synced it.
 
-One entry is in flight at a time; everything that arrives meanwhile is the proposer's to gather into the next. The
-fsync runs on the disk thread, so the loop goes on.
-
-With `relaxed_ms` an entry is committed once the operating system has it, and synced at most that much later: the
-death of the process loses nothing, a loss of power up to relaxed_ms of acknowledged entries. It must be asked for.
+With the opt-in `relaxed_ms`, an entry is committed once written and is synced at most that much later. A
+process crash then loses nothing, but a power loss can lose that interval of acknowledged entries.
 """
 
 from __future__ import annotations
@@ -20,15 +17,15 @@ from tq.broker.replication.log import OnCommit, OnFatal
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged, Unsupported
 
 TERM = 1
-"""Nobody votes here; entries carry this term, so that the journal can become a cluster's."""
+"""The term of every entry, since there are no elections."""
 MARKER_SYNC_SECONDS = 1.0
 REPLAY_ENTRIES_MAX = 256
 REPLAY_BYTES_MAX = 4 * 1024**2
-"""How much is read at once at start."""
+"""The batch size for replay."""
 
 
 class LocalLog:
-    """Serves `replication.log.ReplicatedLog`. The journal is opened and closed by its owner."""
+    """Implements `ReplicatedLog`. The caller opens and closes the journal."""
 
     def __init__(
         self, journal: Journal, disk: Disk, on_fatal: OnFatal, *, relaxed_ms: int | None = None
@@ -54,11 +51,10 @@ class LocalLog:
 
     @property
     def is_leader(self) -> bool:
-        """Always, once started: there is nobody else."""
+        """True while the log is running."""
         return not self._refusal
 
     def measures(self) -> LogMeasures:
-        """What there is to measure; without a cluster there are no terms and no followers."""
         under_way = 0 if self._in_flight is None else 1
         return LogMeasures(0, self.is_leader, self.last_index - under_way, {}, self._journal.syncs)
 
@@ -107,31 +103,30 @@ class LocalLog:
         await run_on_disk(self._disk, self._journal.sync)
 
     def _check_fits(self, after: int) -> None:
-        """The store is at entry `after`: the journal must hold what comes next, or end there."""
+        """Check that the journal continues from the store's applied index, `after`."""
         journal = self._journal
         if journal.term:
             raise Unsupported(
-                "the journal is that of a cluster's node, and alone it would acknowledge what the others never hear of: "
+                "the journal belongs to a cluster node, which must not acknowledge unreplicated writes: "
                 "set raft.enabled to true, or use another data directory"
             )
         if after < journal.first_index - 1:
             raise StoreDamaged(
                 f"the journal begins with entry {journal.first_index} and the store ends with entry {after}: "
-                "what was between is lost; restore a backup, or let the node be rebuilt from its peers"
+                "entries are missing; restore a backup, or let the node be rebuilt from its peers"
             )
         if after <= journal.last_index:
             return
         if not journal.is_relaxed:
             raise StoreDamaged(
-                f"the journal ends with entry {journal.last_index} and the store with entry {after}, though every "
-                "entry was synced first: restore a backup, or let the node be rebuilt from its peers"
+                f"the journal ends with entry {journal.last_index} and the store with entry {after}, "
+                "so synced entries were lost: restore a backup, or let the node be rebuilt from its peers"
             )
-        # A loss of power under `relaxed` took entries from the journal that the store had synced: nothing of them
-        # is missing, but their numbers are taken.
+        # A power loss in relaxed mode left the store ahead of the journal. Continue from the store's index.
         journal.reset(EntryId(after, TERM, 0))
 
     def _written(self, result: object) -> None:
-        """On the loop: the disk has the entry in flight, or failed to take it."""
+        """Continue on the loop after the write has succeeded or failed."""
         assert self._in_flight is not None
         assert self._on_commit is not None
         index, data, future = self._in_flight
@@ -152,7 +147,7 @@ class LocalLog:
         self._later(MARKER_SYNC_SECONDS, self._journal.flush_sync_marker)
 
     def _later(self, seconds: float, job: Callable[[], None]) -> None:
-        """Run job on the disk thread so much later, unless that is due already."""
+        """Schedule a job on the disk thread, unless it is already scheduled."""
         if job not in self._timers and not self._refusal:
             assert self._loop is not None
             self._timers[job] = self._loop.call_later(seconds, self._due, job)

@@ -1,14 +1,14 @@
-"""The port that orders entries and keeps them: `LocalLog` on one node, `RaftLog` in a cluster.
+"""The log interface: `LocalLog` on a single broker, `RaftLog` in a cluster.
 
-Rules, kept by every driver and checked by `tests/integration/conformance`:
-- Entries are numbered in order; a number is left out only for what a cluster's log keeps for itself.
-  `on_commit(index, data)` is called on the event loop, in order, once per entry per start: first for what the log
-  still holds after `after`, then for each new entry as it commits.
-  On the proposing node `data` is the very object that was proposed, so its decoded form can be kept beside it.
-- `propose` ends in exactly one of three ways: its future gives the index (committed, durable, and on_commit has
-  run), raises an *unavailable* error (never appended), or OutcomeUnknown.
-- The future resolves only after the fsync that covers the entry, on a majority when there are several nodes.
-- Damage raises StoreDamaged naming file and remedy. A failed write or sync goes to `on_fatal`: the process stops.
+`tests/integration/conformance` checks this contract:
+
+- `on_commit(index, data)` runs on the event loop, in order, once per entry: first for retained entries above
+  `after`, then for each new commit. Indexes skip only Raft's own entries. On the proposing node, `data` is
+  the same object that was proposed.
+- The future from `propose` yields the index after `on_commit` has run, raises an *unavailable* error if the
+  entry was not committed, or raises OutcomeUnknown.
+- It yields only after the entry's fsync, on a majority in a cluster.
+- Corruption raises StoreDamaged with the file and a remedy. A failed write or sync goes to `on_fatal`.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ class ReplicatedLog(Protocol):
         ...
 
     def propose(self, data: bytes) -> Future[int]:
-        """Add one entry. One may be in flight at a time; proposing earlier is a programmer's error."""
+        """Append one entry. The previous proposal must have completed."""
         ...
 
     def release(self, upto: int) -> None:
-        """Entries up to and including `upto` are durable in the store and may be forgotten, by and by."""
+        """Allow trimming through `upto`, which is durable in the store."""
         ...
 
     async def close(self) -> None: ...

@@ -1,7 +1,4 @@
-"""The log port in memory: commits each entry on the next turn of the loop, and keeps nothing beyond the process.
-
-For what stands on the port and needs no durability: tests, and `tq.testing`.
-"""
+"""An in-memory log for tests and `tq.testing`. It commits each entry in the next loop iteration."""
 
 from __future__ import annotations
 
@@ -13,9 +10,10 @@ from tq.errors import OutcomeUnknown
 
 
 class MemoryLog:
-    """Serves `replication.log.ReplicatedLog`.
+    """Implements `ReplicatedLog`.
 
-    fails_next: the next entry's fate is unknown. holds: entries wait for `let_go`.
+    fails_next: the next proposal fails with OutcomeUnknown.
+    holds: proposals wait for `commit_held`.
     """
 
     def __init__(self, entries: list[bytes] | None = None) -> None:

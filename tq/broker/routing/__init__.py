@@ -1,1 +1,1 @@
-"""What makes several brokers one to their clients: who answers what, and how requests get to the leader."""
+"""Decides which node handles a request, and forwards requests to the leader."""

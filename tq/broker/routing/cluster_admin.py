@@ -1,7 +1,4 @@
-"""Questions about the cluster, and changes of it: each node is asked what it says of itself.
-
-The loop's tasks are rare here: operators and dashboards ask.
-"""
+"""Handles cluster status and membership requests. They are rare enough to use asyncio tasks."""
 
 from __future__ import annotations
 
@@ -17,29 +14,29 @@ from tq.errors import BrokerUnavailable, TqError
 from tq.messages import AddNode, Cluster, GetCluster, Member, RemoveNode, Reply, TransferLeadership
 
 STATUS_TIMEOUT_SECONDS = 1.0
-"""How long the others have to answer for themselves."""
+"""How long to wait for each peer's status."""
 LEADER_POLL_SECONDS = 0.05
 LEADER_POLLS_MAX = 20
 UNREACHABLE = "unreachable"
 TASKS_MAX = 100
-"""Questions and changes under way."""
+"""Concurrent requests."""
 
 
 class ClusterAdmin:
-    def __init__(self, seat: ClusterView, links: PeerClients) -> None:
-        self._seat = seat
-        self._links = links
+    def __init__(self, cluster: ClusterView, clients: PeerClients) -> None:
+        self._cluster = cluster
+        self._clients = clients
         self._tasks: set[Task[None]] = set()
 
     def show(self, request: GetCluster, answer: Answer) -> None:
         if request.own:
-            answer(self._seat.view())
+            answer(self._cluster.view())
         else:
             self._begin(self._gather, answer)
 
     def change(self, request: AddNode | RemoveNode | TransferLeadership, answer: Answer) -> None:
-        if not self._seat.is_leader:
-            answer(self._seat.not_leader())
+        if not self._cluster.is_leader:
+            answer(self._cluster.not_leader())
         elif isinstance(request, AddNode):
             self._begin(partial(self._add, request), answer)
         elif isinstance(request, RemoveNode):
@@ -52,16 +49,16 @@ class ClusterAdmin:
             task.cancel()
 
     async def _add(self, request: AddNode) -> Cluster:
-        await self._seat.add_node(request.node_id, request.address, votes=request.votes)
+        await self._cluster.add_node(request.node_id, request.address, votes=request.votes)
         return await self._gather()
 
     async def _remove(self, request: RemoveNode) -> Cluster:
-        await self._seat.remove_node(request.node_id)
+        await self._cluster.remove_node(request.node_id)
         return await self._gather()
 
     async def _transfer(self, request: TransferLeadership) -> Cluster:
-        await self._seat.transfer(request.node_id)
-        # This node leads no more, and has not heard from the one that does; the others may have.
+        await self._cluster.transfer(request.node_id)
+        # This node has stepped down and may not know the new leader yet; its peers may.
         for _ in range(LEADER_POLLS_MAX):
             cluster = await self._gather()
             if cluster.leader:
@@ -71,33 +68,33 @@ class ClusterAdmin:
 
     def _begin(self, work: Callable[[], Coroutine[None, None, Cluster]], answer: Answer) -> None:
         if len(self._tasks) >= TASKS_MAX:
-            answer(BrokerUnavailable("too many ask about the cluster at once", retry_after_ms=100))
+            answer(BrokerUnavailable("too many concurrent cluster requests", retry_after_ms=100))
             return
         task = asyncio.get_running_loop().create_task(_answered(work(), answer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _gather(self) -> Cluster:
-        """Everybody's word for themselves, beside what is known here."""
-        peers = self._seat.peers
-        asked = [self._links.call(peer, GetCluster(own=True), STATUS_TIMEOUT_SECONDS) for peer in peers]
+        """Merge each node's own status with the local view."""
+        peers = self._cluster.peers
+        asked = [self._clients.call(peer, GetCluster(own=True), STATUS_TIMEOUT_SECONDS) for peer in peers]
         answers = await asyncio.gather(*asked, return_exceptions=True)
-        told = dict(zip(peers, map(_cluster_in, answers), strict=True))
-        here = self._seat.view()
+        reported = dict(zip(peers, map(_cluster_in, answers), strict=True))
+        here = self._cluster.view()
         leader = here.leader
         if not leader:
-            leader = next((cluster.leader for cluster in told.values() if cluster and cluster.leader), "")
-        # Who is what in the cluster is its leader's word: a node that learns the log anew reads of the past.
-        seen = next((cluster for cluster in told.values() if cluster and _leads(cluster)), here)
-        told |= {member.node_id: here for member in here.members if member.is_self}
+            leader = next((cluster.leader for cluster in reported.values() if cluster and cluster.leader), "")
+        # Prefer the leader's membership, since a resyncing node sees old configurations.
+        seen = next((cluster for cluster in reported.values() if cluster and _leads(cluster)), here)
+        reported |= {member.node_id: here for member in here.members if member.is_self}
         members = [
-            _merged(member, told[member.node_id]) if member.node_id in told else member
+            _merged(member, reported[member.node_id]) if member.node_id in reported else member
             for member in seen.members
         ]
         own = {member.node_id for member in here.members if member.is_self}
         members = [member._replace(is_self=member.node_id in own) for member in members]
         last = max((member.last_index for member in members), default=0)
-        # Only the leader measures how far the others are; a node that does not answer lags by what it knew of it.
+        # Only the leader tracks progress, so its figure is used for unreachable nodes.
         lags = {member.node_id: member.lag for member in (seen if _leads(seen) else here).members}
         return Cluster(tuple(_with_lag(member, lags, last) for member in members), leader)
 
@@ -110,14 +107,14 @@ def _leads(cluster: Cluster) -> bool:
     return any(member.is_self and member.role == "leader" for member in cluster.members)
 
 
-def _merged(known: Member, told: Cluster | None) -> Member:
-    if told is None:
+def _merged(known: Member, reported: Cluster | None) -> Member:
+    if reported is None:
         return known._replace(role=UNREACHABLE)
-    own = next((member for member in told.members if member.is_self), None)
+    own = next((member for member in reported.members if member.is_self), None)
     if own is None:
-        # It was not told yet that it is a member, or not that it is none any more.
+        # The node's own configuration does not include it yet.
         return known
-    # What it is in the cluster is the cluster's word: one that begins anew does not know it yet.
+    # A resyncing node may not know that it is an observer.
     role = known.role if known.role == "observer" else own.role
     return own._replace(is_self=False, role=role, address=known.address, is_joining=known.is_joining)
 
@@ -134,5 +131,5 @@ async def _answered(work: Coroutine[None, None, Cluster], answer: Answer) -> Non
     except TqError as error:
         answer(error)
     except asyncio.CancelledError:
-        answer(BrokerUnavailable("the broker is stopping; ask another node"))
+        answer(BrokerUnavailable("the broker is stopping; try another node"))
         raise

@@ -1,4 +1,4 @@
-"""What the rest of the broker needs to know of this node's place in the cluster: the port to `replication`."""
+"""The interface through which routing uses the replication layer."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from tq.messages import Cluster
 
 
 class ClusterView(Protocol):
-    """`replication.cluster.ClusterMember` serves it."""
+    """Implemented by `ClusterMember`."""
 
     @property
     def node_id(self) -> str: ...
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node takes writes, and its state holds everything that was acknowledged."""
+        """Whether this node accepts writes and has applied everything acknowledged."""
         ...
 
     @property
     def leader(self) -> str:
-        """Node id of who leads, as far as is known here; empty = nobody."""
+        """The leader's node id, or empty if unknown."""
         ...
 
     @property
@@ -31,26 +31,26 @@ class ClusterView(Protocol):
         ...
 
     def not_leader(self) -> NotLeader:
-        """What those are told who want the leader, with the address where its clients go."""
+        """Return an error that redirects clients to the leader's address."""
         ...
 
     async def read_index(self) -> int:
-        """Return once the state holds everything that was acknowledged anywhere before the call.
+        """Wait until every write acknowledged before the call is applied here.
 
-        Raises NotLeader, BrokerUnavailable.
+        Raises NotLeader or BrokerUnavailable.
         """
         ...
 
-    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
-        """Connect visitor to a peer, both proved to each other. Raises BrokerUnavailable."""
+    async def open_tunnel(self, node: str, protocol: asyncio.Protocol) -> None:
+        """Attach the protocol to an authenticated connection to a peer. Raises BrokerUnavailable."""
         ...
 
     def view(self) -> Cluster:
-        """The nodes as this one knows them by itself."""
+        """Return the locally known membership."""
         ...
 
     async def add_node(self, node: str, address: str, *, votes: bool) -> None:
-        """See `verbs.AddNode`. Raises BadRequest, NotLeader, BrokerUnavailable, OutcomeUnknown; so do the next two."""
+        """Membership changes raise BadRequest, NotLeader, BrokerUnavailable or OutcomeUnknown."""
         ...
 
     async def remove_node(self, node: str) -> None: ...

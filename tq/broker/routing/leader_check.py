@@ -1,8 +1,7 @@
-"""A node's own backend in a cluster: what it may answer by itself, and whose word a read takes.
+"""Redirects requests to the leader and enforces read consistency.
 
-Everything but a look at this very node is the leader's: another node says who that is. A read that asks for `local`
-is answered from what this node has applied, late or not; `leader`, by the node that believes to lead; `linearizable`,
-by the leader once a majority has confirmed it after the read was asked, without an entry in the log (ReadIndex).
+A `local` read uses this node's possibly stale state. A `leader` read requires that this node believes it is
+the leader. A `linearizable` read first confirms that with a quorum (ReadIndex), without a log entry.
 """
 
 from __future__ import annotations
@@ -29,26 +28,26 @@ from tq.protocol.operations import Route, requests_where
 from tq.task import TaskSpec
 
 NODE_LOCAL = requests_where(lambda op: op.route is Route.LOCAL)
-"""Answered by the node that is asked, whoever leads."""
+"""Requests that any node handles itself."""
 _WITH_CONSISTENCY = requests_where(lambda op: op.route is Route.BY_CONSISTENCY)
-_LOOKED_AT = requests_where(lambda op: op.route not in (Route.LEADER, Route.SESSION))
+_SPECIALLY_ROUTED = requests_where(lambda op: op.route not in (Route.LEADER, Route.SESSION))
 CONFIRMING_MAX = 1_000
 """Linearizable reads that wait for their confirmation."""
 
 
 def read_consistency(request: Request) -> int:
-    """LOCAL, LEADER or LINEARIZABLE; writes and what has no choice are the leader's."""
+    """Return LOCAL, LEADER or LINEARIZABLE. Requests without the option need the leader."""
     return getattr(request, "consistency", LEADER) if type(request) in _WITH_CONSISTENCY else LEADER
 
 
 class LeaderCheck:
-    """Serves `Backend` in front of the native one."""
+    """A `Backend` that wraps the native one."""
 
-    def __init__(self, native: Backend, seat: ClusterView, desk: ClusterAdmin) -> None:
+    def __init__(self, native: Backend, cluster: ClusterView, admin: ClusterAdmin) -> None:
         self._native = native
-        self._seat = seat
-        self._desk = desk
-        # The loop keeps no reference to a task, and these must not be collected under way.
+        self._cluster = cluster
+        self._admin = admin
+        # The loop holds only weak references to tasks.
         self._confirming: set[Task[None]] = set()
 
     @property
@@ -66,34 +65,34 @@ class LeaderCheck:
         await self._native.start()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
-        if type(request) in _LOOKED_AT:
-            self._look_at(peer, request, answer)
-        elif self._seat.is_leader:
+        if type(request) in _SPECIALLY_ROUTED:
+            self._route(peer, request, answer)
+        elif self._cluster.is_leader:
             self._native.handle(peer, request, answer)
         else:
-            answer(self._seat.not_leader())
+            answer(self._cluster.not_leader())
 
     def disconnected(self, peer: Peer) -> None:
         self._native.disconnected(peer)
 
     async def stop(self) -> None:
         await self._native.stop()
-        self._desk.stop()
+        self._admin.stop()
         for task in self._confirming:
             task.cancel()
         await asyncio.gather(*self._confirming, return_exceptions=True)
 
-    def _look_at(self, peer: Peer, request: Request, answer: Answer) -> None:
-        """What is rarer than tasks and their ends, and not simply the leader's."""
+    def _route(self, peer: Peer, request: Request, answer: Answer) -> None:
+        """Route the less common requests that need more than a leader check."""
         level = read_consistency(request)
         if isinstance(request, GetCluster):
-            self._desk.show(request, answer)
+            self._admin.show(request, answer)
         elif isinstance(request, AddNode | RemoveNode | TransferLeadership):
-            self._desk.change(request, answer)
+            self._admin.change(request, answer)
         elif type(request) in NODE_LOCAL or level == LOCAL:
             self._native.handle(peer, request, answer)
-        elif not self._seat.is_leader:
-            answer(self._seat.not_leader())
+        elif not self._cluster.is_leader:
+            answer(self._cluster.not_leader())
         elif level == LINEARIZABLE:
             self._confirm(peer, request, answer)
         else:
@@ -109,11 +108,11 @@ class LeaderCheck:
 
     async def _read(self, peer: Peer, request: Request, answer: Answer) -> None:
         try:
-            await self._seat.read_index()
+            await self._cluster.read_index()
         except TqError as error:
             answer(error)
         except asyncio.CancelledError:
-            answer(BrokerUnavailable("the broker is stopping; ask another node"))
+            answer(BrokerUnavailable("the broker is stopping; try another node"))
             raise
         else:
             self._native.handle(peer, request, answer)

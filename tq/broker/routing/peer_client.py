@@ -1,9 +1,7 @@
-"""One connection to another node, in tq's own protocol, over a visit that both sides have proved themselves for.
+"""Client connections to other nodes, over authenticated tunnels.
 
-Everything happens on the loop; what is asked in one turn leaves in one write. Every request is answered exactly once:
-with the node's reply, or, when the link ends first, with what that means for it.
-
-Connections from this node to others, to ask in the name of its clients: `link` is one, this keeps one per peer.
+Requests made in one loop iteration share a write. Each gets exactly one reply, or an error if the connection
+ends first.
 """
 
 from __future__ import annotations
@@ -22,9 +20,8 @@ from tq.protocol.events import CloseReceived, Event, Failed, PushReceived, Reply
 from tq.version import VERSION
 
 PING_SECONDS = 1.0
-"""How often a silent link is asked whether anybody is there."""
 MISSED_PINGS_MAX = 3
-"""So many without a word end the link."""
+"""Silent ping intervals before the connection is closed."""
 UNSENT_MAX = 10_000
 """Requests that wait for the connection to be made."""
 
@@ -38,7 +35,7 @@ class PeerClient(asyncio.Protocol):
         on_push: Callable[[Push], None],
         on_ended: Callable[[PeerClient], None],
     ) -> None:
-        """name: this node's. on_ended: called once, after everything that waited was answered."""
+        """name: this node's id. on_ended: called once, after all pending requests have failed."""
         self.peer = peer
         self._name = name
         self._on_push = on_push
@@ -48,14 +45,13 @@ class PeerClient(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._unsent: list[tuple[Request, Answer]] = []
         self._awaited: dict[int, Answer] = {}
-        self._beat_timer: asyncio.TimerHandle | None = None
-        self._silent_beats = 0
+        self._ping_timer: asyncio.TimerHandle | None = None
+        self._missed_pings = 0
         self._flush_due = False
         self._is_over = False
 
     def request(self, request: Request, answer: Answer) -> None:
-        """Ask. answer: the reply or error of the node; BrokerUnavailable when it was not sent, OutcomeUnknown when it
-        was and no answer came back."""
+        """Send a request. On a disconnect it fails with BrokerUnavailable if unsent, else OutcomeUnknown."""
         if self._is_over:
             answer(self._gone())
         elif self._core.is_open:
@@ -66,16 +62,16 @@ class PeerClient(asyncio.Protocol):
             self._unsent.append((request, answer))
 
     def close(self) -> None:
-        """Hang up. What waits is answered now. Calling it twice is allowed."""
+        """Close the connection and fail pending requests. Idempotent."""
         self.fail(self._gone())
 
     def fail(self, error: TqError) -> None:
-        """The link is over, for this reason."""
+        """Close the connection with this reason."""
         if self._is_over:
             return
         self._is_over = True
-        if self._beat_timer is not None:
-            self._beat_timer.cancel()
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
         if self._transport is not None:
             self._transport.abort()
         unsent, self._unsent = self._unsent, []
@@ -95,20 +91,20 @@ class PeerClient(asyncio.Protocol):
             return
         self._core.start_hello("client", name=self._name, software=f"tq {VERSION}")
         self._flush()
-        self._beat_timer = self._loop.call_later(PING_SECONDS, self._beat)
+        self._ping_timer = self._loop.call_later(PING_SECONDS, self._on_timer)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.fail(self._gone())
 
     def data_received(self, data: bytes) -> None:
-        self._silent_beats = 0
+        self._missed_pings = 0
         for event in self._core.receive(data):
             self._take(event)
             if self._is_over:
                 return
         self._flush()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _take(self, event: Event) -> None:
         if isinstance(event, ReplyReceived):
@@ -143,49 +139,49 @@ class PeerClient(asyncio.Protocol):
         if data and self._transport is not None:
             self._transport.write(data)
 
-    def _beat(self) -> None:
-        self._silent_beats += 1
-        if self._silent_beats > MISSED_PINGS_MAX:
+    def _on_timer(self) -> None:
+        self._missed_pings += 1
+        if self._missed_pings > MISSED_PINGS_MAX:
             self.fail(
-                BrokerUnavailable(f"{self.peer} has said nothing for {MISSED_PINGS_MAX * PING_SECONDS:g} s")
+                BrokerUnavailable(f"{self.peer} has not responded for {MISSED_PINGS_MAX * PING_SECONDS:g} s")
             )
             return
-        self._beat_timer = self._loop.call_later(PING_SECONDS, self._beat)
+        self._ping_timer = self._loop.call_later(PING_SECONDS, self._on_timer)
         if self._core.is_open:
-            self._send(Ping(), _heard)
+            self._send(Ping(), _ignore_reply)
 
     def _gone(self) -> BrokerUnavailable:
-        return BrokerUnavailable(f"the connection to {self.peer} is gone")
+        return BrokerUnavailable(f"the connection to {self.peer} is closed")
 
 
-def _heard(reply: Reply | TqError) -> None:
-    """That there was an answer is all that counts."""
+def _ignore_reply(reply: Reply | TqError) -> None:
+    """Receiving any data already resets the ping counter."""
 
 
 class PeerClients:
-    def __init__(self, seat: ClusterView) -> None:
-        self._seat = seat
+    def __init__(self, cluster: ClusterView) -> None:
+        self._cluster = cluster
         self._shared: dict[str, PeerClient] = {}
         self._opening: set[Task[None]] = set()
         self._is_closed = False
-        self.on_push: Callable[[str, Push], None] = _unheard
-        """Told what comes unasked over a shared link, and from which peer."""
-        self.on_ended: Callable[[str], None] = _unnoticed
-        """Told that the shared link to a peer is over."""
+        self.on_push: Callable[[str, Push], None] = _ignore_push
+        """Receives (peer, push) from the shared connections."""
+        self.on_ended: Callable[[str], None] = _ignore_end
+        """Called when the shared connection to a peer ends."""
 
     def request(self, peer: str, request: Request, answer: Answer) -> None:
-        """Ask a peer over the link that all share. answer is called once; see `PeerLink.request`."""
-        link = self._shared.get(peer)
-        if link is None:
-            link = self._shared[peer] = self.open(
+        """Send over the peer's shared connection; see `PeerClient.request`."""
+        client = self._shared.get(peer)
+        if client is None:
+            client = self._shared[peer] = self.open(
                 peer,
                 on_push=lambda push: self.on_push(peer, push),
                 on_ended=lambda ended: self._shared_ended(peer, ended),
             )
-        link.request(request, answer)
+        client.request(request, answer)
 
     async def call(self, peer: str, request: Request, seconds: float) -> Reply:
-        """The same for somebody who awaits. Raises the error, BrokerUnavailable when none comes in time."""
+        """Send a request and await its reply. Raises its error, or BrokerUnavailable on timeout."""
         waiter: Future[Reply | TqError] = asyncio.get_running_loop().create_future()
 
         def answer(reply: Reply | TqError) -> None:
@@ -197,7 +193,7 @@ class PeerClients:
             async with asyncio.timeout(seconds):
                 reply = await waiter
         except TimeoutError:
-            raise BrokerUnavailable(f"{peer} does not answer") from None
+            raise BrokerUnavailable(f"{peer} did not reply in time") from None
         if isinstance(reply, TqError):
             raise reply
         return reply
@@ -205,18 +201,18 @@ class PeerClients:
     def open(
         self, peer: str, *, on_push: Callable[[Push], None], on_ended: Callable[[PeerClient], None]
     ) -> PeerClient:
-        """A link of one's own. It takes requests at once; those wait until it is connected."""
-        link = PeerClient(self._seat.node_id, peer, on_push=on_push, on_ended=on_ended)
+        """Open a dedicated connection. It queues requests until it is established."""
+        client = PeerClient(self._cluster.node_id, peer, on_push=on_push, on_ended=on_ended)
         if self._is_closed:
-            link.close()
-            return link
-        task = asyncio.get_running_loop().create_task(self._connect(link))
+            client.close()
+            return client
+        task = asyncio.get_running_loop().create_task(self._connect(client))
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
-        return link
+        return client
 
     def drop(self, but: str = "") -> None:
-        """Close the shared links, but for the one to this peer: what waits for an answer there gets its error now."""
+        """Close every shared connection except the one to `but`, failing their pending requests."""
         for peer in [peer for peer in self._shared if peer != but]:
             self._shared.pop(peer).close()
 
@@ -226,24 +222,24 @@ class PeerClients:
             task.cancel()
         self.drop()
 
-    async def _connect(self, link: PeerClient) -> None:
+    async def _connect(self, client: PeerClient) -> None:
         try:
-            await self._seat.open_tunnel(link.peer, link)
+            await self._cluster.open_tunnel(client.peer, client)
         except TqError as error:
-            link.fail(error)
+            client.fail(error)
         except asyncio.CancelledError:
-            link.fail(BrokerUnavailable("the broker is stopping"))
+            client.fail(BrokerUnavailable("the broker is stopping"))
             raise
 
-    def _shared_ended(self, peer: str, link: PeerClient) -> None:
-        if self._shared.get(peer) is link:
+    def _shared_ended(self, peer: str, client: PeerClient) -> None:
+        if self._shared.get(peer) is client:
             del self._shared[peer]
         self.on_ended(peer)
 
 
-def _unheard(peer: str, push: Push) -> None:
-    """Nobody watches over shared links yet."""
+def _ignore_push(peer: str, push: Push) -> None:
+    """The default `on_push`."""
 
 
-def _unnoticed(peer: str) -> None:
-    """The same."""
+def _ignore_end(peer: str) -> None:
+    """The default `on_ended`."""

@@ -1,7 +1,7 @@
-"""Workers that are connected to a node that does not lead: each has a link to the leader of its own.
+"""Forwards the sessions of workers that are connected to a follower.
 
-So the leader sees one peer per worker, and the link's end is the worker's disconnect. A worker whose leader changed is
-let go: it comes back, to this node or another, and registers again with what it holds, within its grace.
+Each worker has its own connection to the leader, which therefore sees its disconnect. After a leader change
+the worker is dismissed, and registers again with its leases within the grace period.
 """
 
 from __future__ import annotations
@@ -13,58 +13,58 @@ from tq.errors import NotLeader
 from tq.messages import Register, Request, Settle
 from tq.protocol.operations import Route, requests_where
 
-_OF_SESSIONS = requests_where(lambda op: op.route is Route.SESSION)
+_SESSION_REQUESTS = requests_where(lambda op: op.route is Route.SESSION)
 
 
 def needs_session(request: Request) -> bool:
-    """Whether it needs the session of the peer that asks."""
-    return type(request) in _OF_SESSIONS and not (isinstance(request, Settle) and request.is_by_id)
+    """Whether the request acts on its connection's worker session."""
+    return type(request) in _SESSION_REQUESTS and not (isinstance(request, Settle) and request.is_by_id)
 
 
 class ForwardedSessions:
-    def __init__(self, own: Backend, seat: ClusterView, links: PeerClients) -> None:
+    def __init__(self, own: Backend, cluster: ClusterView, clients: PeerClients) -> None:
         self._own = own
-        self._seat = seat
-        self._links = links
-        self._links_of: dict[Peer, PeerClient] = {}
+        self._cluster = cluster
+        self._clients = clients
+        self._client_of: dict[Peer, PeerClient] = {}
 
     def send(self, peer: Peer, request: Request, answer: Answer) -> None:
-        """To where the peer's session is. A registration opens it at whoever leads."""
-        if isinstance(request, Register) and peer not in self._links_of:
-            self._settle_down(peer)
-        link = self._links_of.get(peer)
-        if link is not None:
-            link.request(request, answer)
-        elif self._seat.is_leader or not isinstance(request, Register):
-            # Registered here while this node led; or nowhere, and the node's own backend says so.
+        """Send to the node that has the peer's session. A registration goes to the current leader."""
+        if isinstance(request, Register) and peer not in self._client_of:
+            self._connect_to_leader(peer)
+        client = self._client_of.get(peer)
+        if client is not None:
+            client.request(request, answer)
+        elif self._cluster.is_leader or not isinstance(request, Register):
+            # Either the session is local, or there is none and the local backend rejects the request.
             self._own.handle(peer, request, answer)
         else:
-            answer(self._seat.not_leader())
+            answer(self._cluster.not_leader())
 
     def disconnected(self, peer: Peer) -> None:
-        link = self._links_of.pop(peer, None)
-        if link is not None:
-            link.close()
+        client = self._client_of.pop(peer, None)
+        if client is not None:
+            client.close()
 
     def drop(self, but: str) -> None:
-        """Let go of those whose session is not at this node."""
-        for link in [link for link in self._links_of.values() if link.peer != but]:
-            link.close()
+        """Dismiss the workers that are forwarded to any node except `but`."""
+        for client in [client for client in self._client_of.values() if client.peer != but]:
+            client.close()
 
     def close(self) -> None:
         self.drop(but="")
 
-    def _settle_down(self, peer: Peer) -> None:
-        leader = self._seat.leader
-        if self._seat.is_leader or not leader or leader == self._seat.node_id:
+    def _connect_to_leader(self, peer: Peer) -> None:
+        leader = self._cluster.leader
+        if self._cluster.is_leader or not leader or leader == self._cluster.node_id:
             return
-        self._links_of[peer] = self._links.open(
-            leader, on_push=peer.push, on_ended=lambda link: self._ended(peer, link)
+        self._client_of[peer] = self._clients.open(
+            leader, on_push=peer.push, on_ended=lambda client: self._ended(peer, client)
         )
 
-    def _ended(self, peer: Peer, link: PeerClient) -> None:
-        if self._links_of.get(peer) is link:
-            del self._links_of[peer]
+    def _ended(self, peer: Peer, client: PeerClient) -> None:
+        if self._client_of.get(peer) is client:
+            del self._client_of[peer]
             peer.dismiss(
-                NotLeader("the node that led is gone or leads no more; register again", retry_after_ms=100)
+                NotLeader("the leader changed or is unreachable; register again", retry_after_ms=100)
             )

@@ -1,7 +1,6 @@
-"""What only the leader knows, for those who listen at another node: the numbers of the whole, and the workers' changes.
+"""Relays statistics and worker events from the leader to a follower's subscribers.
 
-What happens to tasks every node sees in the log by itself. These are asked for once a second, and only while somebody
-follows the feed.
+The leader is polled once a second while there are subscribers. Task events come from the local log.
 """
 
 from __future__ import annotations
@@ -24,36 +23,36 @@ class StatsRelay:
     def __init__(
         self,
         feed: Feed,
-        seat: ClusterView,
-        links: PeerClients,
+        cluster: ClusterView,
+        clients: PeerClients,
         loop: AbstractEventLoop,
         *,
         now_ms: Callable[[], int],
     ) -> None:
-        """Begins at once; `stop` ends it."""
+        """Start polling, until `stop`."""
         self._feed = feed
-        self._seat = seat
-        self._links = links
+        self._cluster = cluster
+        self._clients = clients
         self._loop = loop
         self._now_ms = now_ms
         self._workers: dict[bytes, WorkerView] | None = None
         self._latest: json_views.Document = {}
-        self._timer: TimerHandle = loop.call_later(RELAY_SECONDS, self._beat)
+        self._timer: TimerHandle = loop.call_later(RELAY_SECONDS, self._on_timer)
 
     def stop(self) -> None:
         self._timer.cancel()
 
-    def _beat(self) -> None:
-        self._timer = self._loop.call_later(RELAY_SECONDS, self._beat)
-        leader = self._seat.leader
-        if not self._feed.is_followed or not leader or leader == self._seat.node_id:
+    def _on_timer(self) -> None:
+        self._timer = self._loop.call_later(RELAY_SECONDS, self._on_timer)
+        leader = self._cluster.leader
+        if not self._feed.is_followed or not leader or leader == self._cluster.node_id:
             self._workers = None
             return
-        self._links.request(leader, GetSeries(), self._told)
-        self._links.request(leader, GetStats(), self._told)
-        self._links.request(leader, ListWorkers(), self._told)
+        self._clients.request(leader, GetSeries(), self._on_reply)
+        self._clients.request(leader, GetStats(), self._on_reply)
+        self._clients.request(leader, ListWorkers(), self._on_reply)
 
-    def _told(self, reply: Reply | TqError) -> None:
+    def _on_reply(self, reply: Reply | TqError) -> None:
         if isinstance(reply, Series):
             self._latest = json_views.of_latest(reply)
         elif isinstance(reply, Stats):
@@ -77,7 +76,7 @@ def _changes(before: dict[bytes, WorkerView], now: dict[bytes, WorkerView]) -> I
 
 
 def _fields(worker: WorkerView, change: str) -> Fields:
-    """As `engine.announcer` tells a change."""
+    """Build a worker_update in the same format as `EventPublisher`."""
     return {
         "worker_id": worker.worker_id,
         "session_id": to_text(worker.session_id),

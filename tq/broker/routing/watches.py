@@ -1,4 +1,4 @@
-"""Who waits at this node for which tasks to end. The node itself watches, for all of them, and follows the leader."""
+"""Multiplexes this node's task watchers onto one subscription, which follows the leader."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tq.task import TaskView
 
 
 class ForwardedWatches:
-    """The peer that the leader sees, for a local leader as for one behind a link."""
+    """Acts as a single `Peer` towards the leader, whether local or remote."""
 
     def __init__(self, *, send: Callable[[Peer, Watch, Answer], None]) -> None:
-        """send: gets a Watch of this peer to the leader, again and again if need be."""
+        """send: forwards a Watch to the leader, with retries."""
         self._send = send
         self._peers: dict[bytes, dict[Peer, None]] = {}
         self._tasks: dict[Peer, dict[bytes, None]] = {}
@@ -31,7 +31,7 @@ class ForwardedWatches:
 
         def watching(reply: Reply | TqError) -> None:
             if isinstance(reply, Watching):
-                # Its answer tells of these; only the others are still waited for.
+                # The reply covers these tasks, so stop watching them.
                 for task_id in (*(view.task_id for view in reply.ended), *reply.unknown):
                     self._drop(peer, task_id)
             else:
@@ -42,7 +42,7 @@ class ForwardedWatches:
         self._send(self, request, watching)
 
     def forget(self, peer: Peer) -> None:
-        """The peer is gone. The leader goes on telling; nobody listens then."""
+        """Drop a disconnected peer. Later pushes for its tasks are ignored."""
         for task_id in self._tasks.pop(peer, ()):
             peers = self._peers[task_id]
             del peers[peer]
@@ -50,7 +50,7 @@ class ForwardedWatches:
                 del self._peers[task_id]
 
     def resubscribe(self) -> None:
-        """Whoever told of the tasks tells no more: watch again, at whoever leads. One round is under way at a time."""
+        """Watch all tasks again at the current leader. Only one round runs at a time."""
         if self._is_stopped:
             return
         if self._following:
@@ -66,33 +66,32 @@ class ForwardedWatches:
             self._send(self, request, self._followed)
 
     def stop(self) -> None:
-        """Nobody is followed any more."""
         self._is_stopped = True
 
     # ------------------------------------------------------------ as a peer
 
     def push(self, push: Push) -> None:
         if isinstance(push, TaskEnded):
-            self._tell(push.tasks)
+            self._notify(push.tasks)
 
     def pushed(self, node: str, push: Push) -> None:
-        """The same from a node that leads."""
+        """Handle a push from a remote leader."""
         self.push(push)
 
     def dismiss(self, error: TqError) -> None:
         self.resubscribe()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _followed(self, reply: Reply | TqError) -> None:
-        """Without a leader for so long the round ends; the next leader begins another."""
+        """A round that fails for lack of a leader is repeated when one is elected."""
         self._following -= 1
         if isinstance(reply, Watching):
-            self._tell(reply.ended)
+            self._notify(reply.ended)
             if not self._following and self._is_behind:
                 self.resubscribe()
 
-    def _tell(self, views: Sequence[TaskView]) -> None:
+    def _notify(self, views: Sequence[TaskView]) -> None:
         for view in views:
             for peer in list(self._peers.get(view.task_id, ())):
                 self._drop(peer, view.task_id)

@@ -1,4 +1,4 @@
-"""Why nobody leads, in words for whoever runs the cluster."""
+"""Explains to operators why the cluster has no leader."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ def diagnose_no_leader(
     *,
     connected: Collection[str],
     refusals: Mapping[str, str],
-    holds_nothing: bool,
+    has_empty_log: bool,
     disk: str = "",
 ) -> tuple[str, ...]:
-    """What stands in the way of a leader as `node` sees it; empty = nothing does, and one is being elected.
+    """Return the obstacles that `node` can see; none means that an election is in progress.
 
-    disk: the node's own.
-    connected: peers with whom there is a stream. refusals: peer -> why one of the two does not let the other in.
+    disk: the node's own disk id.
+    refusals: peer -> why either side refuses the connection.
     """
     found = []
     voters = configuration.voters
     needed = len(voters) // 2 + 1
-    is_shut_out = holds_nothing and bool(refusals)
-    away = [
+    is_locked_out = has_empty_log and bool(refusals)
+    unreachable = [
         peer for peer in configuration.voters_except(node) if peer not in connected and peer not in refusals
     ]
-    # Whatever the reason of a refusal, the two do not vote for each other; who is shut out votes for nobody.
-    helpless = {node} if is_shut_out else set(refusals)
-    if away and len(set(voters) - set(away) - helpless) < needed:
+    # Nodes that refuse each other cannot exchange votes, and a refused empty node does not vote at all.
+    excluded = {node} if is_locked_out else set(refusals)
+    if unreachable and len(set(voters) - set(unreachable) - excluded) < needed:
         found.append(
-            f"{', '.join(away)} cannot be reached, and {needed} of the {len(voters)} nodes that vote must be up"
+            f"{', '.join(unreachable)} cannot be reached, and {needed} of the {len(voters)} voters must be up"
         )
     found += [refusals[peer] for peer in sorted(refusals)]
-    if is_shut_out:
+    if is_locked_out:
         found.append(
-            "this node holds nothing yet, and has no part in elections before it is let in: see 'When nobody leads' in "
-            "docs/cluster.md"
+            "this node has an empty log and does not vote until its peers accept it;"
+            " see 'No leader' in docs/cluster.md"
         )
-    elif holds_nothing and node not in voters:
+    elif has_empty_log and node not in voters:
         found.append(
-            "this node does not vote before a leader has taken it in: in a new cluster, where there is none yet, start "
-            "the nodes without `join`"
+            "this node does not vote until a leader adds it;"
+            " to form a new cluster, start the nodes without `join`"
         )
     elif not found and configuration.disk(node) not in ("", disk):
         found.append(
-            f"the cluster knows {node} with another data directory than this one: it does not lead before a leader has taught "
-            "it. If its own data was put back here, see 'When nobody leads' in docs/cluster.md"
+            f"the cluster knows {node} with another data directory, so it cannot lead until it has"
+            " resynced; if its data was restored here, see 'No leader' in docs/cluster.md"
         )
     return tuple(found)

@@ -1,9 +1,7 @@
-"""This node's part in its cluster, put together: log, links, snapshots, and who may be believed.
+"""Assembles one cluster member: Raft log, transport, snapshots and peer identity checks.
 
-Where the configuration file says that nodes are, beside what the cluster has agreed on.
-
-The log's word counts, for files are changed one by one. But when nodes have moved, the log's addresses lead nowhere, and
-only the files know better: they are dialled, too (who answers proves who it is), and people are told.
+Addresses in the log are authoritative, because configuration files change one at a time. If nodes have moved,
+only the files are right, so their addresses are dialled too and the difference is logged.
 """
 
 from __future__ import annotations
@@ -46,38 +44,39 @@ _log = get_logger("raft")
 class ConfiguredAddresses:
     def __init__(self, file: Configuration) -> None:
         self.by_file = {node: file.address(node) for node in file.nodes}
-        """Node id -> host:port; this node's own, too."""
-        self._told: set[tuple[str, str]] = set()
+        """Node id -> host:port, including this node."""
+        self._logged: set[tuple[str, str]] = set()
 
     def compare(self, agreed: Configuration) -> None:
-        """Tell of every node that is elsewhere by the file; of each difference once, as long as it lasts."""
+        """Log each difference between the file and the log once."""
         differing = {
             (node, agreed.address(node))
             for node, address in self.by_file.items()
             if agreed.address(node) not in ("", address)
         }
-        for node, address in sorted(differing - self._told):
+        for node, address in sorted(differing - self._logged):
             own = self.by_file[node]
             stays = " --observer" if node in agreed.observers and node not in agreed.joining else ""
             _log.warning(
                 "address_differs",
-                f"{node} is at {own} by this node's configuration file, and at {address} by what the cluster has agreed on: "
-                f"`tq-admin add-node {node} {own}{stays}` tells the cluster, if the file is right",
+                f"{node} is at {own} in this node's configuration file but at {address} in the cluster's;"
+                f" if the file is right, run `tq-admin add-node {node} {own}{stays}`",
                 peer=node,
             )
-        self._told = differing
+        self._logged = differing
 
 
 ELECTION_SPREAD = (0.6, 1.2)
-"""A node stands after this part of `raft.election_timeout_ms`, drawn anew each time."""
+"""Election timeouts are drawn from this range of multiples of `raft.election_timeout_ms`."""
 PROPOSAL_ELECTIONS = 5
-"""A proposal may wait for so many election time-outs before its outcome is called unknown."""
+"""Election timeouts after which a proposal's outcome is reported as unknown."""
 
 
 class NodeStorage(NamedTuple):
-    """Where this node keeps what is its own. disk: the data directory's uuid and generation.
+    """This node's data directory.
 
-    begins_as_observer: while the journal knows no configuration this node is none that votes.
+    disk: its uuid and generation.
+    begins_as_observer: do not vote until the journal holds a configuration.
     """
 
     directory: Path
@@ -87,10 +86,13 @@ class NodeStorage(NamedTuple):
 
 
 class MemberHooks(NamedTuple):
-    """What the cluster asks of the broker around it.
+    """Callbacks into the broker.
 
-    checkpoint(directory, done): copy the store; done gets the entry the copy ends with. on_lead: this node leads, or
-    leads no more. on_leader: who leads has changed, empty = nobody is known to. client_address: where this node's own clients go. restart: end the process and start it again.
+    checkpoint(directory, done): copies the store and passes the copy's applied index to `done`.
+    on_lead: this node became, or stopped being, the leader.
+    on_leader: the known leader changed; empty for none.
+    client_address: returns this node's address for clients.
+    restart: restarts the process.
     """
 
     checkpoint: Callable[[str, Checkpointed], None]
@@ -102,19 +104,19 @@ class MemberHooks(NamedTuple):
 
 
 class ClusterMember:
-    """`log` serves the port. `open` once the log has been started and clients are served; `close` before the log."""
+    """`log` is the ReplicatedLog. Call `open` once it has started and clients are being served."""
 
     def __init__(
         self,
         raft: RaftSection,
-        place: NodeStorage,
+        storage: NodeStorage,
         journal: Journal,
         disk: Disk,
         loop: AbstractEventLoop,
         clock: Clock,
         hooks: MemberHooks,
     ) -> None:
-        """Raises Unsupported for nodes that could not tell each other from strangers, OSError."""
+        """Raises Unsupported if no peer authentication is configured, or OSError."""
         self._raft = raft
         self.node_id = configured_node_id(raft)
         self._on_leader = hooks.on_leader
@@ -123,26 +125,26 @@ class ClusterMember:
         self._loop = loop
         self._own_clock = clock
         self.clock = ClusterClock(clock)
-        """For whatever stamps entries."""
-        self._telling: asyncio.TimerHandle | None = None
-        self._directory = place.directory
-        self._book: PeerDisks
+        """The clock for entry timestamps."""
+        self._time_timer: asyncio.TimerHandle | None = None
+        self._directory = storage.directory
+        self._peer_disks: PeerDisks
         self._state: VersionedState | None = None
         self._coordinator: VersionCoordinator | None = None
-        self._whereabouts = ConfiguredAddresses(initial_configuration(raft))
+        self._configured = ConfiguredAddresses(initial_configuration(raft))
         self.transport = PeerTransport(
             self.node_id,
-            place.disk,
+            storage.disk,
             self,
             load_peer_security(raft),
             check_disk=self._check_disk,
             client_address=hooks.client_address,
-            by_file=self._whereabouts.by_file,
+            by_file=self._configured.by_file,
             versions=self._own_versions,
             cluster_version=self._cluster_version,
         )
         self.snapshots = StoreSnapshots(
-            place.directory,
+            storage.directory,
             loop,
             checkpoint=hooks.checkpoint,
             link=journal.entry_id,
@@ -152,7 +154,7 @@ class ClusterMember:
             wake_up=lambda: self.log.wake_up(),
             elapsed_ns=clock.monotonic_ns,
         )
-        self.log: RaftLog = self._build_log(place, journal, disk, hooks)
+        self.log: RaftLog = self._build_log(storage, journal, disk, hooks)
         self.reconfigurator = Reconfigurator(
             self.node_id,
             self.log,
@@ -162,9 +164,9 @@ class ClusterMember:
             missing_at=self._missing_at,
         )
 
-    def _build_log(self, place: NodeStorage, journal: Journal, disk: Disk, hooks: MemberHooks) -> RaftLog:
+    def _build_log(self, storage: NodeStorage, journal: Journal, disk: Disk, hooks: MemberHooks) -> RaftLog:
         raft, clock = self._raft, self._own_clock
-        begins_as_observer = place.begins_as_observer or raft.join
+        begins_as_observer = storage.begins_as_observer or raft.join
         return RaftLog(
             NodeIdentity(
                 self.node_id,
@@ -184,7 +186,7 @@ class ClusterMember:
             on_lead=self._lead_changed,
             on_installed=_never_in_place,
             on_members=self._members_changed,
-            installed=place.installed,
+            installed=storage.installed,
         )
 
     def attach(self, state: VersionedState) -> None:
@@ -199,13 +201,13 @@ class ClusterMember:
         return self._state.current if self._state else UNVERSIONED.supported
 
     def load_peer_disks(self) -> None:
-        """Read who the peers are, to be called before `open`, once the log has been started. Raises StoreDamaged, OSError."""
+        """Call after the log has started and before `open`. Raises StoreDamaged or OSError."""
         configuration = self.log.configuration
         is_spare = self.log.knows_members and all(map(configuration.disk, configuration.voters))
-        self._book = PeerDisks(self._directory, is_spare=is_spare)
+        self._peer_disks = PeerDisks(self._directory, is_spare=is_spare)
 
     async def open(self) -> tuple[str, int]:
-        """Listen for peers and dial them; the bound address. Raises OSError."""
+        """Listen for peers, dial them and return the bound address. Raises OSError."""
         host, _, port = self._raft.bind.rpartition(":")
         address = await self.transport.open(host.strip("[]"), int(port))
         self._is_open = True
@@ -213,34 +215,36 @@ class ClusterMember:
         self.reconfigurator.start()
         if self._coordinator is not None:
             self._coordinator.start()
-        self._tell_time()
+        self._send_wall_time()
         return address
 
     async def close(self) -> None:
-        """Hang up. Calling it twice is allowed."""
+        """Close all peer connections. Idempotent."""
         self.reconfigurator.stop()
         if self._coordinator is not None:
             self._coordinator.stop()
-        if self._telling is not None:
-            self._telling.cancel()
+        if self._time_timer is not None:
+            self._time_timer.cancel()
         await self.transport.close()
         self.snapshots.close()
 
     def renew_certificates(self) -> None:
-        """See `peer_security.renew`."""
+        """See `reload_peer_certificates`."""
         reload_peer_certificates(self.transport.security, self._raft)
 
     async def resign_leadership(self) -> None:
-        """Before a planned stop: let the node that is nearest to this one lead, if this one does. Never raises; it
-        takes one longest election time-out at most."""
+        """Transfer leadership to the most up-to-date voter before a planned stop.
+
+        Never raises, and takes at most the maximum election timeout.
+        """
         if not self.log.is_leader:
             return
         try:
             await self.reconfigurator.transfer()
         except TqError as error:
-            _log.warning("transfer_failed", f"nobody took over: {error.text}")
+            _log.warning("transfer_failed", f"leadership transfer failed: {error.text}")
 
-    # ------------------------------------------------------------ the seat: see `clustering.seat`
+    # ------------------------------------------------------------ ClusterView and ClusterStatus
 
     @property
     def is_leader(self) -> bool:
@@ -256,7 +260,7 @@ class ClusterMember:
 
     @property
     def no_leader_reasons(self) -> tuple[str, ...]:
-        """What keeps this node without a leader, as far as it can tell; empty while it knows one."""
+        """Why this node has no leader; empty while it has one."""
         if self.log.leader:
             return ()
         return diagnose_no_leader(
@@ -264,7 +268,7 @@ class ClusterMember:
             self.node_id,
             connected=self.transport.connected,
             refusals=self.transport.refusals,
-            holds_nothing=not self.log.last_index,
+            has_empty_log=not self.log.last_index,
             disk=self.transport.disk_of(self.node_id),
         )
 
@@ -282,14 +286,14 @@ class ClusterMember:
         known, why = self.log.not_leader(), self.no_leader_reasons
         if not why:
             return known
-        text = f"{known.text}: {'; '.join(why)}. Ask `tq-admin cluster-status`"
+        text = f"{known.text}: {'; '.join(why)}. Run `tq-admin cluster-status`"
         return NotLeader(text, retry_after_ms=known.retry_after_ms)
 
     async def read_index(self) -> int:
         return await self.log.read_index()
 
-    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
-        await self.transport.open_tunnel(node, visitor)
+    async def open_tunnel(self, node: str, protocol: asyncio.Protocol) -> None:
+        await self.transport.open_tunnel(node, protocol)
 
     async def add_node(self, node: str, address: str, *, votes: bool) -> None:
         await self.reconfigurator.add_node(node, address, votes=votes)
@@ -301,7 +305,7 @@ class ClusterMember:
         await self.reconfigurator.transfer(target)
 
     def view(self) -> Cluster:
-        """The nodes as this one knows them by itself: of the others only their lags, and only while it leads."""
+        """Return the locally known membership. Only a leader knows the other nodes' progress."""
         status, configuration = self.log.status, self.log.configuration
         return Cluster(
             tuple(self._member(node, status, configuration) for node in configuration.nodes), status.leader
@@ -339,7 +343,7 @@ class ClusterMember:
             last_index=held,
         )
 
-    # ------------------------------------------------------------ links and ears
+    # ------------------------------------------------------------ PeerSender and TransportCallbacks
 
     def send(self, peer: str, message: Message) -> None:
         if type(message) is SnapshotChunk:
@@ -348,12 +352,12 @@ class ClusterMember:
         self.transport.send(peer, message)
 
     def connected(self, peer: str, epoch: int, disk: str) -> None:
-        # First of all: whoever leads next must know what time it is.
+        # Sent first, so that the next leader knows the cluster time.
         self.transport.send(peer, self._wall_time())
         if self._coordinator is not None:
             self._coordinator.on_connected(peer)
-        self.log.connected(peer, epoch, PeerIdentity(disk, self._book.knows(peer, disk)))
-        self._tell_strangers([peer])
+        self.log.connected(peer, epoch, PeerIdentity(disk, self._peer_disks.knows(peer, disk)))
+        self._notify_non_members([peer])
 
     def disconnected(self, peer: str, epoch: int) -> None:
         self.log.disconnected(peer, epoch)
@@ -367,56 +371,54 @@ class ClusterMember:
                 self._coordinator.on_digest(peer, message)
             return
         if type(message) is SnapshotChunk and self.snapshots.is_backing_off:
-            # Without an answer the leader asks again with its next heartbeat, and sends nothing of it.
+            # The leader offers it again with its next heartbeat, and sends no data without a reply.
             return
         self.log.receive(peer, epoch, message)
 
-    def _tell_time(self) -> None:
-        self._telling = self._loop.call_later(REPORT_SECONDS, self._tell_time)
+    def _send_wall_time(self) -> None:
+        self._time_timer = self._loop.call_later(REPORT_SECONDS, self._send_wall_time)
         for peer in self.transport.connected:
             self.transport.send(peer, self._wall_time())
 
     def _wall_time(self) -> WallTime:
         return WallTime(0, self._own_clock.now_ms())
 
-    def _tell_strangers(self, peers: Iterable[str]) -> None:
-        """A node that is none of the cluster's waits for a word from it. Only a leader knows that it will not come:
-        others may not have read yet who has joined."""
+    def _notify_non_members(self, peers: Iterable[str]) -> None:
+        """Tell connected non-members how to join. Only the leader's configuration is sure to be current."""
         if not self.log.is_leader:
             return
         for peer in set(peers) - set(self.log.configuration.nodes):
-            text = f"{peer} is no node of this cluster: `tq-admin add-node {peer} HOST:PORT` takes it in"
+            text = f"{peer} is not a cluster member; add it with `tq-admin add-node {peer} HOST:PORT`"
             self.transport.send(peer, Refusal(0, text))
 
     def _members_changed(self, configuration: Configuration) -> None:
         if not self._is_open:
             return
-        for node in self._book.nodes - set(configuration.nodes):
-            # It left: whoever comes under its name next is new.
-            self._book.forget(node)
+        for node in self._peer_disks.nodes - set(configuration.nodes):
+            # The node was removed, so its id may be reused with a new disk.
+            self._peer_disks.forget(node)
         self.transport.recheck()
         if self.log.knows_members:
-            self._whereabouts.compare(configuration)
+            self._configured.compare(configuration)
         others = configuration.nodes_except(self.node_id)
         self.transport.set_peers((node, configuration.address(node)) for node in others)
 
     async def _missing_at(self, node: str, address: str) -> str:
-        """See `transport.PeerTransport.missing_at`; nobody dials himself."""
+        """See `PeerTransport.missing_at`. This node's own address is checked against its file."""
         if node != self.node_id:
             return await self.transport.missing_at(node, address)
-        own = self._whereabouts.by_file[node]
-        return "" if address == own else f"by its own configuration file it is at {own}"
+        own = self._configured.by_file[node]
+        return "" if address == own else f"its own configuration file says {own}"
 
     def _check_disk(self, node: str, disk: str) -> bool:
-        """ID1: the configuration says which disk is the node's, or, where it says nothing, the first one seen.
+        """Whether this is the node's disk according to the log, or else the first one seen (ID1).
 
-        A leader lets in nobody else, and whoever the log says votes with the disk it has only those for whom was
-        vouched: see `trust`.
+        Raises AuthenticationFailed if the connection must be refused; see `raft.voter_identity`.
         """
         known = self.log.configuration.disk(node)
         try:
             if not known:
-                self._book.check(node, disk)
+                self._peer_disks.check(node, disk)
             elif known != disk:
                 raise disk_mismatch_error(node)
         except AuthenticationFailed:
@@ -427,9 +429,9 @@ class ClusterMember:
         return True
 
     def _lead_changed(self, leads: bool) -> None:
-        # A leader lets in only whom it believes, and must learn who is there with another disk.
+        # A leader accepts only recognised disks, and must find out about replaced ones.
         self.transport.recheck()
-        self._tell_strangers(self.transport.connected)
+        self._notify_non_members(self.transport.connected)
         self._on_lead(leads)
 
     def _role_changed(self, role: str, leader: str, term: int) -> None:
@@ -438,13 +440,13 @@ class ClusterMember:
 
 
 def configured_node_id(raft: RaftSection) -> str:
-    """This node's name in the cluster: its id, or, where peers are a plain list of addresses, its own address."""
+    """Return this node's id, which is its address if the peers are given as a plain list."""
     is_list = bool(raft.peers) and all(peer.node_id == peer.address for peer in raft.peers)
     return (raft.advertise or raft.bind) if is_list else raft.node_id
 
 
 def initial_configuration(raft: RaftSection, *, begins_as_observer: bool = False) -> Configuration:
-    """What the configuration file says: this node and its peers, all of them voting; or this one not (yet)."""
+    """Return the membership given by the configuration file."""
     own_id, own_address = configured_node_id(raft), raft.advertise or raft.bind
     others = {peer.node_id: peer.address for peer in raft.peers if peer.node_id != own_id}
     if begins_as_observer:
@@ -463,4 +465,4 @@ def raft_timeouts(raft: RaftSection) -> RaftTimeouts:
 
 
 def _never_in_place(link: EntryId) -> None:
-    raise AssertionError("a snapshot of the store is installed by starting again")
+    raise AssertionError("a snapshot of the store is installed by a restart")

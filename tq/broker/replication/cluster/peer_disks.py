@@ -1,8 +1,8 @@
-"""Which disk each node of the cluster was seen with.
+"""Records the disk id that each peer first connected with.
 
-A node that comes back with another disk has forgotten what it voted and acknowledged, so it must not count under its
-old name (D4). The first disk a node shows is remembered, durably, before it is believed; any other one is refused
-until the leader has made the node an observer under its new disk (`steward`), or it was removed and added again.
+A node with a new disk has lost its votes and acknowledgements, so it must not count under its old identity
+(ID1). Its first disk id is stored durably before it is trusted. Any other is refused until the leader demotes
+the node to observer, or it is removed and added again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PEERS_MAX = 1_000
 
 class PeerDisks:
     def __init__(self, directory: Path, *, is_spare: bool = False) -> None:
-        """is_spare: what is in it stands in the log, too; then a damaged one is begun anew. Raises StoreDamaged."""
+        """Raises StoreDamaged for a corrupt file, unless `is_spare` says that the log has the same data."""
         self._path = directory / NAME
         self._known: dict[str, str] = {}
         try:
@@ -36,29 +36,26 @@ class PeerDisks:
         except (ValueError, KeyError, TypeError) as error:
             if not is_spare:
                 raise StoreDamaged(
-                    f"{self._path} is damaged; remove it, and check who claims to be whom"
+                    f"{self._path} is corrupt; verify each peer's data directory, then remove the file"
                 ) from error
             self._known = {}
             self._save()
-            _log.warning("peers_forgotten", f"{self._path} was damaged and is begun anew: the log has it all")
+            _log.warning("peers_forgotten", f"{self._path} was corrupt and was reset; the log has its data")
 
     def check(self, node_id: str, disk: str) -> None:
-        """disk: the node's uuid and disk generation. Raises AuthenticationFailed for another one than before.
-
-        The first time writes and syncs a small file: once per node and life.
-        """
+        """Record a new node's disk id with an fsync. Raises AuthenticationFailed if a known one differs."""
         known = self._known.get(node_id)
         if known == disk:
             return
         if known is not None:
             raise disk_mismatch_error(node_id)
         if len(self._known) >= PEERS_MAX:
-            raise AuthenticationFailed(f"{PEERS_MAX} nodes were seen already; {node_id} is one too many")
+            raise AuthenticationFailed(f"cannot accept {node_id}: the limit is {PEERS_MAX} known nodes")
         self._known[node_id] = disk
         self._save()
 
     def knows(self, node_id: str, disk: str) -> bool:
-        """Whether this is the disk that the node was seen with first."""
+        """Whether this is the node's recorded disk."""
         return self._known.get(node_id) == disk
 
     @property
@@ -66,7 +63,7 @@ class PeerDisks:
         return set(self._known)
 
     def forget(self, node_id: str) -> None:
-        """It left the cluster: whoever comes under its name next is new."""
+        """Drop a removed node, so that its id can be reused."""
         if self._known.pop(node_id, None) is not None:
             self._save()
 
@@ -76,10 +73,11 @@ class PeerDisks:
 
 
 def disk_mismatch_error(node_id: str) -> AuthenticationFailed:
-    """Nobody can tell from here which of the three it is."""
+    """The message lists three causes, which cannot be told apart here."""
     return AuthenticationFailed(
-        f"{node_id} came with another data directory than before. If its own is lost, a leader lets it in again as an "
-        f"observer; if not, start it with its own; if two nodes call themselves {node_id}, give one another node_id"
+        f"{node_id} connected with another data directory than before. If its data was lost, the leader will"
+        f" resync it as an observer; otherwise start it with the original. If two nodes are named {node_id},"
+        " change one node_id"
     )
 
 

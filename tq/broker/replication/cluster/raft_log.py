@@ -1,20 +1,11 @@
-"""The log of a cluster's node: `core.RaftCore` on an event loop, its syncs on the disk thread.
+"""The replicated log of a cluster node: drives `RaftCore` on the event loop and syncs on the disk thread.
 
-The core steps whenever something arrived, a sync has returned, or its time has come; never while a sync is under way.
-Proposing steps at once: the entry is on its way to the peers and to the disk when `propose` returns. Anything that
-goes wrong inside ends the process through `on_fatal`; until it does, this log takes and says nothing more.
+The core steps when input arrives, a sync returns or a timer is due, but never during a sync. `propose` steps
+at once, so the entry is on its way to the peers and the disk when it returns. Any internal error stops the
+log and goes to `on_fatal`.
 
-What the owner of a log is told only when it has changed: whether this node leads, and who the members are.
-
-What those are told who wait for the log. Clients know nothing of node ids: whoever has to go elsewhere gets an address.
-
-Whether the disk answers in time.
-
-While it syncs a leader takes nothing in, and sends heartbeats alone: a disk that takes half a second now and then is no reason to
-elect another one. After the longest election time-out it is. The disk may never answer, so the leader falls silent then, and
-whoever is served here is told.
-
-One timer that is moved about: cheap to set again and again, for it goes off early rather than be cancelled.
+During a sync the leader sends only heartbeats, so a briefly slow disk causes no election. After the maximum
+election timeout it stops sending them and dismisses its clients, since the disk may never return.
 """
 
 from __future__ import annotations
@@ -54,7 +45,7 @@ class ChangeNotifier:
         on_lead: Callable[[bool], None],
         on_members: Callable[[Configuration], None] | None,
     ) -> None:
-        """members: those that are known already."""
+        """Report changes of leadership and membership, starting from `members`."""
         self._leads = False
         self._members = members
         self._on_lead = on_lead
@@ -72,17 +63,17 @@ class ChangeNotifier:
 
 class LeaderRedirect:
     def __init__(self, address_of: Callable[[str], str]) -> None:
-        """address_of: node id -> where its clients go, empty = not known."""
+        """address_of: node id -> its client address, or empty if unknown."""
         self._address_of = address_of
 
     def not_leader(self, leader: str) -> NotLeader:
-        """For those who wanted the leader. leader: its node id, empty = none is known."""
+        """leader: a node id, or empty if unknown."""
         if not leader:
             return NotLeader("no leader is elected at the moment", retry_after_ms=200)
-        return NotLeader(f"{leader} leads", leader=self._address_of(leader))
+        return NotLeader(f"the leader is {leader}", leader=self._address_of(leader))
 
     def settle(self, future: Future[int], outcome: int | TqError) -> None:
-        """Unless it has ended."""
+        """Complete the future if it is pending, translating a leader's node id to its client address."""
         if future.done():
             return
         if isinstance(outcome, NotLeader) and outcome.leader:
@@ -95,19 +86,19 @@ class LeaderRedirect:
 
 
 class SyncWatchdog:
-    """Of the one sync that may be under way."""
+    """Tracks the deadline of the sync in progress."""
 
     def __init__(self, clock: Monotonic, times: RaftTimeouts) -> None:
         self._clock = clock
         self._times = times
         self.is_syncing = False
         self.is_late = False
-        """Said by whoever looks after `due` and has peers that could lead."""
+        """Set by the log once `due` has passed, if another node could lead."""
         self.due = 0.0
-        """When the sync under way begins to be late, by the clock."""
+        """The monotonic time after which the sync counts as stalled."""
 
     def begin(self) -> float:
-        """A sync has begun; when to look at it first: a leader's heartbeats may be due then."""
+        """Start timing a sync, and return when the first heartbeat may be due."""
         now, self.is_syncing = self._clock(), True
         self.due = now + self._times.election_max
         return now + self._times.heartbeat
@@ -117,48 +108,45 @@ class SyncWatchdog:
 
 
 TIMER_SECONDS_MAX = 60.0
-"""It is set anew at least so often; who waits for nothing has no time to set."""
+"""The longest sleep, since a deadline can be infinite."""
 
 
 class DeadlineTimer:
-    def __init__(self, loop: AbstractEventLoop, clock: Monotonic, ring: Callable[[], None]) -> None:
-        """ring: called at the time set or earlier: whoever is called looks what is due."""
+    def __init__(self, loop: AbstractEventLoop, clock: Monotonic, callback: Callable[[], None]) -> None:
+        """A timer that is cheap to reset because it may fire early. `callback` must check what is due."""
         self._loop = loop
         self._clock = clock
-        self._ring = ring
+        self._callback = callback
         self._timer: TimerHandle | None = None
         self._at = 0.0
 
     def set(self, due: float) -> None:
-        """Go off at `due` by the clock, at the latest. A timer that goes off earlier does as well."""
+        """Fire no later than `due`."""
         if self._timer is not None:
             if self._at <= due:
                 return
             self._timer.cancel()
         now = self._clock()
         self._at = min(due, now + TIMER_SECONDS_MAX)
-        self._timer = self._loop.call_later(max(self._at - now, 0.0), self._go_off)
+        self._timer = self._loop.call_later(max(self._at - now, 0.0), self._fire)
 
     def cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _go_off(self) -> None:
+    def _fire(self) -> None:
         self._timer = None
-        self._ring()
+        self._callback()
 
 
 _log = get_logger("raft")
 
 
-DISK_STALLED = "this node's disk does not answer: another node leads, or will soon"
+DISK_STALLED = "this node's disk is not responding; another node will take over as leader"
 
 
 class NodeIdentity(NamedTuple):
-    """Who this node is, and what to begin with when its journal knows no configuration.
-
-    disk: uuid and generation of its data directory, as its peers are shown them.
-    """
+    """This node's id and disk id, and the configuration to use if the journal has none."""
 
     node_id: str
     configuration: Configuration
@@ -166,7 +154,7 @@ class NodeIdentity(NamedTuple):
 
 
 class RaftLog:
-    """Serves `replication.log.ReplicatedLog`. The journal is opened and closed by its owner; so are the links."""
+    """Implements `ReplicatedLog`. The caller opens and closes the journal and the transport."""
 
     def __init__(
         self,
@@ -187,11 +175,13 @@ class RaftLog:
         on_members: Callable[[Configuration], None] | None = None,
         installed: tuple[EntryId, bytes] | None = None,
     ) -> None:
-        """address_of: node id -> where its clients go, empty = not known. on_role, on_installed: see `ports.Listener`.
-        on_lead: proposals are taken from now on, or no more. on_members: told of each configuration that comes into
-        force after the start.
+        """Prepare the log; `start` creates the core.
 
-        installed: the last entry and the configuration of the snapshot that was installed last, if one ever was.
+        address_of: node id -> its client address, or empty if unknown.
+        on_role, on_installed: see `RaftListener`.
+        on_lead: called when this node starts or stops accepting proposals.
+        on_members: receives each new configuration.
+        installed: the last entry and configuration of the most recently installed snapshot.
         """
         self._identity = identity
         self._journal = journal
@@ -200,7 +190,7 @@ class RaftLog:
         self._clock = clock
         self._redirect = LeaderRedirect(address_of)
         self._on_role = on_role
-        self._lookout = ChangeNotifier(identity.configuration, on_lead=on_lead, on_members=on_members)
+        self._notifier = ChangeNotifier(identity.configuration, on_lead=on_lead, on_members=on_members)
         self._on_installed = on_installed
         link, members = installed if installed is not None else (None, b"")
         self._make_core = partial(
@@ -227,14 +217,14 @@ class RaftLog:
         self._started: Future[None] | None = None
         self._replayed_at = 0
         self._is_alone = False
-        self._alarm: DeadlineTimer
-        self._witness_timer: TimerHandle | None = None
+        self._step_timer: DeadlineTimer
+        self._marker_timer: TimerHandle | None = None
         self._wakes_up = False
         self._is_driving = False
         self._watch = SyncWatchdog(clock, times)
         self._refusal = "the log is not started"
 
-    # ------------------------------------------------------------ the port
+    # ------------------------------------------------------------ ReplicatedLog
 
     @property
     def first_index(self) -> int:
@@ -246,13 +236,13 @@ class RaftLog:
 
     @property
     def is_leader(self) -> bool:
-        """Whether proposals are taken: it leads, knows everything committed before it did, and its disk answers."""
+        """Whether it accepts proposals: it leads, has applied earlier terms and its disk is not stalled."""
         is_able = not self._refusal and not self._watch.is_late
         return is_able and self._core is not None and self._core.is_leader
 
     @property
     def leader(self) -> str:
-        """Node id of the leader, empty = none known."""
+        """The leader's node id, or empty if unknown."""
         return self._core.leader if self._core is not None else ""
 
     @property
@@ -273,12 +263,12 @@ class RaftLog:
         return LogMeasures(status.term, self.is_leader, status.commit_index, lags, self._journal.syncs)
 
     async def start(self, after: int, on_commit: OnCommit) -> None:
-        """Replay what is known to be committed; then take part. The links may be opened once this has returned.
+        """Replay the committed entries and start participating. Open the transport afterwards.
 
-        A cluster of one leads when this returns.
+        A sole voter is the leader when this returns.
         """
         self._loop = get_running_loop()
-        self._alarm = DeadlineTimer(self._loop, self._clock, self._drive)
+        self._step_timer = DeadlineTimer(self._loop, self._clock, self._drive)
         self._on_commit = on_commit
         self._core = self._make_core(applied=after)
         self._refusal = ""
@@ -287,10 +277,10 @@ class RaftLog:
         self._is_alone = is_only_voter and self._core.trust.may_lead()
         self._started = self._loop.create_future()
         if self._is_alone:
-            self._core.stand_now()
+            self._core.campaign_now()
         self._drive()
         await self._started
-        self._sync_witness()
+        self._sync_marker()
 
     def propose(self, data: bytes) -> Future[int]:
         assert self._loop is not None, "start the log before proposing to it"
@@ -310,7 +300,7 @@ class RaftLog:
             self._drive()
 
     async def close(self) -> None:
-        """Wait for the entry in flight, then take part no more, and sync. Calling it twice is allowed."""
+        """Wait for the entry in flight, stop participating and sync. Idempotent."""
         if self._loop is None or self._core is None or self._refusal:
             return
         self._refusal = "the broker is stopping"
@@ -318,21 +308,23 @@ class RaftLog:
             # Bounded: every proposal has a deadline.
             await wait([self._in_flight])
         core, self._core = self._core, None
-        for timer in (self._alarm, self._witness_timer):
+        for timer in (self._step_timer, self._marker_timer):
             if timer is not None:
                 timer.cancel()
         core.close()
         await run_on_disk(self._disk, self._journal.sync)
 
-    # ------------------------------------------------------------ beyond the port
+    # ------------------------------------------------------------ cluster operations
 
     async def read_index(self) -> int:
-        """Return once the state holds everything that was acknowledged anywhere before the call. Raises
-        NotLeader or BrokerUnavailable."""
+        """Wait until every write acknowledged before the call is applied here.
+
+        Raises NotLeader or BrokerUnavailable.
+        """
         return await self._ask(lambda core, done: core.read_index(done))
 
     async def transfer(self, target: str) -> None:
-        """Hand the leadership to a node; proposals are refused meanwhile. Raises what refused it."""
+        """Transfer leadership, rejecting proposals meanwhile. Raises TqError on failure."""
         await self._ask(lambda core, done: core.transfer(target, done))
 
     async def change_members(self, configuration: Configuration) -> None:
@@ -341,23 +333,22 @@ class RaftLog:
 
     @property
     def knows_members(self) -> bool:
-        """Whether the configuration is in the journal; until then it is what the process was started with."""
+        """Whether the configuration comes from the journal rather than the configuration file."""
         return self._core is not None and self._core.knows_members
 
     def has_caught_up(self, node: str) -> bool:
-        """See `leading.Leading.has_caught_up`; False unless this node leads."""
+        """See `LeaderRequests.has_caught_up`. False on a follower."""
         return self.is_leader and self._core is not None and self._core.has_caught_up(node)
 
-    def answers(self, node: str) -> bool:
-        """See `leading.Leading.answers`; False unless this node leads."""
-        return self.is_leader and self._core is not None and self._core.answers(node)
+    def is_responsive(self, node: str) -> bool:
+        """See `LeaderRequests.is_responsive`. False on a follower."""
+        return self.is_leader and self._core is not None and self._core.is_responsive(node)
 
     def lets_in(self, peer: str, disk: str) -> bool:
-        """See `trust.Trust.lets_in`; True before the log is started, when nothing relies on this node yet."""
+        """See `VoterIdentities.lets_in`. True before the log has started."""
         return self._core is None or self._core.trust.lets_in(peer, disk)
 
     def not_leader(self) -> NotLeader:
-        """What those are told who wanted the leader."""
         return self._redirect.not_leader("" if self.leader == self._identity.node_id else self.leader)
 
     def connected(self, peer: str, epoch: int, shown: PeerIdentity = KNOWN_PEER) -> None:
@@ -371,29 +362,29 @@ class RaftLog:
             self.wake_up()
 
     def receive(self, peer: str, epoch: int, message: Message) -> None:
-        """From the links, on the loop. Frames that arrive together are delivered in one step."""
+        """Queue a message. Those that arrive in one loop iteration are handled in one step."""
         if self._core is not None:
             self._core.receive(peer, epoch, message)
             self.wake_up()
 
     def wake_up(self) -> None:
-        """The core was given something from outside of a step, by its snapshots for one: step with the next turn."""
+        """Schedule a step for the next loop iteration."""
         if self._core is not None and not self._wakes_up:
             self._wakes_up = True
             assert self._loop is not None
             self._loop.call_soon(self._woken)
 
     def members_as_of(self, index: int) -> bytes:
-        """The configuration after an entry that is held, for a snapshot."""
+        """Return the encoded configuration as of a retained entry, for a snapshot."""
         assert self._core is not None, "start the log before asking it"
         return self._core.members_as_of(index)
 
-    # ------------------------------------------------------------ the core's ears
+    # ------------------------------------------------------------ RaftListener
 
     def on_commit(self, index: int, data: bytes) -> None:
         assert self._on_commit is not None
         if data is self._in_flight_data:
-            # The next one may be proposed from within.
+            # The callback may propose the next entry.
             self._in_flight, self._in_flight_data = None, b""
         self._on_commit(index, data)
 
@@ -415,37 +406,37 @@ class RaftLog:
         if core is None or self._is_driving:
             return
         if self._watch.is_syncing:
-            self._look_at_disk(core)
+            self._check_sync(core)
             return
         self._is_driving = True
         try:
             while not core.step():
                 if core.next_due > self._clock():
-                    self._alarm.set(core.next_due)
+                    self._step_timer.set(core.next_due)
                     break
             else:
-                self._alarm.set(self._watch.begin())
+                self._step_timer.set(self._watch.begin())
                 self._disk.call(self._journal.sync, self._synced)
-        except Exception as error:  # noqa: BLE001  a node that cannot work out its state must not go on
+        except Exception as error:  # noqa: BLE001  the node must stop if its state is uncertain
             self._fail(error)
         finally:
             self._is_driving = False
-        self._look_at_start()
-        self._lookout.update(leads=self.is_leader, members=self.configuration)
+        self._check_started()
+        self._notifier.update(leads=self.is_leader, members=self.configuration)
 
-    def _look_at_disk(self, core: RaftCore) -> None:
-        """While it syncs. See `disk_watch`; a node without peers can only wait."""
+    def _check_sync(self, core: RaftCore) -> None:
+        """During a sync, send heartbeats or give up leadership. A sole voter can only wait."""
         if self._clock() < self._watch.due:
-            self._alarm.set(min(core.send_heartbeats(), self._watch.due))
+            self._step_timer.set(min(core.send_heartbeats(), self._watch.due))
         elif not self._watch.is_late and self.configuration.voters_except(self._identity.node_id):
             self._watch.is_late = True
-            _log.error("disk_late", f"{DISK_STALLED}; look at the disk")
+            _log.error("disk_late", f"{DISK_STALLED}; check the disk")
             if self._in_flight is not None:
                 self._ended(self._in_flight, OutcomeUnknown(DISK_STALLED))
-            self._lookout.update(leads=False, members=self.configuration)
+            self._notifier.update(leads=False, members=self.configuration)
 
     def _synced(self, result: object) -> None:
-        """On the loop: the disk has everything that the last step changed, or failed to take it."""
+        """Continue on the loop after a sync has succeeded or failed."""
         self._watch.end()
         if isinstance(result, Exception):
             self._fail(result)
@@ -463,7 +454,7 @@ class RaftLog:
         self._drive()
 
     def _fail(self, error: Exception) -> None:
-        """M10. The core may be half-way through something: nothing may leave it any more."""
+        """Drop the core, whose state may be inconsistent, so that it sends nothing more (M10)."""
         self._refusal = f"the log failed: {error}"
         core, self._core = self._core, None
         if self._started is not None and not self._started.done():
@@ -472,21 +463,21 @@ class RaftLog:
             self._ended(self._in_flight, OutcomeUnknown(self._refusal))
         self._on_fatal(error)
 
-    def _look_at_start(self) -> None:
-        """Whether what was known to be committed is replayed, and a node that is alone leads."""
+    def _check_started(self) -> None:
+        """Complete `start` once replay is done and, for a sole voter, it is the leader."""
         if self._started is None or self._started.done() or self._core is None:
             return
         if self._core.status.applied >= self._replayed_at and (not self._is_alone or self.is_leader):
             self._started.set_result(None)
 
-    def _sync_witness(self) -> None:
-        """What the journal remembers beside its database survives a loss of power up to a second old."""
+    def _sync_marker(self) -> None:
+        """Sync the journal's marker every second, which bounds how stale it is after a power loss."""
         assert self._loop is not None
         if self._core is not None:
             self._disk.run(self._journal.flush_sync_marker)
-            self._witness_timer = self._loop.call_later(MARKER_SYNC_SECONDS, self._sync_witness)
+            self._marker_timer = self._loop.call_later(MARKER_SYNC_SECONDS, self._sync_marker)
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _ended(self, future: Future[int], outcome: int | TqError) -> None:
         if self._in_flight is future:
@@ -494,7 +485,7 @@ class RaftLog:
         self._redirect.settle(future, outcome)
 
     def _fetch(self, previous: int, entries_max: int, done: Callable[[LogSlice | None], None]) -> None:
-        """For a follower that is behind what is in memory: the loop waits for no disk."""
+        """Read uncached entries for a lagging follower, on the disk thread."""
 
         def read() -> LogSlice | None:
             return self._journal.read_after(previous, entries_max=entries_max, bytes_max=APPEND_BYTES_MAX)

@@ -1,8 +1,8 @@
-"""Who takes nodes in and out: the leader's part of membership, beyond what the core allows.
+"""Adds, promotes, demotes and removes members, on the leader.
 
-A node is added as an observer and made a voter once it has caught up. One that comes back with another data directory
-than before has forgotten what it promised: it is made an observer under its new disk, learns everything anew, and then
-votes again (ID1). Both are in the configuration itself, so a next leader goes on with them.
+A node joins as an observer and is promoted once it has caught up. A node with a replaced disk has lost its
+votes and log, so it is demoted and goes through the same steps (ID1). Pending promotions are part of the
+configuration, so the next leader continues them.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ _log = get_logger("raft")
 
 WILDCARD_HOSTS = ("0.0.0.0", "[::]")
 POLL_SECONDS = 0.25
-"""How often a leader looks whether somebody has caught up, or has come back with another disk."""
+"""The interval for checking for caught-up observers and replaced disks."""
 CHANGE_SECONDS = 10.0
-"""How long a change may wait for the one before it, and for its own majority."""
+"""How long a change may wait for the previous one and for a quorum."""
 RETRY_SECONDS = 0.1
 STALL_SECONDS = 30.0
-"""A node that is connected, lacks entries and takes none for so long is worth a line."""
+"""A connected, lagging node that makes no progress for this long is logged."""
 CATCHING_UP_MS = 500
-"""When somebody who wants a node to lead that is behind may ask again."""
+"""The retry delay suggested when a transfer's target is still catching up."""
 
 
 class Reconfigurator:
-    """Works while this node leads; its methods raise NotLeader on any other."""
+    """Its methods raise NotLeader on a follower."""
 
     def __init__(
         self,
@@ -45,23 +45,25 @@ class Reconfigurator:
         disk_of: Callable[[str], str],
         missing_at: Callable[[str, str], Awaitable[str]],
     ) -> None:
-        """is_connected: whether there is a stream with a node, from the disk that counts as its own; disk_of: that
-        disk, empty = not known. missing_at(node, address): why the node is not to be found there, empty = it is."""
+        """is_connected: whether a node is connected with its recognised disk.
+        disk_of: that disk's id, or empty if unknown.
+        missing_at(node, address): why the node cannot be reached there, or empty if it can.
+        """
         self._node_id = node_id
         self._log = log
         self._loop = loop
         self._is_connected = is_connected
         self._disk_of = disk_of
         self._missing_at = missing_at
-        self._strange: dict[str, str] = {}
+        self._replaced_disks: dict[str, str] = {}
         self._held: dict[str, tuple[int, float]] = {}
-        """How far a node was, and since when."""
+        """Node -> (its match index, when that last changed)."""
         self._changes = asyncio.Lock()
         self._timer: TimerHandle | None = None
         self._task: Task[None] | None = None
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(POLL_SECONDS, self._look)
+        self._timer = self._loop.call_later(POLL_SECONDS, self._check)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -70,22 +72,22 @@ class Reconfigurator:
             self._task.cancel()
 
     def on_disk_replaced(self, node: str, disk: str) -> None:
-        """A node has proved that it is of this cluster, and has another data directory than it had."""
-        self._strange[node] = disk
+        """Mark an authenticated node for demotion: it lost its log and must catch up before it votes."""
+        self._replaced_disks[node] = disk
 
-    # ------------------------------------------------------------ what operators ask for
+    # ------------------------------------------------------------ operator requests
 
     async def add_node(self, node: str, address: str, *, votes: bool) -> None:
-        """See `verbs.AddNode`. Returns once the change is committed, not when the node has caught up.
+        """See `AddNode`. Returns when the change commits, which may be before the node has caught up.
 
-        Raises BadRequest, NotLeader, BrokerUnavailable, OutcomeUnknown.
+        Raises BadRequest, NotLeader, BrokerUnavailable or OutcomeUnknown.
         """
-        _check_place(node, address)
+        _validate_member(node, address)
         await self._check_move(node, address)
 
         def add(known: dict[str, MemberSpec]) -> None:
             if any(each.address == address for name, each in known.items() if name != node):
-                raise BadRequest(f"the address {address} is another node's already")
+                raise BadRequest(f"the address {address} is already used by another node")
             before = known.get(node)
             if before is None and len(known) >= NODES_MAX:
                 raise BadRequest(f"a cluster has at most {NODES_MAX} nodes")
@@ -98,133 +100,134 @@ class Reconfigurator:
                 )
 
         await self._change(add)
-        _log.info("node_added", f"{node} at {address} is of this cluster", peer=node, votes=votes)
+        _log.info("node_added", f"{node} at {address} was added to the cluster", peer=node, votes=votes)
 
     async def _check_move(self, node: str, address: str) -> None:
-        """Two nodes with an address at which nobody is are enough to keep three from ever electing a leader."""
+        """Verify a changed address. Two wrong ones would leave three nodes unable to elect a leader."""
         known = self._log.configuration.address(node)
         if not self._log.is_leader or known in ("", address):
             return
         reason = await self._missing_at(node, address)
         if reason:
             raise BadRequest(
-                f"{node} is not to be found at {address}: {reason}. Start it there first; until then it stays at {known}"
+                f"{node} was not found at {address}: {reason}."
+                f" Start it there first; its address remains {known}"
             )
 
     async def remove_node(self, node: str) -> None:
-        """See `verbs.RemoveNode`. A leader that is to go hands over and raises NotLeader: the next one removes it."""
+        """See `RemoveNode`. Asked to remove itself, the leader transfers leadership and raises NotLeader."""
         if node not in self._log.configuration.nodes:
-            raise BadRequest(f"{node!r} is no node of this cluster")
+            raise BadRequest(f"{node!r} is not a cluster member")
         if self._log.configuration.voters == (node,):
-            raise BadRequest(
-                f"{node} is the last node that votes: stop it, there is nothing left to take it out of"
-            )
+            raise BadRequest(f"{node} is the last voter and cannot be removed; stop it instead")
         if node == self._node_id:
             await self.transfer()
             raise self._log.not_leader()
         await self._change(lambda known: known.pop(node, None))
-        _log.info("node_removed", f"{node} is not of this cluster any more", peer=node)
+        _log.info("node_removed", f"{node} was removed from the cluster", peer=node)
 
     async def transfer(self, target: str = "") -> None:
-        """Let another voter lead, empty = the one that is furthest on. Raises what refused it."""
+        """Transfer leadership to a voter, by default the most up-to-date. Raises TqError on failure."""
         if not self._log.is_leader:
             raise self._log.not_leader()
         if target == self._node_id:
             return
         match = self._log.status.match
         voters = self._log.configuration.voters_except(self._node_id)
-        others = list(filter(self._is_there, voters))
+        others = list(filter(self._is_reachable, voters))
         if not voters:
-            raise BadRequest(f"{self._node_id} is the only node that votes: nobody else can lead")
+            raise BadRequest(f"{self._node_id} is the only voter, so no other node can lead")
         if not others:
-            raise BrokerUnavailable("no other voting node is connected and answers")
+            raise BrokerUnavailable("no other voting node is connected and responding")
         if target in voters:
             self._check_successor(target)
         await self._log.transfer(target or max(others, key=lambda node: match.get(node, 0)))
 
-    def _is_there(self, node: str) -> bool:
-        """A process that hangs keeps its connection."""
-        return self._is_connected(node) and self._log.answers(node)
+    def _is_reachable(self, node: str) -> bool:
+        """A connection is not enough, because a hung process keeps it open."""
+        return self._is_connected(node) and self._log.is_responsive(node)
 
     def _check_successor(self, node: str) -> None:
-        """Nobody's writes wait for a node that cannot lead: while a transfer is tried nothing is taken in."""
+        """Reject a target that cannot take over, since writes pause during a transfer."""
         if not self._is_connected(node):
-            raise BadRequest(f"{node} is not connected to {self._node_id}, which leads: it cannot take over")
-        if not self._log.answers(node):
-            raise BadRequest(f"{node} does not answer {self._node_id}, which leads: it cannot take over")
+            raise BadRequest(f"{node} is not connected to the leader, {self._node_id}, and cannot take over")
+        if not self._log.is_responsive(node):
+            raise BadRequest(f"{node} is not responding to the leader, {self._node_id}, and cannot take over")
         if not self._log.has_caught_up(node):
             behind = self._log.last_index - self._log.status.match.get(node, 0)
             text = f"{node} is {behind} entries behind: it can lead once it has caught up"
             raise BrokerUnavailable(text, retry_after_ms=CATCHING_UP_MS)
 
-    # ------------------------------------------------------------ what is done unasked
+    # ------------------------------------------------------------ automatic changes
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(POLL_SECONDS, self._look)
+    def _check(self) -> None:
+        self._timer = self._loop.call_later(POLL_SECONDS, self._check)
         if not self._log.is_leader:
-            self._strange.clear()
+            self._replaced_disks.clear()
             self._held.clear()
             return
-        self._look_who_stands_still()
+        self._warn_about_stuck_peers()
         if self._task is None or self._task.done():
-            edit = self._readmission() or self._promotion() or self._naming()
+            edit = self._readmission() or self._promotion() or self._disk_recording()
             if edit is not None or not self._log.knows_members:
-                self._task = self._loop.create_task(self._try(edit or _as_it_is))
+                self._task = self._loop.create_task(self._try(edit or _no_change))
 
-    def _look_who_stands_still(self) -> None:
-        """One that lost entries it had acknowledged gets no more (ID3), and whoever put an old copy back must hear of it."""
+    def _warn_about_stuck_peers(self) -> None:
+        """Warn about stuck followers. One restored from an old copy gets no more entries (ID3)."""
         status, now = self._log.status, self._loop.time()
         for node in self._log.configuration.nodes_except(self._node_id):
             held = status.match.get(node, 0)
             before, since = self._held.get(node, (-1, now))
-            if held != before or held >= status.last_index or not self._is_there(node):
+            if held != before or held >= status.last_index or not self._is_reachable(node):
                 self._held[node] = (held, now)
             elif now - since >= STALL_SECONDS:
                 self._held[node] = (held, now)
                 _log.warning(
                     "peer_stands_still",
-                    f"{node} is connected, lacks {status.last_index - held} entries and has taken none for "
-                    f"{now - since:.0f} s: unless a snapshot is on its way to it, its data directory is older than what "
-                    "it acknowledged; stop it, empty the directory and start it again",
+                    f"{node} is {status.last_index - held} entries behind and has made no progress for"
+                    f" {now - since:.0f} s. Unless it is receiving a snapshot, it has lost acknowledged"
+                    " entries: stop it, empty its data directory and start it again",
                     peer=node,
                 )
 
     def _readmission(self) -> Callable[[dict[str, MemberSpec]], object] | None:
-        """A node of ours that is not here with its own disk, and was seen with another one."""
-        strange, self._strange = self._strange, {}
-        for node, disk in strange.items():
+        """Return the edit that demotes a member seen only with a new disk, if there is one."""
+        replaced, self._replaced_disks = self._replaced_disks, {}
+        for node, disk in replaced.items():
             if node in self._log.configuration.nodes and not self._is_connected(node):
                 _log.warning(
                     "node_replaced",
-                    f"{node} has another data directory than before: it learns everything anew and votes later",
+                    f"{node} has a new data directory; it will resync as an observer before it votes",
                     peer=node,
                 )
-                return partial(_begin_anew, node, disk)
+                return partial(_demote, node, disk)
         return None
 
     def _promotion(self) -> Callable[[dict[str, MemberSpec]], object] | None:
         for node in self._log.configuration.joining:
             if self._is_connected(node) and self._log.has_caught_up(node):
-                _log.info("node_votes", f"{node} has caught up and votes from now on", peer=node)
-                return partial(_let_vote, node)
+                _log.info("node_votes", f"{node} has caught up and is promoted to voter", peer=node)
+                return partial(_promote, node)
         return None
 
-    def _naming(self) -> Callable[[dict[str, MemberSpec]], object] | None:
-        """Disks that the log does not name yet: a node that begins anew must learn from it who is who, for whatever it
-        sees first may have forgotten as much as itself."""
+    def _disk_recording(self) -> Callable[[dict[str, MemberSpec]], object] | None:
+        """Return the edit that logs newly seen disk ids.
+
+        A wiped node must learn them from the log, since the first peer it meets may have been wiped too.
+        """
         configuration = self._log.configuration
         unnamed = [node for node in configuration.nodes if not configuration.disk(node)]
         disks = {node: disk for node in unnamed if (disk := self._disk_of(node))}
-        return partial(_name_disks, disks) if disks else None
+        return partial(_record_disks, disks) if disks else None
 
     async def _try(self, edit: Callable[[dict[str, MemberSpec]], object]) -> None:
         try:
             await self._change(edit)
         except TqError as error:
-            _log.warning("membership_waits", f"the change of members is tried again: {error.text}")
+            _log.warning("membership_waits", f"retrying a membership change: {error.text}")
 
     async def _change(self, edit: Callable[[dict[str, MemberSpec]], object]) -> None:
-        """Put an edited configuration through, after those before it. Raises what refused it."""
+        """Commit an edit to the configuration, after earlier ones. Raises TqError on failure."""
         deadline = self._loop.time() + CHANGE_SECONDS
         async with self._changes:
             while True:
@@ -247,38 +250,38 @@ class Reconfigurator:
                     return
 
 
-def _as_it_is(known: dict[str, MemberSpec]) -> None:
-    """The first leader puts what it was started with into the log: from then on no file changes who the members are."""
+def _no_change(known: dict[str, MemberSpec]) -> None:
+    """The first leader logs its initial configuration, after which files no longer decide membership."""
 
 
-def _begin_anew(node: str, disk: str, known: dict[str, MemberSpec]) -> None:
+def _demote(node: str, disk: str, known: dict[str, MemberSpec]) -> None:
     before = known[node]
     known[node] = MemberSpec(
         before.address, votes=False, is_joining=before.votes or before.is_joining, disk=disk
     )
 
 
-def _name_disks(disks: Mapping[str, str], known: dict[str, MemberSpec]) -> None:
+def _record_disks(disks: Mapping[str, str], known: dict[str, MemberSpec]) -> None:
     for node, disk in disks.items():
         if node in known and not known[node].disk:
             known[node] = known[node]._replace(disk=disk)
 
 
-def _let_vote(node: str, known: dict[str, MemberSpec]) -> None:
+def _promote(node: str, known: dict[str, MemberSpec]) -> None:
     known[node] = known[node]._replace(votes=True, is_joining=False)
 
 
-def _check_place(node: str, address: str) -> None:
-    """The rules of the configuration file, for what would stand in it: else every start of a node would trip over it."""
+def _validate_member(node: str, address: str) -> None:
+    """Validate an id and address by the configuration file's rules, since they will also appear there."""
     try:
         ADDRESS.read(address)
-    except InvalidSetting as wrong:
-        raise BadRequest(f"{wrong.text}: give host:port, as its peers reach it") from wrong
+    except InvalidSetting as invalid:
+        raise BadRequest(f"{invalid.text}: give host:port, as its peers reach it") from invalid
     host, _, port = address.rpartition(":")
     if int(port) == 0 or host in WILDCARD_HOSTS:
         raise BadRequest(f"{address!r} is not an address: give host:port, as its peers reach it")
-    if node != address:  # which names a node where peers are a plain list
+    if node != address:  # with a plain list of peers, the address is the id
         try:
             NODE_ID.read(node)
-        except InvalidSetting as wrong:
-            raise BadRequest(f"the name {wrong.text}: {wrong.remedy}") from wrong
+        except InvalidSetting as invalid:
+            raise BadRequest(f"the name {invalid.text}: {invalid.remedy}") from invalid

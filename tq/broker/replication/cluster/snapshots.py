@@ -1,18 +1,18 @@
-"""Snapshots of the store: made from a checkpoint, sent as one stream, installed by starting again.
+"""Store snapshots: created from a checkpoint, sent as one stream and installed by a restart.
 
-    DIR/snapshots/made/          the newest one made here; begins empty with every start
-    DIR/snapshots/incoming/      info.json and the stream of the one being received; goes on after a restart
-    DIR/snapshots/unpacked/      a received one, whole and durable
-    DIR/snapshots/install.json   unpacked/ is to take the place of DIR/store
-    DIR/snapshots/installed.json what was installed last
+    DIR/snapshots/made/          the newest local snapshot; emptied at start
+    DIR/snapshots/incoming/      info.json and the stream being received; resumed after a restart
+    DIR/snapshots/unpacked/      a complete, durable received snapshot
+    DIR/snapshots/install.json   the intent to replace DIR/store with unpacked/
+    DIR/snapshots/installed.json the last snapshot installed
 
-A stream is a length (4 bytes), a msgpack list of (name, bytes), and the files one after the other. It is unpacked from
-its end and cut off behind what was unpacked: the disk needs room for one copy beside the store, and what is left when
-that breaks off is a stream that was received in part, with which the next start goes on. Nothing of the running store is touched: when install.json is durable the process ends and starts again, and `finish_install` swaps
-the directories before the store is opened. So an installation is a crash and a start, the best tested path there is,
-and a power cut at any point of it leaves the old state or the new one.
+A stream is a 4-byte length, a msgpack list of (name, size) and the files' contents. It is unpacked from its
+end and truncated as it goes, so the disk needs space for one extra copy. An interruption leaves a partial
+stream, which the next start resumes.
 
-Whether the disk has room for a snapshot, and how long a node without it is not offered another.
+The running store is never modified. Once install.json is durable the process restarts, and `finish_install`
+swaps the directories before the store opens. A power loss at any point leaves either the old state or the
+new.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("raft")
 
 SPARE_BYTES = 128 * 1024**2
-"""Stays free: the log and the store of a node go on growing while it receives, by about as much."""
+"""Headroom for the log and store, which keep growing during a transfer."""
 BACKOFF_NS = 300 * 1_000_000_000
-"""After each refusal the leader makes another snapshot, which reads its whole store; meanwhile it keeps its log."""
+"""How long offers are ignored after a rejection. Each makes the leader read its whole store again."""
 
 FreeBytes = Callable[[Path], int]
 
@@ -57,21 +57,21 @@ class SnapshotSpace:
         self._free_bytes = free_bytes
         self._elapsed_ns = elapsed_ns
         self._needed = 0
-        """Bytes that were missing room for; 0 = nothing was refused."""
+        """The size of the rejected snapshot, or 0."""
         self._refused_ns = 0
 
     def suffices(self, size: int) -> bool:
-        """Whether so many bytes fit beside the store."""
+        """Whether `size` bytes fit on the disk."""
         return self._free_bytes(self._directory) >= size + SPARE_BYTES
 
     def refuse(self, index: int, size: int) -> None:
-        """Say that the snapshot of entry `index` does not fit, and rest."""
+        """Log that a snapshot does not fit, and back off."""
         self._needed, self._refused_ns = size, self._elapsed_ns()
         needed, free = size + SPARE_BYTES, self._free_bytes(self._directory)
         _log.error(
             "snapshot_without_room",
-            f"this node is behind and needs the snapshot of entry {index}, for which {needed / 1e6:,.0f} MB must be free "
-            f"in {self._directory}, and {free / 1e6:,.0f} MB are: make room; until then it stays as it is",
+            f"this node needs the snapshot of entry {index}, which requires {needed / 1e6:,.0f} MB in"
+            f" {self._directory}, but {free / 1e6:,.0f} MB are free; it cannot catch up until space is freed",
             index=index,
             needed_bytes=needed,
             free_bytes=free,
@@ -79,7 +79,7 @@ class SnapshotSpace:
 
     @property
     def is_backing_off(self) -> bool:
-        """One was refused a short time ago, and there still is no room for it."""
+        """Whether a recently rejected snapshot still does not fit."""
         if self._needed and (
             self._elapsed_ns() - self._refused_ns >= BACKOFF_NS or self.suffices(self._needed)
         ):
@@ -98,7 +98,7 @@ Checkpointed = Callable[[int | Exception], None]
 
 
 class StreamSegment(NamedTuple):
-    """Bytes of a stream: of a file, or (path None) the header. offset: where in the stream they begin."""
+    """One file in a stream, or the header if `path` is None. `offset` is its position in the stream."""
 
     path: Path | None
     offset: int
@@ -112,7 +112,7 @@ class _Made(NamedTuple):
 
 
 class StoreSnapshots:
-    """Serves `ports.Snapshots`. Hashing and unpacking are done on a thread of their own, beside the disk thread."""
+    """Implements `Snapshots`. Hashing and unpacking run on a dedicated thread."""
 
     def __init__(
         self,
@@ -128,10 +128,13 @@ class StoreSnapshots:
         elapsed_ns: Callable[[], int] = no_time,
         free_bytes: FreeBytes = free_bytes_of,
     ) -> None:
-        """elapsed_ns: a monotonic clock for `age_ms`. directory: the data directory. checkpoint(directory, done): copy the store, done gets the entry it ends with.
+        """Manage the snapshots under the data directory.
 
-        link, members: of an entry that is held. restart: end this process and start it again; called once an
-        installation is durable. wake_up: something changed that the core should look at.
+        checkpoint(directory, done): copies the store and passes the copy's applied index to `done`.
+        link, members: return the EntryId and configuration at a retained index.
+        restart: restarts the process once an installation is durable.
+        wake_up: schedules a step of the core.
+        elapsed_ns: a monotonic clock for `age_ms`.
         """
         self._root = directory / NAME
         self._loop = loop
@@ -147,7 +150,7 @@ class StoreSnapshots:
         self._made_ns = 0
         self._is_making = False
         self._is_closed = False
-        self._room = SnapshotSpace(directory, free_bytes, elapsed_ns)
+        self._space = SnapshotSpace(directory, free_bytes, elapsed_ns)
         self._refused: SnapshotInfo | None = None
         shutil.rmtree(self._root / "made", ignore_errors=True)
         (self._root / "made").mkdir(parents=True)
@@ -159,7 +162,7 @@ class StoreSnapshots:
 
     @property
     def age_ms(self) -> int:
-        """Of the newest one made here, -1 = none since the start."""
+        """The age of the newest local snapshot, or -1 if none was made since start."""
         return -1 if self._made is None else (self._elapsed_ns() - self._made_ns) // 1_000_000
 
     def make(self) -> None:
@@ -201,14 +204,14 @@ class StoreSnapshots:
     # ------------------------------------------------------------ receiving
 
     def begin(self, info: SnapshotInfo) -> int:
-        """See the port. For one that the disk has no room for: its size, so that nothing is sent; `install` says no."""
+        """See `Snapshots.begin`."""
         incoming = self._root / "incoming"
         if _read_info(incoming / "info.json") != info:
             shutil.rmtree(incoming, ignore_errors=True)
         held = _held(incoming, info)
-        if not self._room.suffices(info.size - held):
+        if not self._space.suffices(info.size - held):
             shutil.rmtree(incoming, ignore_errors=True)
-            self._room.refuse(info.entry_id.index, info.size)
+            self._space.refuse(info.entry_id.index, info.size)
             self._refused = info
             return info.size
         self._refused = None
@@ -219,13 +222,13 @@ class StoreSnapshots:
 
     @property
     def is_backing_off(self) -> bool:
-        """There was no room for a snapshot a short time ago, and there still is none: no leader should be answered."""
-        return self._room.is_backing_off
+        """Whether to ignore snapshot offers for lack of space."""
+        return self._space.is_backing_off
 
     def write(self, info: SnapshotInfo, offset: int, data: bytes) -> None:
         with (self._root / "incoming" / "stream").open("ab") as file:
             if file.tell() != offset:
-                raise AssertionError(f"a piece for {offset} after {file.tell()} bytes of a snapshot")
+                raise AssertionError(f"a chunk at offset {offset} after {file.tell()} bytes of a snapshot")
             file.write(data)
 
     def install(self, info: SnapshotInfo, done: Callable[[bool], None]) -> None:
@@ -240,8 +243,8 @@ class StoreSnapshots:
             else:
                 _log.error(
                     "snapshot_damaged",
-                    f"the snapshot of entry {info.entry_id.index} that was received does not match its digest, and is thrown "
-                    "away; its sender makes another one: look at both disks",
+                    f"the snapshot of entry {info.entry_id.index} does not match its digest and was"
+                    " discarded; the leader will send another. Check both nodes' disks",
                     index=info.entry_id.index,
                 )
                 done(False)
@@ -250,12 +253,12 @@ class StoreSnapshots:
         self._run(lambda: _unpack(self._root, info), ended)
 
     def close(self) -> None:
-        """Wait for what the thread is doing. Calling it twice is allowed."""
+        """Wait for the thread's current job. Idempotent."""
         self._is_closed = True
         self._thread.shutdown(wait=True, cancel_futures=True)
 
     def _run(self, job: Callable[[], Result], done: Callable[[Result], None]) -> None:
-        """Do it on the thread and call done on the loop; what it raises is fatal."""
+        """Run `job` on the snapshot thread and `done` on the loop. An exception is fatal."""
 
         def ended(future: Future[Result]) -> None:
             if not future.cancelled():
@@ -275,20 +278,20 @@ class StoreSnapshots:
 
 
 def has_pending_install(directory: Path) -> bool:
-    """Whether a received snapshot is to take the place of the store."""
+    """Whether a received snapshot is waiting to replace the store."""
     return (directory / NAME / "install.json").exists()
 
 
 def finish_install(directory: Path, free_bytes: FreeBytes = free_bytes_of) -> tuple[EntryId, bytes] | None:
-    """Put an unpacked snapshot in the place of the store, if one waits; (last entry, configuration) of the one
-    installed last, None when none ever was. What is left of one that was not finished goes.
+    """Install a pending snapshot, or clean up an unfinished one.
 
-    To be called with the data directory locked and before its store is opened. Raises StoreDamaged, OSError.
+    Returns (last entry, configuration) of the most recently installed snapshot, if any. Call with the data
+    directory locked and the store closed. Raises StoreDamaged or OSError.
     """
     root = directory / NAME
     waiting = _read_info(root / "install.json")
     if waiting is None:
-        _remove_remains(directory, free_bytes)
+        _remove_leftovers(directory, free_bytes)
     else:
         _swap(directory)
         write_durably(root / "installed.json", _pack_info(waiting))
@@ -299,7 +302,7 @@ def finish_install(directory: Path, free_bytes: FreeBytes = free_bytes_of) -> tu
 
 
 def _swap(directory: Path) -> None:
-    """What is needed no more goes before anything is written: on a full disk not even a note has room."""
+    """Replace the store. Deletes come before any write, because the disk may be full."""
     root = directory / NAME
     store, unpacked, old = directory / "store", root / "unpacked", root / "old"
     shutil.rmtree(root / "incoming", ignore_errors=True)
@@ -313,8 +316,8 @@ def _swap(directory: Path) -> None:
     shutil.rmtree(old, ignore_errors=True)
 
 
-def _remove_remains(directory: Path, free_bytes: FreeBytes) -> None:
-    """A store does not open on a full disk. What was received stays if the rest of it fits."""
+def _remove_leftovers(directory: Path, free_bytes: FreeBytes) -> None:
+    """Free space so that the store can open. A partial stream is kept if the rest of it fits."""
     root = directory / NAME
     for name in ("made", "unpacked", "old"):
         shutil.rmtree(root / name, ignore_errors=True)
@@ -323,13 +326,13 @@ def _remove_remains(directory: Path, free_bytes: FreeBytes) -> None:
         info = _read_info(incoming / "info.json")
     except StoreDamaged:
         info = None
-    room = SnapshotSpace(directory, free_bytes, no_time)
-    if info is None or not room.suffices(info.size - _held(incoming, info)):
+    space = SnapshotSpace(directory, free_bytes, no_time)
+    if info is None or not space.suffices(info.size - _held(incoming, info)):
         shutil.rmtree(incoming, ignore_errors=True)
 
 
 def _held(incoming: Path, info: SnapshotInfo) -> int:
-    """How much of a stream is here."""
+    """Return the number of bytes received so far."""
     stream = incoming / "stream"
     return min(stream.stat().st_size, info.size) if stream.exists() else 0
 
@@ -352,8 +355,10 @@ def _describe(target: Path, link: EntryId, members: bytes) -> _Made:
 
 
 def _unpack(root: Path, info: SnapshotInfo) -> bool:
-    """Verify the stream that was received and make it a directory; durable, and said to be so last. False: it does
-    not match its digest, and is gone."""
+    """Verify and durably unpack the stream, then write install.json.
+
+    On a digest mismatch, delete the stream and return False.
+    """
     stream = root / "incoming" / "stream"
     digest = sha256()
     with stream.open("rb") as file:
@@ -383,7 +388,7 @@ def _unpack(root: Path, info: SnapshotInfo) -> bool:
 
 def _path_within(target: Path, name: str) -> Path:
     path = target / name
-    # The sender has proved itself, and still may not write outside.
+    # Even an authenticated sender must not write outside the directory.
     if not path.resolve().is_relative_to(target.resolve()):
         raise StoreDamaged(f"a snapshot names a file outside of it: {name!r}")
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -391,7 +396,7 @@ def _path_within(target: Path, name: str) -> Path:
 
 
 def _cut_off(stream: BinaryIO, start: int, size: int, path: Path) -> None:
-    """Move what the stream ends with, size bytes from start on, into a file of its own; a block at a time."""
+    """Move the stream's last `size` bytes, which begin at `start`, to a file one block at a time."""
     with path.open("wb") as file:
         for offset in reversed(range(0, size, BLOCK_BYTES)):
             stream.seek(start + offset)
@@ -422,5 +427,5 @@ def _read_info(path: Path) -> SnapshotInfo | None:
         return None
     except (ValueError, KeyError, TypeError) as error:
         raise StoreDamaged(
-            f"{path} is damaged: move the data directory away and let the node be rebuilt"
+            f"{path} is corrupt: move the data directory aside so that the node resyncs"
         ) from error

@@ -81,7 +81,7 @@ class VersionCoordinator:
 
     def _raise_if_agreed(self, peers: list[str]) -> None:
         # What an absent member last advertised does not count: it may be rolling back.
-        if all(self._transport.is_connected(peer) and self._log.answers(peer) for peer in peers):
+        if all(self._transport.is_connected(peer) and self._log.is_responsive(peer) for peer in peers):
             allowed = [self._transport.peer_versions[peer].allowed for peer in peers]
             self._state.raise_to(min([self._state.allowed, *allowed]))
 

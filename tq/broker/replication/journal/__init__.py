@@ -1,1 +1,1 @@
-"""The journal package."""
+"""Durable storage for log entries and Raft's hard state."""

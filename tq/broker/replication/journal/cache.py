@@ -1,4 +1,4 @@
-"""The youngest entries of the journal, in memory, and the places at which the oldest can be cut off."""
+"""An in-memory cache of the newest journal entries, and the points at which the journal can be trimmed."""
 
 from __future__ import annotations
 
@@ -13,18 +13,17 @@ TAIL_BYTES_MAX = 4 * 1024**2
 
 TRAILING_ENTRIES = 20_000
 TRAILING_BYTES = 64 * 1024**2
-"""Trimming leaves this much, whichever is less: a node that lags less needs no snapshot, and a store that lost its
-newest writes is brought up again."""
+"""Trimming retains the smaller of these, for lagging followers and for a store that lost recent writes."""
 TRIM_ENTRIES_MIN = 10_000
 TRIM_BYTES_MIN = 16 * 1024**2
 """Trimming less than both is not worth a range tombstone."""
 MARK_ENTRIES = 1_000
 MARK_BYTES = 1024**2
-"""How far apart the places for a cut are, at most."""
+"""The maximum distance between trim points."""
 
 
 class EntryCache:
-    """index -> (link, data), oldest first; at most TAIL_ENTRIES_MAX and TAIL_BYTES_MAX of what is durable."""
+    """The newest entries by index. The size limits apply only to durable ones."""
 
     def __init__(self) -> None:
         self._held: dict[int, tuple[EntryId, bytes]] = {}
@@ -34,7 +33,7 @@ class EntryCache:
         return self._held.get(index)
 
     def add(self, link: EntryId, data: bytes, *, durable_index: int) -> None:
-        """Hold one more, and let go of old ones up to durable_index; those above are nowhere else yet."""
+        """Add an entry and evict old ones. Entries above durable_index exist only here and must stay."""
         held = self._held
         held[link.index] = (link, data)
         self._bytes += len(data)
@@ -45,21 +44,21 @@ class EntryCache:
             self._bytes -= len(held.pop(oldest)[1])
 
     def cut_from(self, index: int, stop: int) -> None:
-        """Forget start <= index < stop."""
+        """Drop the entries in range(index, stop)."""
         for gone in range(max(index, stop - len(self._held)), stop):
             held = self._held.pop(gone, None)
             self._bytes -= len(held[1]) if held is not None else 0
 
 
 class TrimMark(NamedTuple):
-    """bytes_total: data appended up to and with this entry, counted from an arbitrary beginning."""
+    """bytes_total: a running total of entry sizes, including this entry."""
 
     link: EntryId
     bytes_total: int
 
 
 class TrimMarks:
-    """Where the journal can be cut without reading it: an entry now and then, with its link."""
+    """Remembers occasional entry ids, so that trimming needs no disk read."""
 
     def __init__(self) -> None:
         self._marks: deque[TrimMark] = deque()
@@ -67,7 +66,7 @@ class TrimMarks:
         self._last = self._base
 
     def note(self, link: EntryId, data_bytes: int) -> None:
-        """One entry was added."""
+        """Record an appended entry."""
         self._last = TrimMark(link, self._last.bytes_total + data_bytes)
         before = self._marks[-1] if self._marks else self._base
         if (
@@ -77,10 +76,10 @@ class TrimMarks:
             self._marks.append(self._last)
 
     def cut_from(self, last: EntryId) -> None:
-        """Entries behind `last` are gone."""
+        """Record that the entries after `last` were truncated."""
         while self._marks and self._marks[-1].link.index > last.index:
             self._marks.pop()
-        # How many bytes went is not known; counting them still only keeps a little less than the trailing window.
+        # The truncated size is unknown. Still counting it only shortens the retained window slightly.
         self._last = TrimMark(last, self._last.bytes_total)
 
     def reset(self, base: EntryId) -> None:

@@ -1,7 +1,6 @@
-"""The journal in memory: the same rules, for `tq.testing` and for simulated disks that crash and fail.
+"""An in-memory journal with simulated crashes and write failures.
 
-What was changed is visible at once; `sync` makes it survive `crash`. A batch is durable whole or not at all, as it is
-in RocksDB.
+Changes are visible at once, and `sync` atomically makes them survive `crash`.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from tq.broker.replication.journal.records import CONTROL, LOG_START, Entry, Ent
 from tq.errors import StoreDamaged
 
 CACHED_ENTRIES = 16
-"""So few count as being in memory: simulations are to walk the path of those that are not, too."""
+"""Kept small so that simulations also exercise uncached reads."""
 
 
 class _Image:
-    """What a journal holds. entries: those behind base, in order."""
+    """A journal's contents. entries: those after `base`."""
 
     def __init__(self) -> None:
         self.base = LOG_START
@@ -28,7 +27,7 @@ class _Image:
 
 
 class MemoryJournal:
-    """Serves `ports.RaftJournal`. Beyond it: `sync`, `crash`, `fail_next`, and `durable`, for checking invariants."""
+    """Implements `RaftJournal`, with fault injection and access to the durable state."""
 
     def __init__(self, *, trailing_entries: int = 20_000) -> None:
         """trailing_entries: how many `trim` leaves behind."""
@@ -56,7 +55,7 @@ class MemoryJournal:
 
     @property
     def durable(self) -> EntryId:
-        """The last entry that a crash leaves."""
+        """The last entry that would survive a crash."""
         return _last(self._kept)
 
     @property
@@ -69,7 +68,7 @@ class MemoryJournal:
 
     @property
     def durable_vote(self) -> tuple[int, str]:
-        """(term, voted for) that a crash leaves."""
+        """The (term, vote) that would survive a crash."""
         return self._kept.term, self._kept.voted_for
 
     @property
@@ -158,7 +157,7 @@ class MemoryJournal:
         return LogSlice(self.entry_id(previous), tuple(found))
 
     def sync(self) -> None:
-        """Make everything changed so far survive. Raises what `fail_next` was given, and from then on always."""
+        """Make all changes durable, or raise the error given to `fail_next`."""
         if self._failure is not None:
             raise self._failure
         changes, self._changes = self._changes, []
@@ -166,7 +165,7 @@ class MemoryJournal:
             change(self._kept)
 
     def crash(self) -> None:
-        """The process or the machine died: only what was synced is left."""
+        """Discard everything that was not synced."""
         self._changes.clear()
         self._failure = None
         seen, kept = self._seen, self._kept

@@ -1,12 +1,13 @@
-"""What the journal's records look like, and what makes one wrong.
+"""The journal's record formats and their validation. Sizes are in bytes.
 
-Entry, key = index 8:      crc 4 | previous entry's crc 4 | index 8 | term 8 | previous entry's term 8 | data
-State, one record:         crc 4 | version 8 | term 8 | commit 8 | base index 8 | base term 8 | base crc 4 | relaxed 1 | vote
-Members, one record:       crc 4 | the configuration as of base
-Note for the witness:      last index 8 | its term 8 | its crc 4 | state version 8
+    entry (key: index 8)  crc 4 | previous crc 4 | index 8 | term 8 | previous term 8 | data
+    hard state            crc 4 | version 8 | term 8 | commit 8 | base index 8 | base term 8 |
+                          base crc 4 | relaxed 1 | vote
+    members               crc 4 | the configuration as of base
+    sync point            last index 8 | last term 8 | last crc 4 | hard state version 8
 
-All numbers big-endian; crc is CRC-32 (zlib's) over everything behind it. Each entry names the checksum of the one
-before, so an entry that survived a truncation, or came from another log, does not fit even with the right number.
+Numbers are big-endian, and crc is zlib's CRC-32 of the rest of the record. Checksums are chained, which
+detects an entry that survived a truncation or came from another log.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _CRC = Struct(">I")
 
 @dataclass(frozen=True, slots=True)
 class EntryId:
-    """What the next entry must follow."""
+    """Identifies an entry and, through the checksum chain, all entries before it."""
 
     index: int
     term: int
@@ -36,7 +37,7 @@ class EntryId:
 
 
 CONTROL = b"\xc1"
-"""First byte of an entry that is the cluster's own: the one value that msgpack never begins with."""
+"""The first byte of a configuration entry. No msgpack value starts with it."""
 LOG_START = EntryId(0, 0, 0)
 
 
@@ -55,10 +56,12 @@ class LogSlice(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """What a node must remember beside entries.
+    """The durable state besides the entries.
 
-    version: goes up with every change. voted_for: node voted for in term, empty = nobody. base: the last entry
-    that was trimmed away. is_relaxed: entries may have been acknowledged without a sync.
+    version: incremented by every change.
+    base: the last trimmed entry.
+    is_relaxed: entries may have been acknowledged without a sync.
+    voted_for: this term's vote, or empty.
     """
 
     version: int = 0
@@ -77,7 +80,7 @@ class SyncPoint(NamedTuple):
 
 
 def pack_entry(previous: EntryId, term: int, data: bytes) -> tuple[EntryId, bytes]:
-    """(what the next entry must follow, record) of the entry that follows previous."""
+    """Return the id and record of the entry after `previous`."""
     index = previous.index + 1
     body = _ENTRY.pack(previous.crc, index, term, previous.term)
     crc = zlib.crc32(data, zlib.crc32(body))
@@ -85,7 +88,7 @@ def pack_entry(previous: EntryId, term: int, data: bytes) -> tuple[EntryId, byte
 
 
 def unpack_entry(record: bytes, previous: EntryId | None, index: int) -> tuple[EntryId, Entry]:
-    """Raises StoreDamaged unless the record is whole, is entry `index`, and follows previous (None = not checked)."""
+    """Raises StoreDamaged unless the record is intact, has this index and follows `previous`, if given."""
     if len(record) < _CRC.size + _ENTRY.size:
         raise StoreDamaged(f"entry {index} is {len(record)} bytes long, too short")
     (crc,) = _CRC.unpack_from(record)
@@ -93,14 +96,14 @@ def unpack_entry(record: bytes, previous: EntryId | None, index: int) -> tuple[E
         raise StoreDamaged(f"entry {index} does not match its checksum")
     previous_crc, found, term, previous_term = _ENTRY.unpack_from(record, _CRC.size)
     if found != index:
-        raise StoreDamaged(f"entry {found} stands where entry {index} should")
+        raise StoreDamaged(f"entry {found} was found in place of entry {index}")
     if previous is not None and (previous.term, previous.crc) != (previous_term, previous_crc):
         raise StoreDamaged(f"entry {index} does not follow the entry before it")
     return EntryId(index, term, crc), Entry(index, term, record[_CRC.size + _ENTRY.size :])
 
 
 def verified_entries(rows: Iterable[tuple[bytes, bytes]], base: EntryId) -> Iterator[tuple[EntryId, Entry]]:
-    """Every entry behind base with its link, verified. Raises StoreDamaged at a hole or a record that does not fit."""
+    """Yield the entries after `base`. Raises StoreDamaged at a gap or an invalid record."""
     last = base
     for key, record in rows:
         if key != entry_key(last.index + 1):
@@ -140,7 +143,7 @@ def unpack_members(record: bytes) -> bytes:
     """Raises StoreDamaged."""
     members = record[_CRC.size :]
     if len(record) < _CRC.size or _CRC.unpack_from(record)[0] != zlib.crc32(members):
-        raise StoreDamaged("the record of the cluster's nodes does not match its checksum")
+        raise StoreDamaged("the membership record does not match its checksum")
     return members
 
 
@@ -148,22 +151,22 @@ def pack_sync_point(note: SyncPoint) -> bytes:
     return _NOTE.pack(note.last.index, note.last.term, note.last.crc, note.version)
 
 
-def check_sync_point(note: SyncPoint, state: HardState, witnessed: EntryId, last: EntryId) -> None:
-    """Raise StoreDamaged when the journal holds less than was synced.
+def check_sync_point(note: SyncPoint, state: HardState, found: EntryId, last: EntryId) -> None:
+    """Raise StoreDamaged if the journal has lost synced data.
 
-    note: what the witness saw. witnessed: the link of the entry the note speaks of, as found now. The state's version
-    goes up with every truncation, so with the same version nothing may be missing.
+    note: the sync marker's record. found: the entry now at that index. Truncation increments the state's
+    version, so at the same version nothing may be missing.
     """
     if state.version < note.version:
         raise StoreDamaged(f"its state is of version {state.version}, and version {note.version} was synced")
-    if state.version == note.version and witnessed != note.last:
+    if state.version == note.version and found != note.last:
         raise StoreDamaged(
             f"it ends with entry {last.index}, and entry {note.last.index} was synced or is another one"
         )
 
 
 def unpack_sync_point(record: bytes) -> SyncPoint:
-    """The note of a journal that was never synced is empty, and reads as the beginning."""
+    """An empty record means that the journal was never synced."""
     if not record:
         return SyncPoint(LOG_START, 0)
     index, term, crc, version = _NOTE.unpack(record)

@@ -1,16 +1,12 @@
-"""The journal: numbered entries, and the term, vote and commit index beside them, on a RocksDB of its own.
+"""The journal: log entries, term, vote and commit index, in a dedicated RocksDB.
 
-Changes are made in memory and gathered; `sync` writes all of them as one batch and returns when the disk has them.
-So an entry, the truncation before it and the term it belongs to are durable together or not at all.
+Changes accumulate in memory and `sync` writes them as one atomic batch.
 
-Rules of the file:
-- Changing and asking belong to the event loop; `write`, `sync`, `sync_witness` and `close` to the disk thread. They
-  meet in `_changes`, a deque: one side appends, the other pops.
-- What is on the disk is either all that was synced or an error. Every entry is verified at start, and the witness
-  says how many there were (see `broker/rocksdb`).
-- After a failed write nothing works any more, and nothing is tried again: the pages that failed are gone from the
-  kernel's memory, and a second fsync would report success.
-- The log is never held in memory: a tail of bounded size is, the rest is looked up.
+- The event loop makes changes and look-ups. The disk thread runs `write`, `sync`, `flush_sync_marker` and
+  `close`. They share the `_changes` deque.
+- Opening verifies every entry, and checks against the sync marker that none is missing.
+- A failed write is never retried: the kernel has dropped the pages, so a second fsync would falsely succeed.
+- Only a bounded tail of the log is cached.
 """
 
 from __future__ import annotations
@@ -68,7 +64,7 @@ class _Put(NamedTuple):
 
 
 class _Delete(NamedTuple):
-    """Entries start <= index < stop are gone. last: the log's last entry after that. cuts: how often it was cut."""
+    """Deletes range(start, stop). last: the last entry afterwards. cuts: truncations so far."""
 
     start: int
     stop: int
@@ -101,7 +97,7 @@ class Journal:
         self._cuts = 0
         self._members = b""
         self._controls: list[tuple[int, bytes]] = []
-        # Owned by the disk thread: what the changes popped so far come to, and what of it is durable (cuts, index).
+        # Owned by the disk thread: the position of the batched changes, and the durable (cuts, index).
         self._written = SyncPoint(LOG_START, 0)
         self._written_cuts = 0
         self._durable = (0, 0)
@@ -117,10 +113,11 @@ class Journal:
     ) -> Journal:
         """Open the journal and verify every entry.
 
-        create: nothing was ever acknowledged from here, so a missing or half-made journal is made.
-        on_verified: told how far verifying got. elapsed_ns: a monotonic clock for `syncs`.
-        Raises StoreDamaged naming what is damaged and what to do: a log that is shorter than it was, has a hole or
-        a changed byte is never opened.
+        create: create a missing or incomplete journal; safe only if it never acknowledged anything.
+        on_verified: receives progress.
+        elapsed_ns: a monotonic clock for `syncs`.
+
+        Raises StoreDamaged if the log is truncated, has a gap or fails a checksum.
         """
         truncate_torn_write(path)
         database = Database.open(
@@ -131,7 +128,7 @@ class Journal:
             journal._load(may_be_new=create)
         except StoreDamaged as error:
             database.abandon()
-            raise corruption_error(f"{path} is damaged: {error.text}") from error
+            raise corruption_error(f"{path} is corrupt: {error.text}") from error
         return journal
 
     @property
@@ -149,7 +146,7 @@ class Journal:
 
     @property
     def base(self) -> EntryId:
-        """The last entry that is no longer held."""
+        """The last trimmed entry."""
         return self._state.base
 
     @property
@@ -167,7 +164,7 @@ class Journal:
 
     @property
     def commit_index(self) -> int:
-        """At most last_index: what is stored may be ahead of a log that was cut after it."""
+        """Capped at last_index, since the log may have been truncated after it was stored."""
         return min(self._state.commit_index, self._last.index)
 
     @property
@@ -191,7 +188,7 @@ class Journal:
         return link.index
 
     def truncate_from(self, index: int) -> None:
-        """Forget entry `index` and all after it. Raises ValueError below first_index."""
+        """Delete entry `index` and all later ones. Raises ValueError below first_index."""
         stop = self._last.index + 1
         if index >= stop:
             return
@@ -204,14 +201,14 @@ class Journal:
         self._change(self._state, _Delete(index, stop, self._last, self._cuts))
 
     def trim(self, upto: int) -> None:
-        """Forget entries up to and with `upto`, but for a trailing window, when that is worth it."""
+        """Delete entries through `upto`, except a trailing window, once enough have accumulated."""
         chosen = self._marks.take(min(upto, self._last.index))
         if chosen is not None:
             trimmed = _Delete(self.first_index, chosen.index + 1, self._last, self._cuts)
             self._change(self._state._replace(base=chosen), trimmed)
 
     def reset(self, base: EntryId) -> None:
-        """Forget every entry and go on behind base, which the store holds (a snapshot, or a store that is ahead)."""
+        """Delete all entries and continue after `base`, which the store already includes."""
         stop = max(self._last.index, base.index) + 1
         self._tail.cut_from(0, stop)
         self._last = base
@@ -232,7 +229,7 @@ class Journal:
         self._changes.append(_Members(pack_members(members)))
 
     def control_entries(self) -> list[tuple[int, bytes]]:
-        """(index, data) of the cluster's own entries that were held when this was opened."""
+        """Return (index, data) of the configuration entries found on opening."""
         return self._controls
 
     def set_relaxed(self, is_relaxed: bool) -> None:
@@ -249,7 +246,7 @@ class Journal:
         return self._look_up(index)[1]
 
     def entry_id(self, index: int) -> EntryId:
-        """Of an entry that is held, or of base; the younger ones from memory. Raises StoreDamaged."""
+        """Accepts a retained index or that of `base`. Raises StoreDamaged."""
         return self._last if index == self._last.index else self._link(index)
 
     def is_cached(self, index: int) -> bool:
@@ -257,7 +254,7 @@ class Journal:
         return self._tail.get(index) is not None
 
     def read_after(self, previous: int, *, entries_max: int, bytes_max: int) -> LogSlice | None:
-        """See `ports.RaftJournal`. To be called on the disk thread: rows stay meanwhile, though the loop may trim."""
+        """See `RaftJournal`. Call on the disk thread, where a concurrent trim cannot delete the rows."""
         base = self._state.base
         if previous < base.index:
             return None
@@ -275,7 +272,7 @@ class Journal:
         for key, record in self._database.scan(self._database.families[ENTRIES], entry_key(start)):
             index = start + len(found)
             if key != entry_key(index):
-                raise StoreDamaged(f"{self._database.path} is damaged: entry {index} is missing")
+                raise StoreDamaged(f"{self._database.path} is corrupt: entry {index} is missing")
             entry = unpack_entry(record, None, index)[1]
             room -= len(entry.data)
             if found and room < 0:
@@ -286,13 +283,13 @@ class Journal:
         return found
 
     def write(self) -> None:
-        """Hand all changes to the operating system, without waiting for the disk. Raises OSError, ever after."""
+        """Write all changes without an fsync. After an OSError, every later call fails too."""
         batch, has_changes = self._batch()
         if has_changes:
             self._database.write(batch)
 
     def sync(self) -> None:
-        """Return once all changes are on the disk. Raises OSError, and from then on always."""
+        """Make all changes durable. After an OSError, every later call fails too."""
         began_ns = self._elapsed_ns()
         batch, has_changes = self._batch()
         note = pack_sync_point(self._written)
@@ -304,20 +301,19 @@ class Journal:
         self.syncs.observe(self._elapsed_ns() - began_ns)
 
     def flush_sync_marker(self) -> None:
-        """Make what the witness says survive a loss of power, too. To be called about once a second."""
+        """Sync the marker file and preallocate the WAL. Call about once a second."""
         self._database.fsync_marker()
         if not self._state.is_relaxed:
             self._database.preallocate_wal()
 
     def close(self) -> None:
-        """Sync and let go. Calling it twice is allowed."""
+        """Sync and close. Idempotent."""
         if self._changes and self._database.failure is None:
             self.sync()
         self._database.close()
 
     def _change(self, state: HardState, *deletes: _Delete) -> None:
-        """deletes: what goes with it, durable with it or not at all. The disk thread may be gathering a batch: it takes what one
-        call adds as a whole."""
+        """Queue a state and its deletes in one `extend`, so that the disk thread batches them together."""
         self._state = state._replace(version=state.version + 1)
         self._changes.extend((*deletes, self._state))
 
@@ -348,7 +344,7 @@ class Journal:
     def _look_up(self, index: int) -> tuple[EntryId, Entry]:
         record = self._database.get(self._database.families[ENTRIES], entry_key(index))
         if record is None:
-            raise StoreDamaged(f"{self._database.path} is damaged: entry {index} is missing")
+            raise StoreDamaged(f"{self._database.path} is corrupt: entry {index} is missing")
         return unpack_entry(record, None, index)
 
     def _link(self, index: int) -> EntryId:
@@ -358,7 +354,7 @@ class Journal:
         return held[0] if held is not None else self._look_up(index)[0]
 
     def _load(self, *, may_be_new: bool) -> None:
-        """Verify state, entries and both against what the witness saw. Raises StoreDamaged."""
+        """Verify the state and entries, and check them against the sync marker. Raises StoreDamaged."""
         record = self._database.get(self._database.families[STATE], STATE_KEY)
         note = unpack_sync_point(self._database.note)
         if record is not None:
@@ -372,7 +368,7 @@ class Journal:
         members = self._database.get(self._database.families[STATE], MEMBERS_KEY)
         self._members = b"" if members is None else unpack_members(members)
         self._marks.reset(self._state.base)
-        self._last = witnessed = self._state.base
+        self._last = found = self._state.base
         rows = self._database.scan(self._database.families[ENTRIES], entry_key(self.first_index))
         for link, entry in verified_entries(rows, self._state.base):
             self._last = link
@@ -380,7 +376,7 @@ class Journal:
             if entry.data[:1] == CONTROL:
                 self._controls.append((link.index, entry.data))
             if link.index == note.last.index:
-                witnessed = link
-        check_sync_point(note, self._state, witnessed, self._last)
+                found = link
+        check_sync_point(note, self._state, found, self._last)
         self._written = SyncPoint(self._last, self._state.version)
         self._durable = (0, self._last.index)

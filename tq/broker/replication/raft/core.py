@@ -1,11 +1,9 @@
-"""One node of a cluster, without I/O: inbound, tick, sync, release. `ports` tells how it is driven.
+"""One Raft node, without I/O. `interfaces` describes how to drive it.
 
-The order of a step is the point of it. What arrived is delivered before time is looked at, so that a node that was
-slow hears its leader before it gives it up (B6). Nothing is delivered while a sync is under way, so the leader's own
-copy counts only when it is durable, and nobody hears of anything the disk does not hold (C2). Any exception that
-leaves a method is the end of the process: a state that could not be worked out must not vote.
-
-What has arrived and waits for the core's next step, and what is told when there will be none.
+A step handles messages, then timers, then requests a sync and finally releases its output. Messages come
+first so that a slow node hears its leader before timing out. Nothing is handled during a sync, so the leader
+counts its own copy only once it is durable, and no reply promises unsynced data. Any exception must stop the
+process: a node with uncertain state must not vote.
 """
 
 from __future__ import annotations
@@ -42,9 +40,9 @@ from tq.broker.replication.raft.voter_identity import KNOWN_PEER, PeerIdentity, 
 from tq.errors import BadRequest, BrokerUnavailable
 
 STEP_MESSAGES_MAX = 1_000
-"""Delivered in one step; the rest wait for the next, behind a sync."""
+"""Events per step. The rest wait for the next one."""
 INBOX_MAX = 100_000
-"""Waiting for a step. Peers have one message with entries under way and a heartbeat each period, so more is a flood."""
+"""Queued events. Correct peers have one append in flight plus heartbeats, and stay far below this."""
 
 
 class Inbox:
@@ -55,7 +53,7 @@ class Inbox:
         return bool(self._waiting)
 
     def put(self, event: Callable[[], None], done: OnDone | None = None) -> None:
-        """event: what to do in a step. done: who waits for an answer to it."""
+        """Queue an event for the next step. `done` gets an error if the core closes first."""
         if len(self._waiting) >= INBOX_MAX:
             raise AssertionError(f"{INBOX_MAX} messages wait for a step: a peer floods this node")
         self._waiting.append((event, done))
@@ -90,12 +88,15 @@ class RaftCore:
         fetch: Fetch | None = None,
         disk: str = "",
     ) -> None:
-        """disk: this node's own, as it proves it to its peers; empty where nobody asks for disks.
-        configuration: what to begin with where the journal knows nothing better. applied: the entry at which the
-        listener's state stands. installed: the last entry of the snapshot that was installed last, if one ever was;
-        installed_members: the configuration as of it. fetch: reads entries that left memory; None = at once.
+        """Resume from the journal.
 
-        Raises StoreDamaged when state and journal do not fit together, Unsupported without the audited library.
+        configuration: used if the journal has none.
+        applied: the listener's applied index.
+        installed, installed_members: the last entry and configuration of the last installed snapshot.
+        fetch: reads uncached entries; None reads them synchronously.
+        disk: this node's disk id, or empty if disks are not checked.
+
+        Raises StoreDamaged if the state and journal disagree, or Unsupported for the wrong pysyncobj release.
         """
         self.node_id = node_id
         self._journal = journal
@@ -105,7 +106,7 @@ class RaftCore:
         self._times = times
         self._inbox = Inbox()
         self._epochs: dict[str, int] = {}
-        self.may_stand = self._is_stepping = self._is_syncing = False
+        self.may_campaign = self._is_stepping = self._is_syncing = False
         self._last_step = self._due = clock()
         self._told: tuple[str, str, int] = ("", "", -1)
         self._replica = Replica(
@@ -140,9 +141,9 @@ class RaftCore:
             chance=chance,
             times=times,
         )
-        self._join_parts(node_id, journal, snapshots, times, fetch)
+        self._build_components(node_id, journal, snapshots, times, fetch)
 
-    def _join_parts(
+    def _build_components(
         self,
         node_id: str,
         journal: RaftJournal,
@@ -150,7 +151,7 @@ class RaftCore:
         times: RaftTimeouts,
         fetch: Fetch | None,
     ) -> None:
-        """What stands between the library and the outbox; made last, for it knows all the rest."""
+        """Build the components between the library and the outbox."""
         clock = self._clock
         self._snapshots_out = SnapshotSender(journal, snapshots, self._outbox.send, clock)
         self._snapshots_in = SnapshotReceiver(
@@ -167,7 +168,7 @@ class RaftCore:
             send_snapshot=self._send_snapshot,
             fetch=fetched_in_steps(fetch or fetch_now(journal), self._inbox.put),
         )
-        self._guard = MessageHandler(
+        self._inbound = MessageHandler(
             self._raft,
             journal,
             self._outbox,
@@ -180,7 +181,7 @@ class RaftCore:
             configuration=lambda: self._membership.current,
             trust=self.trust,
         )
-        self._leading = LeaderRequests(
+        self._requests = LeaderRequests(
             node_id,
             self._raft,
             journal,
@@ -192,18 +193,18 @@ class RaftCore:
             clock=clock,
             times=times,
         )
-        self.has_caught_up, self.answers = self._leading.has_caught_up, self._leading.answers
+        self.has_caught_up, self.is_responsive = self._requests.has_caught_up, self._requests.is_responsive
 
-    # ------------------------------------------------------------ what is known
+    # ------------------------------------------------------------ status
 
     @property
     def is_leader(self) -> bool:
-        """Whether proposals are taken: it leads, and has told the listener everything committed before it did."""
-        return self._leading.is_ready
+        """Whether it accepts proposals: it leads and has applied all entries of earlier terms."""
+        return self._requests.is_ready
 
     @property
     def leader(self) -> str:
-        """Who leads, as far as this node knows; empty = nobody."""
+        """The leader's node id, or empty if unknown."""
         return self._elections.leader
 
     @property
@@ -212,11 +213,11 @@ class RaftCore:
 
     @property
     def knows_members(self) -> bool:
-        """Whether the configuration comes from the journal, not from whoever started the process."""
+        """Whether the configuration comes from the journal rather than the constructor."""
         return bool(self._journal.members or self._membership.changed_at)
 
     def members_as_of(self, index: int) -> bytes:
-        """The configuration after an entry that is held, as a snapshot of that entry names it."""
+        """Return the encoded configuration as of a retained entry, for a snapshot."""
         return pack_configuration(self._membership.as_of(index))
 
     @property
@@ -234,19 +235,18 @@ class RaftCore:
 
     @property
     def next_due(self) -> float:
-        """When `step` is due at the latest, by the clock; -inf = at once."""
+        """The latest time for the next `step`; -inf means now."""
         if self._inbox or self._raft.applied < self._raft.commit_index:
             return float("-inf")
-        dues = [self._elections.next_due(), self._leading.next_due()]
+        dues = [self._elections.next_due(), self._requests.next_due()]
         if self._raft.is_leader:
             dues.append(self._sender.next_due())
             dues.append(self._last_step + self._times.heartbeat)
         return min(dues)
 
-    # ------------------------------------------------------------ what arrives
+    # ------------------------------------------------------------ input
 
     def connected(self, peer: str, epoch: int, shown: PeerIdentity = KNOWN_PEER) -> None:
-        """shown: what the peer proved of itself; see `trust`."""
         self._inbox.put(lambda: self._connected(peer, epoch, shown))
 
     def disconnected(self, peer: str, epoch: int) -> None:
@@ -256,50 +256,50 @@ class RaftCore:
         self._inbox.put(lambda: self._received(peer, epoch, message))
 
     def propose(self, data: bytes, done: OnDone) -> None:
-        """Add one entry. done: told how it ended, at most `times.proposal` after the next step, on this thread.
+        """Append an entry. `done` gets the outcome within the proposal timeout of the next step.
 
-        data: not empty, and not beginning with records.CONTROL.
+        `data` must be non-empty and must not begin with `records.CONTROL`.
         """
         assert data, "an empty entry is Raft's own"
         assert data[:1] != CONTROL, "an entry beginning with CONTROL is the cluster's own"
         if len(data) > ENTRY_BYTES_MAX:
-            text = f"an entry of {len(data)} bytes is longer than {ENTRY_BYTES_MAX}, the most peers take"
+            text = f"an entry of {len(data)} bytes is longer than {ENTRY_BYTES_MAX}, the limit"
             done(BadRequest(text))
             return
-        self._inbox.put(lambda: self._leading.propose(data, done), done)
+        self._inbox.put(lambda: self._requests.propose(data, done), done)
 
     def read_index(self, done: OnDone) -> None:
-        """done is told an index that the listener has reached and that holds everything acknowledged before now."""
-        self._inbox.put(lambda: self._leading.read_index(done), done)
+        """Pass `done` an applied index that covers every write acknowledged before this call."""
+        self._inbox.put(lambda: self._requests.read_index(done), done)
 
     def transfer(self, target: str, done: OnDone) -> None:
-        """Let target lead: proposals are refused until it does, or until the longest election time-out is over."""
-        self._inbox.put(lambda: self._leading.transfer(target, done), done)
+        """Transfer leadership. Proposals are rejected meanwhile, for at most the maximum election timeout."""
+        self._inbox.put(lambda: self._requests.transfer(target, done), done)
 
     def change_members(self, configuration: Configuration, done: OnDone) -> None:
-        """Replace the configuration. One voter may come or go at a time, and only once the change before is committed.
+        """Replace the configuration, by at most one voter and only after the previous change has committed.
 
-        A new voter must have been an observer and have caught up; a leader does not remove itself.
+        A new voter must be a caught-up observer. A leader cannot remove itself.
         """
-        self._inbox.put(lambda: self._leading.change_members(configuration, done), done)
+        self._inbox.put(lambda: self._requests.change_members(configuration, done), done)
 
-    def stand_now(self) -> None:
-        """Stand for election without waiting for a silence: for the only voter there is."""
-        self._inbox.put(self._elections.stand_now)
+    def campaign_now(self) -> None:
+        """Start an election without waiting for a timeout. For a sole voter."""
+        self._inbox.put(self._elections.campaign_now)
 
     def release(self, upto: int) -> None:
-        """The listener's state is durable up to entry `upto`: what is before may be forgotten, by and by."""
+        """Allow trimming up to `upto`, which the listener has made durable."""
         self._inbox.put(lambda: self._release(upto))
 
     # ------------------------------------------------------------ driving
 
     def step(self) -> bool:
-        """Deliver, tick, gather. Whether a sync must follow, and `synced` after it."""
+        """Handle queued input and timers. If this returns True, sync the journal and call `synced`."""
         assert not self._is_syncing, "a step while the journal is syncing"
         assert not self._is_stepping, "a step within a step"
         self._is_stepping = True
         now = self._clock()
-        # This process was paused, or its loop or disk was late: its leader, or old answers, may lie unread in the sockets.
+        # After a stall, the sockets may hold unread heartbeats or outdated acks.
         if self._raft.is_leader:
             if now - self._last_step > self._times.election_min / 2:
                 self._sender.on_stall()
@@ -307,15 +307,15 @@ class RaftCore:
             self._elections.postpone()
         self._last_step = now
         self._inbox.deliver()
-        self.may_stand = self._elections.may_stand()
+        self.may_campaign = self._elections.may_campaign()
         self._raft.tick()
-        self.may_stand = False
-        self._leading.expire()
-        # The only voter is elected within one step: its entries must not leave in a term that a crash could undo.
+        self.may_campaign = False
+        self._requests.expire()
+        # A sole voter is elected within one step, and must not send entries until its new term is durable.
         if self._raft.is_leader and not self._replica.view.has_new_term:
-            self._sender.send_all(self._raft.term, self._raft.commit_index, at_once=self._leading.sends_now)
-            self._leading.hand_over()
-        self._leading.sends_now = False
+            self._sender.send_all(self._raft.term, self._raft.commit_index, at_once=self._requests.sends_now)
+            self._requests.hand_over()
+        self._requests.sends_now = False
         self._is_stepping = False
         self._due = max(now, self.next_due) if not self._raft.is_leader else float("inf")
         if self._replica.view.is_dirty:
@@ -326,7 +326,7 @@ class RaftCore:
         return False
 
     def send_heartbeats(self) -> float:
-        """While the journal syncs: a leader's heartbeats, for its disk is slow and not itself. When the next ones are due."""
+        """Send due heartbeats during a sync, and return when the next are due."""
         if not self._raft.is_leader or self._replica.view.has_new_term:
             return float("inf")
         return self._sender.send_heartbeats(self._raft.term, self._raft.commit_index)
@@ -340,11 +340,11 @@ class RaftCore:
         self._release_outbox()
 
     def close(self) -> None:
-        """End what waits. Nothing may be called afterwards."""
+        """Fail all pending requests. The core cannot be used afterwards."""
         self._inbox.close()
-        self._leading.close()
+        self._requests.close()
 
-    # ------------------------------------------------------------ the library's seam
+    # ------------------------------------------------------------ LibraryCallbacks
 
     def apply(self) -> None:
         index = self._raft.applied + 1
@@ -360,7 +360,7 @@ class RaftCore:
             self._sender.end_term()
             self._snapshots_out.forget()
             self._elections.postpone()
-            self._leading.lost()
+            self._requests.lost()
 
     # ------------------------------------------------------------ events
 
@@ -376,16 +376,16 @@ class RaftCore:
             self._sender.disconnected(peer)
 
     def _received(self, peer: str, epoch: int, message: Message) -> None:
-        # Frames of an older connection may surface after a newer one is up (A3): they are not from now.
+        # Drop late frames from a replaced connection (M2).
         if epoch == self._epochs.get(peer):
-            self._guard.handle(peer, message)
+            self._inbound.handle(peer, message)
 
     def _release(self, upto: int) -> None:
         kept = self._snapshots_out.lowest_index(self._sender.lagging_peers())
         self._replica.trim(upto if kept is None else min(upto, kept))
 
     def _install(self, peer: str, info: SnapshotInfo, is_installed: bool) -> None:
-        """The state is now the snapshot's; the log goes on behind it (M8)."""
+        """Continue the log after an installed snapshot (M8)."""
         self._snapshots_in.ended(peer, info, is_installed)
         if not is_installed:
             return
@@ -394,14 +394,14 @@ class RaftCore:
         self._replica.reset(link, info.members)
         self._raft.installed(link.index)
         self._outbox.drop_commits()
-        self._leading.proposals.skipped(link.index)
+        self._requests.proposals.skipped(link.index)
         self._listener.on_installed(link)
-        self._guard.tell_installed(peer, link.index)
+        self._inbound.acknowledge_installed(peer, link.index)
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _set_voters(self) -> None:
-        """The configuration in force may be another now."""
+        """Propagate the current configuration to the library and the replicator."""
         self._raft.set_voters(self._membership.current.voters_except(self.node_id))
         if self._raft.is_leader:
             self._sender.set_peers(self._membership.current.disks_except(self.node_id))
@@ -413,18 +413,18 @@ class RaftCore:
         return self._snapshots_out.send(peer, self._raft.term, seq)
 
     def _tell(self, index: int) -> None:
-        """Entry `index` is committed and durable: the listener, then whoever proposed it."""
+        """Deliver a committed, durable entry to the listener, then complete its proposal."""
         entry = self._journal.entry(index)
         self._replica.applied = index
         if entry.data != NO_OP and entry.data[:1] != CONTROL:
-            data = self._leading.proposals.data(index, entry.term)
+            data = self._requests.proposals.data(index, entry.term)
             self._listener.on_commit(index, entry.data if data is None else data)
-        self._leading.proposals.applied(index, entry.term)
+        self._requests.proposals.applied(index, entry.term)
 
     def _release_outbox(self) -> None:
         self._outbox.release(self._replica.durable_index, may_commit=not self._snapshots_in.is_installing)
         if self._raft.is_leader:
-            self._leading.confirm_reads()
+            self._requests.confirm_reads()
         told = (self._role(), self._elections.leader, self._raft.term)
         if told != self._told:
             self._told = told

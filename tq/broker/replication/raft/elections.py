@@ -1,11 +1,11 @@
-"""When a node may stand for election.
+"""Pre-vote and leader stickiness (thesis 9.6).
 
-Before it stands it asks the others whether they would vote for it (pre-vote, thesis 9.6); they say no while they hear
-a leader. So a node that was cut off, paused or slow comes back without making anybody change (B1), and one that hears
-only half of the cluster cannot raise the term for ever. A leader that hands over skips that: `stand_now`.
+Before campaigning, a node asks whether its peers would vote for it, and they refuse while they hear a leader.
+A node that was partitioned or paused therefore cannot depose the leader or keep raising the term. A
+leadership transfer skips the pre-vote.
 
-A round of questions is about one election. When the term is another, or this node has promised to wait (it voted, or
-heard a leader), what was answered does not count any more: it would stand against whoever is being elected.
+A pre-vote round is abandoned when the term changes, or this node votes or hears a leader. Its replies would
+otherwise start a campaign against the node being elected.
 """
 
 from __future__ import annotations
@@ -23,14 +23,13 @@ DEADLINE_SLACK = 0.001
 """Seconds."""
 ROUND_MAX = 2**40
 ROUND_ASKS = 2
-"""How often those who are silent are asked in a round, half a time-out apart. Answers to the first question count until
-the round ends: where they take longer than half a time-out, nobody would ever be elected."""
+"""Requests per round, half a timeout apart. Late replies to the first count, so slow links still elect."""
 SILENT_ELECTIONS = 2
-"""A leader that was silent for so many of the longest time-outs is none that others are sent to."""
+"""Clients are no longer redirected to a leader silent for this many maximum election timeouts."""
 
 
 class Elections:
-    """voters: the ids that count, this node's among them if it does. may_lead: whether this node may ever stand."""
+    """voters: returns all voters' ids. may_lead: whether this node is eligible to campaign."""
 
     def __init__(
         self,
@@ -58,32 +57,32 @@ class Elections:
         self._round = self._round_term = self._asked = 0
         self._asks_at = 0.0
         self._granted: set[str] = set()
-        self._gave_way_in = -1
+        self._yielded_in_term = -1
         self._voted: tuple[int, set[str]] = (0, set())
-        self._stands_now = False
+        self._campaigns_now = False
         self.is_transfer = False
         self.refused_by: set[str] = set()
-        """Peers that do not let this node in, until they say anything else."""
+        """Peers whose last message was a Refusal."""
 
     @property
-    def stands_back(self) -> bool:
-        """Whether this node has no part in elections: it holds nothing, and a peer knows it with another disk.
+    def abstains(self) -> bool:
+        """Whether this node stays out of elections because its log is empty and a peer refuses it.
 
-        It has forgotten what it promised. Two such nodes of three would found a new, empty cluster, and shut out the
-        third that has all the data. The first entry that a leader sends ends it.
+        It has probably been wiped. Two wiped nodes of three would otherwise form an empty cluster and lock
+        out the node that has the data. Receiving any entry ends this.
         """
         return bool(self.refused_by) and not self._journal.last.index
 
     @property
     def hears_leader(self) -> bool:
-        """Whether a leader spoke within the shortest election time-out; true of a leader itself."""
+        """Whether this node leads, or heard a leader within the minimum election timeout."""
         return self._raft.is_leader or self._clock() - self._heard_at < self._times.election_min
 
     @property
     def leader(self) -> str:
-        """Who leads, if it was heard of late; empty = nobody is known to.
+        """The leader's node id if it was heard recently, otherwise empty.
 
-        A node that cannot win a pre-vote keeps its term, and with it the library's leader, however long that is dead.
+        A node that cannot win a pre-vote keeps its term, so the library would report a dead leader for ever.
         """
         if (
             self._raft.is_leader
@@ -97,29 +96,29 @@ class Elections:
         self._round = 0
 
     def postpone(self) -> None:
-        """Give the leader a fresh time-out: after a step-down (B5), or when this process was late (B6)."""
+        """Restart the election timer and abandon any pre-vote round."""
         self._raft.deadline = self._clock() + self._raft.fresh_timeout()
         self._round = 0
 
-    def stand_now(self) -> None:
-        """The leader hands over to this node."""
+    def campaign_now(self) -> None:
+        """Campaign in the next tick, without a pre-vote."""
         self._raft.deadline = NEVER_HEARD
-        self._stands_now = True
+        self._campaigns_now = True
 
     def next_due(self) -> float:
-        if self._raft.is_leader or not self._may_lead() or self.stands_back:
+        if self._raft.is_leader or not self._may_lead() or self.abstains:
             return float("inf")
-        # The library wants the deadline to have passed, not only to have come.
+        # The library's comparison with the deadline is strict.
         return self._asks_at if self._round else self._raft.deadline + DEADLINE_SLACK
 
-    def may_stand(self) -> bool:
-        """Whether to open the gate in this tick; begins a round of asking when it is time for one."""
+    def may_campaign(self) -> bool:
+        """Whether the library may start an election in this tick. Sends pre-vote requests when due."""
         self.is_transfer = False
-        if self._raft.is_leader or not self._may_lead() or self.stands_back:
-            self._stands_now = False
+        if self._raft.is_leader or not self._may_lead() or self.abstains:
+            self._campaigns_now = False
             return False
-        if self._stands_now:
-            self._stands_now = False
+        if self._campaigns_now:
+            self._campaigns_now = False
             self.is_transfer = True
             return True
         now = self._clock()
@@ -137,7 +136,7 @@ class Elections:
 
     def _ask(self, now: float) -> None:
         if not self._round or self._asked == ROUND_ASKS:
-            # A number at random: an answer to a question from before a restart must not count.
+            # Random, so that replies to a round from before a restart do not match.
             self._round = 1 + int(self._chance() * ROUND_MAX)
             self._round_term = self._raft.term
             self._asked = 0
@@ -150,7 +149,7 @@ class Elections:
                 self._outbox.hold(peer, PreVoteRequest(self._raft.term, self._round, last.index, last.term))
 
     def library_sends(self, peer: str, message: dict[str, Any]) -> None:
-        """The library asks for a vote, or gives one: the only things it says itself."""
+        """Translate a vote request or a vote, the only messages that the library sends."""
         kind, term = message["type"], message["term"]
         if kind == "request_vote":
             last_index, last_term = message["last_log_index"], message["last_log_term"]
@@ -167,22 +166,22 @@ class Elections:
             request.term >= self._raft.term
             and (request.last_term, request.last_index) >= (last.term, last.index)
             and not self.hears_leader
-            and not self.stands_back
+            and not self.abstains
         )
         self._outbox.hold(peer, PreVote(self._raft.term, request.round, is_granted))
         if is_granted:
-            self._give_way(peer, (request.last_term, request.last_index))
+            self._yield_to(peer, (request.last_term, request.last_index))
 
-    def _give_way(self, peer: str, its_last: tuple[int, int]) -> None:
-        """Let a peer that was granted go first: two that stand at once split the votes, and all wait once more.
+    def _yield_to(self, peer: str, its_last: tuple[int, int]) -> None:
+        """Postpone our own campaign after granting a pre-vote, to avoid a split vote.
 
-        Of two that ask each other, the one whose log holds less, or else the greater name, gives way; once in a term,
-        so that a peer that can ask and not be heard holds nobody up for longer than one time-out.
+        If both nodes are asking, the shorter log, or else the greater id, yields. A node yields once per
+        term, so a peer with a one-way link delays it by at most one timeout.
         """
         mine = (self._journal.last.term, self._journal.last.index)
         goes_first = self._round and mine == its_last and self._node_id < peer
-        if not goes_first and self._gave_way_in != self._raft.term:
-            self._gave_way_in = self._raft.term
+        if not goes_first and self._yielded_in_term != self._raft.term:
+            self._yielded_in_term = self._raft.term
             self.postpone()
 
     def on_pre_vote(self, peer: str, answer: PreVote) -> None:
@@ -190,11 +189,11 @@ class Elections:
             self._granted.add(peer)
 
     def on_vote_request(self, peer: str, request: VoteRequest) -> None:
-        """M6: a lower term is told so; a higher one is not heard while a leader is, unless that leader hands over."""
+        """Correct a stale term, and ignore a higher one while a leader is heard, except in a transfer (M6)."""
         if request.term < self._raft.term:
             self._outbox.hold(peer, TermNotice(self._raft.term))
             return
-        if self.stands_back:
+        if self.abstains:
             return
         if request.term > self._raft.term and self.hears_leader and not request.is_transfer:
             return
@@ -209,7 +208,7 @@ class Elections:
         )
 
     def on_vote(self, peer: str, term: int) -> None:
-        """One voter counts once in a term: the library counts answers (B3)."""
+        """Deduplicate votes, because the library counts messages and not voters."""
         if term != self._raft.term:
             return
         if self._voted[0] != term:
@@ -219,8 +218,10 @@ class Elections:
             self._raft.deliver(peer, {"type": "response_vote", "term": term})
 
     def step_down(self, peer: str, term: int) -> None:
-        """M7: take over a higher term, whatever message named it. A vote request that cannot win makes the library
-        do so and keep it; replies alone would leave a leader that nobody follows in place (B2)."""
+        """Adopt a higher term seen in any message (M7).
+
+        The library ignores terms in replies, so it is given a vote request that cannot win.
+        """
         self._raft.deliver(
             peer, {"type": "request_vote", "term": term, "last_log_index": -1, "last_log_term": -1}
         )

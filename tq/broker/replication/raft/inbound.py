@@ -1,9 +1,8 @@
-"""What a node does with what it hears, before and instead of the Raft library.
+"""Validates and handles incoming Raft messages before the library sees them.
 
-The library cuts off everything behind the entry that a message names, even what agrees (A1), lets rejections cancel
-each other (A4), takes a leader's commit index for entries it never compared (A6) and believes answers of any term
-(A3). Here every message is judged first; entries are compared and kept here; the library is told only that a leader
-speaks and how far the log is known to be that leader's. The numbers in brackets are those of DESIGN.md.
+On its own, the library truncates matching entries, lets rejections undo each other, commits entries that it
+never compared and accepts replies from any term. This module therefore matches and stores entries itself, and
+tells the library only who leads and what is safe to commit.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ from tq.broker.replication.raft.voter_identity import VoterIdentities
 
 
 class BrokenCluster(Exception):
-    """What must never happen in a cluster of correct nodes with sound disks did. The process must stop."""
+    """A Raft safety invariant was violated. The process must stop."""
 
     remedy = (
-        "if nodes were restored from different backups, or this one's directory was put back from a copy, empty the "
-        "directory and start again: the others teach it. If not, this is a defect: report this line"
+        "if nodes were restored from different backups, or this node from an old copy, empty its data"
+        " directory and restart it so that it resyncs; otherwise report this line as a bug"
     )
 
 
@@ -62,7 +61,7 @@ class MessageHandler:
         configuration: Callable[[], Configuration],
         trust: VoterIdentities,
     ) -> None:
-        """append, truncate_from: change the log, and the configuration with it. configuration: the one in force."""
+        """append, truncate_from: change the log, and the configuration with it."""
         self._raft = raft
         self._journal = journal
         self._outbox = outbox
@@ -77,7 +76,7 @@ class MessageHandler:
         self._proven = (0, 0)
         self._handlers: dict[type[Message], Callable[[str, Any], None]] = {
             Append: self._on_append,
-            LeaderHeartbeat: self._on_beat,
+            LeaderHeartbeat: self._on_heartbeat,
             Ack: self._on_ack,
             VoteRequest: self._on_vote_request,
             Vote: self._on_vote,
@@ -92,15 +91,15 @@ class MessageHandler:
         }
 
     def handle(self, peer: str, message: Message) -> None:
-        """Raises BrokenCluster, or whatever else must end the process."""
+        """Any exception, such as BrokenCluster, must stop the process."""
         self._elections.refused_by.discard(peer)
         self._handlers[type(message)](peer, message)
 
     # ------------------------------------------------------------ from a leader
 
     def _on_append(self, peer: str, append: Append) -> None:
-        """M4."""
-        if not self._is_heard(peer, append.term):
+        """Handle AppendEntries (M4)."""
+        if not self._accepts_leader(peer, append.term):
             return
         if self._snapshots_in.is_installing:
             self._follow(peer, append.term, 0)
@@ -117,7 +116,7 @@ class MessageHandler:
         self._acknowledge(peer, append.seq, proven + 1, is_match=True)
 
     def _mismatch(self, append: Append) -> int:
-        """Where the leader should go on instead, 0 when the entry it names is the one held here (M4.3 to 6)."""
+        """Return 0 if the previous entry matches, otherwise the index that the leader should retry from."""
         journal, previous = self._journal, append.prev_index
         if previous > journal.last.index:
             return journal.last.index + 1
@@ -127,7 +126,8 @@ class MessageHandler:
         if held.term == append.prev_term:
             if held.crc != append.prev_crc:
                 raise BrokenCluster(
-                    f"entry {previous} of term {held.term} has checksum {held.crc} here and {append.prev_crc} at the leader"
+                    f"entry {previous} of term {held.term} has checksum {held.crc} here"
+                    f" and {append.prev_crc} at the leader"
                 )
             return 0
         commit = self._raft.commit_index
@@ -140,14 +140,15 @@ class MessageHandler:
         return previous
 
     def _keep(self, append: Append) -> int:
-        """Add what is new, cut off what contradicts it; how far the log is now proven to be the leader's (M4.2, 7, 8)."""
+        """Append new entries, truncating only at a conflict. Return the last index known to match."""
         journal = self._journal
         index, term = append.prev_index, append.prev_term
         for entry_term, data in append.entries:
             index += 1
             if not term <= entry_term <= append.term:
                 raise BrokenCluster(
-                    f"the leader of term {append.term} sent entry {index} of term {entry_term} after one of {term}"
+                    f"the leader of term {append.term} sent entry {index} of term {entry_term}"
+                    f" after one of {term}"
                 )
             term = entry_term
             if index <= journal.base.index:
@@ -165,8 +166,8 @@ class MessageHandler:
             self._append(term, data)
         return index
 
-    def _on_beat(self, peer: str, beat: LeaderHeartbeat) -> None:
-        if not self._is_heard(peer, beat.term):
+    def _on_heartbeat(self, peer: str, beat: LeaderHeartbeat) -> None:
+        if not self._accepts_leader(peer, beat.term):
             return
         term, proven = self._proven
         is_proven = term == beat.term and not self._snapshots_in.is_installing
@@ -174,8 +175,8 @@ class MessageHandler:
         self._acknowledge(peer, beat.seq, self._journal.last.index + 1)
 
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
-        """M8."""
-        if not self._is_heard(peer, chunk.term):
+        """Accept a chunk unless the log already covers the snapshot (M8)."""
+        if not self._accepts_leader(peer, chunk.term):
             return
         self._follow(peer, chunk.term, 0)
         commit, journal = self._raft.commit_index, self._journal
@@ -191,13 +192,13 @@ class MessageHandler:
 
     def _on_timeout_now(self, peer: str, message: TimeoutNow) -> None:
         if message.term == self._raft.term and peer == self._raft.leader:
-            self._elections.stand_now()
+            self._elections.campaign_now()
 
-    def _is_heard(self, peer: str, term: int) -> bool:
-        """Whether the peer leads; one of an earlier term is told so (M4.1).
+    def _accepts_leader(self, peer: str, term: int) -> bool:
+        """Whether to accept the peer as leader. A peer with a stale term is sent the current one.
 
-        It need not be of the configuration known here: that may be older than the leader. So whoever observes by it
-        may lead by now; but where another leader speaks, an observer deposes nobody.
+        Our configuration may be outdated, so an unknown node or an observer can be the leader. An observer is
+        ignored while another leader is heard.
         """
         if peer in self._configuration().observers and self._follows_another(peer):
             return False
@@ -215,7 +216,7 @@ class MessageHandler:
         return self._elections.hears_leader and self._raft.leader != peer
 
     def _follow(self, peer: str, term: int, commit: int) -> None:
-        """Tell the library that this peer leads, without a word about entries: it keeps its log and its time."""
+        """Give the library an empty append, which sets the leader, commit index and election timer."""
         self._raft.deliver(
             peer,
             {"type": "append_entries", "term": term, "commit_index": max(commit, self._raft.commit_index)},
@@ -226,14 +227,14 @@ class MessageHandler:
     ) -> None:
         self._outbox.hold(peer, Ack(self._raft.term, seq, next_index, is_match, is_reject))
 
-    def tell_installed(self, peer: str, index: int) -> None:
-        """The peer's snapshot is in place: what it ends with is committed, so any leader has it."""
+    def acknowledge_installed(self, peer: str, index: int) -> None:
+        """Acknowledge an installed snapshot. Its last entry is committed, so it matches any leader's log."""
         self._acknowledge(peer, 0, index + 1, is_match=True)
 
     # ------------------------------------------------------------ to a leader
 
     def _on_ack(self, peer: str, ack: Ack) -> None:
-        """M5."""
+        """Update the peer's progress, and pass a voter's match index to the library (M5)."""
         if not self._is_answer(peer, ack.term):
             return
         grew = self._sender.on_ack(peer, ack)
@@ -254,16 +255,16 @@ class MessageHandler:
             self._on_ack(peer, Ack(ack.term, ack.seq, 0, is_match=False, is_reject=False))
 
     def _is_answer(self, peer: str, term: int) -> bool:
-        """Whether this is an answer to the leader of this term (A3)."""
+        """Whether a reply counts: from a recognised member, in this leader's term."""
         if term > self._raft.term and self._is_member(peer):
             self._elections.step_down(peer, term)
-        is_counted = peer in self._sender.peers and self._trust.believes(peer)
+        is_counted = peer in self._sender.peers and self._trust.recognises(peer)
         return term == self._raft.term and self._raft.is_leader and is_counted
 
     # ------------------------------------------------------------ elections
 
     def _on_vote_request(self, peer: str, request: VoteRequest) -> None:
-        if self._may_stand(peer):
+        if self._may_campaign(peer):
             self._elections.on_vote_request(peer, request)
 
     def _on_vote(self, peer: str, vote: Vote) -> None:
@@ -271,13 +272,15 @@ class MessageHandler:
             self._elections.on_vote(peer, vote.term)
 
     def _on_pre_vote_request(self, peer: str, request: PreVoteRequest) -> None:
-        if self._may_stand(peer):
+        if self._may_campaign(peer):
             self._elections.on_pre_vote_request(peer, request)
             self._vouch_to(peer, request)
 
     def _vouch_to(self, peer: str, request: PreVoteRequest) -> None:
-        """Who asks hears no leader. Perhaps it refuses the one there is, for it knows it with another disk; where there is
-        none, and it lacks what is committed, perhaps the only one that could lead."""
+        """Send committed disk ids to a peer that hears no leader.
+
+        It may be refusing the leader, or the only electable node, because it knows that node's old disk.
+        """
         commit, leader = self._raft.commit_index, ""
         if self._elections.hears_leader:
             leader = self._raft.leader
@@ -306,17 +309,16 @@ class MessageHandler:
         if notice.term > self._raft.term and self._is_member(peer):
             self._elections.step_down(peer, notice.term)
 
-    def _may_stand(self, peer: str) -> bool:
-        """Whether to hear a candidate: one that votes by the log here, or, where no leader is heard, see `trust`.
+    def _may_campaign(self, peer: str) -> bool:
+        """Whether to consider a candidate: a voter, or with no leader, one that `may_elect` allows.
 
-        Its own log may make it a voter where this one does not yet, and who made it one may be dead (thesis 4.1).
-        Whether it knows enough to lead is for its last entry to say.
+        It may have been promoted by a now dead leader in an entry that we lack (thesis 4.1).
         """
         return self._is_voter(peer) or (self._trust.may_elect(peer) and not self._elections.hears_leader)
 
     def _is_voter(self, peer: str) -> bool:
-        """M3: whoever does not count is not asked, nor is a disk that is not the voter's (ID1)."""
-        return peer in self._configuration().voters and self._trust.believes(peer)
+        """Whether the peer is a voter and has its recognised disk (M3, ID1)."""
+        return peer in self._configuration().voters and self._trust.recognises(peer)
 
     def _is_member(self, peer: str) -> bool:
-        return peer in self._configuration().nodes and self._trust.believes(peer)
+        return peer in self._configuration().nodes and self._trust.recognises(peer)

@@ -1,19 +1,17 @@
-"""What `core.RaftCore` is given and what it gives: the seams that a process and a simulator fill differently.
+"""The dependencies of `RaftCore`, which the broker and the simulator implement differently.
 
-The core does no I/O, reads no clock and draws no chance of its own. Whoever owns it drives it:
+The core has no I/O, clock or randomness of its own. Its owner drives it:
 
-    core.receive(...) / core.propose(...)     anything that arrived, in any number; only queued
-    needs_sync = core.step()                  deliver, tick, gather; nothing that hangs on the journal has left yet
-    if needs_sync:
-        journal.sync()                        on a disk thread, say; `step` must not be called meanwhile
-        core.synced()                         now acknowledgements, votes, commits and answers leave
+    core.receive(...) / core.propose(...)     queue input
+    if core.step():                           handle input and timers
+        journal.sync()                        on any thread; do not call `step` meanwhile
+        core.synced()                         release acks, votes, commits and replies
 
-`step` is due whenever something was queued, after every `synced`, and at `core.next_due` at the latest. What happens
-while a sync is under way queues. With the same clock, chance, journal and calls a core does the same, to the byte.
+Call `step` after queueing input, after `synced`, and no later than `core.next_due`. The same clock, random
+numbers, journal and calls produce identical output.
 
-What leaves when: the entries a leader sends may leave in `step`, before its own sync, because its own copy is counted
-only after it (thesis 10.2.1). Everything else, and every `on_commit`, leaves in `step` only if nothing unsynced
-stands behind it, and in `synced` otherwise.
+A leader may send entries before its own sync, because it counts its copy only afterwards (thesis 10.2.1). All
+other output, including `on_commit`, waits for the sync that it depends on.
 """
 
 from __future__ import annotations
@@ -27,40 +25,41 @@ from tq.broker.replication.raft.messages import Message
 from tq.errors import TqError
 
 Monotonic = Callable[[], float]
-"""Seconds that never go back."""
+"""Monotonic seconds."""
 Rng = Callable[[], float]
 """The next random number, 0 <= n < 1."""
 
 
 Fetch = Callable[[int, int, Callable[[LogSlice | None], None]], None]
-"""fetch(previous, entries_max, done): read what is behind entry `previous` where it takes its time; done gets it on the
-core's thread, at any later moment or at once, None when it is no longer held."""
+"""fetch(previous, entries_max, done): read the entries after `previous`.
+
+`done` is called on the core's thread, immediately or later, with None if they have been trimmed.
+"""
 OnDone = Callable[[int | TqError], None]
-"""Told the index when it happened, or the error whose `outcome` says what became of it."""
+"""Receives the index on success, or an error whose `outcome` says whether the operation took effect."""
 
 
 class PeerSender(Protocol):
-    """The way to the peers. Frames on one connection arrive in order or not at all.
+    """Sends messages to peers. Frames on one connection arrive in order or not at all.
 
-    The owner tells the core of each connection with `connected(peer, epoch, shown)`, hands it frames with
-    `receive(peer, epoch, message)`, and says `disconnected(peer, epoch)`. epoch: a number that no other connection
-    with that peer had since this process began; frames of any but the newest are dropped by the core.
+    The owner reports connections and frames through the core's `connected`, `receive` and `disconnected`.
+    Each connection has a higher epoch than the last, and the core drops frames from old epochs.
     """
 
     def send(self, peer: str, message: Message) -> None:
-        """Put it on the newest connection, or drop it when there is none. Never blocks, never raises."""
+        """Send on the newest connection, or drop the message if there is none. Never blocks or raises."""
         ...
 
 
 class RaftJournal(Protocol):
-    """`journal.Journal`, as far as the core needs it; its twin in memory is `memory_journal.MemoryJournal`.
+    """The journal as the core uses it, implemented by `Journal` and `MemoryJournal`.
 
-    Changes are visible at once and durable after the next sync, which is the owner's to call.
+    Changes are visible at once, and durable after the owner's next sync.
     """
 
     @property
     def base(self) -> EntryId:
-        """The last entry that is no longer held; index 0 when nothing was ever trimmed."""
+        """The last trimmed entry; index 0 if nothing has been trimmed."""
         ...
 
     @property
@@ -81,7 +80,7 @@ class RaftJournal(Protocol):
 
     @property
     def members(self) -> bytes:
-        """The configuration as of base; empty = what the process was started with."""
+        """The configuration as of `base`, or empty if none is stored."""
         ...
 
     def set_members(self, members: bytes) -> None: ...
@@ -105,26 +104,26 @@ class RaftJournal(Protocol):
     def entry(self, index: int) -> Entry: ...
 
     def entry_id(self, index: int) -> EntryId:
-        """Of an entry that is held, or of base."""
+        """Accepts a retained index or that of `base`."""
         ...
 
     def is_cached(self, index: int) -> bool:
-        """Whether `entry` gives this one without reading the disk; then all younger ones, too."""
+        """Whether this entry, and so every later one, is in memory."""
         ...
 
     def read_after(self, previous: int, *, entries_max: int, bytes_max: int) -> LogSlice | None:
-        """Entries behind `previous`, as many as fit and at least one if there is one; None when it is not held.
+        """Return the entries after `previous` that fit, at least one if any; None if it was trimmed.
 
-        May read the disk, and on any thread that no sync runs on meanwhile.
+        May read the disk, and must not run concurrently with a sync.
         """
         ...
 
 
 class SnapshotInfo(NamedTuple):
-    """A whole copy of the state after entry `link.index`, as a stream of bytes.
+    """Identifies a snapshot of the state after `entry_id`.
 
-    digest: SHA-256 of the stream. members: the configuration as of that entry. Two infos are the same snapshot when
-    they are equal.
+    digest: the SHA-256 of its byte stream.
+    members: the configuration as of that entry.
     """
 
     entry_id: EntryId
@@ -134,51 +133,50 @@ class SnapshotInfo(NamedTuple):
 
 
 class Snapshots(Protocol):
-    """The copies of the state that this node has, makes, and receives.
+    """Creates, serves and receives snapshots.
 
-    Nothing here may block: what takes the disk's time is done elsewhere and reported through the callbacks, on the
-    core's thread, at any later moment or at once.
+    No method may block. Callbacks run on the core's thread, immediately or later.
     """
 
     def newest(self) -> SnapshotInfo | None:
-        """The newest that is complete and durable. It stays readable until a newer one has been asked for."""
+        """Return the newest complete snapshot. It stays readable until `make` is called."""
         ...
 
     def make(self) -> None:
-        """Begin making one of the state as it is now, unless one is being made; `newest` will show it."""
+        """Start a snapshot of the current state, unless one is in progress."""
         ...
 
     def read(self, info: SnapshotInfo, offset: int, bytes_max: int) -> bytes:
-        """A piece of one that `newest` showed; empty when it is gone."""
+        """Return a chunk, or empty bytes if the snapshot has been replaced."""
         ...
 
     def begin(self, info: SnapshotInfo) -> int:
-        """Get ready to receive this one; the offset to go on at (more than 0 when it was begun before).
+        """Prepare to receive a snapshot, and return the offset to resume from.
 
-        Its size when there is no room for it: then `install` is next, and tells done(False).
+        If it does not fit on the disk, return its size; `install` then reports False.
         """
         ...
 
     def write(self, info: SnapshotInfo, offset: int, data: bytes) -> None:
-        """The next piece of the one begun last; offset is where the piece before ended."""
+        """Append the next chunk."""
         ...
 
     def install(self, info: SnapshotInfo, done: Callable[[bool], None]) -> None:
-        """Verify what was received, make it durable and put it in the place of the state.
+        """Verify the received snapshot and durably replace the state with it.
 
-        done(True): the state is now that after info.link, and survives a crash. done(False): it does not match its
-        digest, nothing was changed, and it is forgotten. Failing half-way is fatal, through the owner.
+        `done(False)` means that it was discarded and nothing changed. A failure partway is fatal.
         """
         ...
 
 
 @dataclass(frozen=True)
 class RaftTimeouts:
-    """All in seconds.
+    """Timeouts in seconds.
 
-    election_min, election_max: silence of the leader after which a node stands, drawn anew each time; a leader that
-    has not heard a majority for election_max steps down. heartbeat: how often an idle leader speaks. proposal: the
-    longest a proposal or a read may wait for its end.
+    election_min, election_max: the range of the random election timeout. A leader that has not heard from a
+    quorum for election_max steps down.
+    heartbeat: the interval between heartbeats.
+    proposal: the longest that a proposal or read may wait.
     """
 
     election_min: float = 0.6
@@ -188,7 +186,7 @@ class RaftTimeouts:
 
 
 class RaftStatus(NamedTuple):
-    """For people and metrics. match: what each peer is known to hold; empty unless leading."""
+    """For status and metrics. match: each peer's match index; empty on a follower."""
 
     role: str
     leader: str
@@ -201,20 +199,20 @@ class RaftStatus(NamedTuple):
 
 
 class RaftListener(Protocol):
-    """The owner's ears."""
+    """Receives the core's output."""
 
     def on_commit(self, index: int, data: bytes) -> None:
-        """Entry `index` is committed and durable here. In order, once per entry, without those that are Raft's own.
+        """Called once per committed, locally durable entry, in order.
 
-        data: on the proposing node, the object that was proposed. An index is skipped only where Raft keeps an
-        entry of its own, or where `on_installed` moved the state.
+        Raft's own entries and those covered by a snapshot are skipped. On the proposing node, `data` is the
+        same object that was proposed.
         """
         ...
 
     def on_installed(self, link: EntryId) -> None:
-        """The state was replaced by a snapshot that ends with this entry; `on_commit` goes on behind it."""
+        """A snapshot replaced the state; `on_commit` continues after this entry."""
         ...
 
     def on_role(self, role: str, leader: str, term: int) -> None:
-        """This node became `leader`, `candidate`, `follower` or `observer`; or the leader it follows changed ("" = none)."""
+        """The role (leader, candidate, follower, observer), leader (empty for none) or term changed."""
         ...

@@ -1,11 +1,11 @@
-"""What is asked of a leader: entries, reads, changes of members, and to hand over. Each is refused, or ends in time.
+"""Requests to the leader: proposals, reads, membership changes and leadership transfer.
 
-What was proposed here and has not ended yet. Every proposal ends: applied, not applied, or unknown.
+Every accepted proposal gets one of three outcomes by its deadline:
 
-- *applied*: the entry with its index and term was committed and told.
-- *not applied*: another entry was committed at its index. Cutting it off the log is not enough to know: a third node
-  may hold it and win the next election.
-- *unknown*: its time is over, the state was replaced by a snapshot that reaches past it, or the node stops.
+- *applied*: the entry with its index and term was committed.
+- *not applied*: another entry was committed at its index. Truncation alone does not prove this, since a third
+  node may have the entry and win the next election.
+- *unknown*: it timed out, a snapshot covered its index, or the node stopped.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tq.broker.replication.raft.replicator import Replicator
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 
 PROPOSALS_MAX = 64
-"""The engine has one under way; configuration changes and tests come on top."""
+"""The engine has one in flight; the rest is for membership changes and tests."""
 
 
 class _Proposal(NamedTuple):
@@ -42,9 +42,9 @@ class PendingProposals:
         return len(self._waiting) >= PROPOSALS_MAX
 
     def add(self, index: int, term: int, data: bytes, deadline: float, done: OnDone) -> None:
-        """An entry of this node was added to its log at `index`."""
+        """Track a proposal that was appended at `index`."""
         self._end(
-            index, OutcomeUnknown(f"entry {index} gave way to one of a later term, and may still come back")
+            index, OutcomeUnknown(f"entry {index} was replaced in a later term, but may still be committed")
         )
         self._waiting[index] = _Proposal(term, data, deadline, done)
 
@@ -54,28 +54,28 @@ class PendingProposals:
         return found.data if found is not None and found.term == term else None
 
     def applied(self, index: int, term: int) -> None:
-        """Entry `index`, of this term, was committed and told."""
+        """Complete the proposal at `index`, where an entry of this term was applied."""
         found = self._waiting.pop(index, None)
         if found is None:
             return
         if found.term == term:
             found.done(index)
         else:
-            found.done(BrokerUnavailable("the leader changed, and its entry took the place of this one"))
+            found.done(BrokerUnavailable("the leader changed, and this entry was not committed"))
 
     def skipped(self, upto: int) -> None:
-        """A snapshot brought the state to entry `upto`; what it holds of ours cannot be told."""
+        """Report proposals covered by an installed snapshot as unknown."""
         for index in [index for index in self._waiting if index <= upto]:
-            self._end(index, OutcomeUnknown("the leader changed while the entry was on its way"))
+            self._end(index, OutcomeUnknown("the leader changed while the entry was in flight"))
 
     def shorten_deadlines(self, deadline: float) -> None:
-        """This node leads no more: wait no longer than this for the next leader to settle what was under way."""
+        """After stepping down, limit the wait for the next leader to resolve pending proposals."""
         for index, waiting in self._waiting.items():
             self._waiting[index] = waiting._replace(deadline=min(waiting.deadline, deadline))
 
     def expire(self, now: float) -> None:
         for index in [index for index, waiting in self._waiting.items() if waiting.deadline <= now]:
-            self._end(index, OutcomeUnknown("no majority of the nodes has answered in time"))
+            self._end(index, OutcomeUnknown("no majority of the nodes replied in time"))
 
     def next_due(self) -> float:
         if not self._waiting:
@@ -84,7 +84,7 @@ class PendingProposals:
 
     def close(self) -> None:
         for index in list(self._waiting):
-            self._end(index, OutcomeUnknown("the broker stopped while the entry was on its way"))
+            self._end(index, OutcomeUnknown("the broker stopped while the entry was in flight"))
 
     def _end(self, index: int, error: OutcomeUnknown) -> None:
         found = self._waiting.pop(index, None)
@@ -93,7 +93,7 @@ class PendingProposals:
 
 
 CAUGHT_UP_ENTRIES = 256
-"""An observer that lacks no more than one message holds may vote: under load nobody ever holds the very last entry."""
+"""An observer within one append of the leader may be promoted. Under load it never has the last entry."""
 
 
 class LeaderRequests:
@@ -111,7 +111,7 @@ class LeaderRequests:
         clock: Monotonic,
         times: RaftTimeouts,
     ) -> None:
-        """append: adds an entry to the log. applied: the entry that the listener was told of last."""
+        """append: adds an entry to the log. applied: returns the listener's applied index."""
         self._node_id = node_id
         self._raft = raft
         self._journal = journal
@@ -122,22 +122,22 @@ class LeaderRequests:
         self._applied = applied
         self._clock = clock
         self._times = times
-        self._handing_to = ""
-        self._handing_until = 0.0
-        self._handed: OnDone | None = None
+        self._transfer_target = ""
+        self._transfer_deadline = 0.0
+        self._transfer_done: OnDone | None = None
         self.proposals = PendingProposals()
         self._reads = PendingReads()
         self.sends_now = False
-        """Whether a read waits for a message that is to leave in this step."""
+        """Whether a read needs heartbeats to be sent in this step."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether it leads, and has told its listener everything that was committed before it did."""
+        """Whether it leads and has applied all entries of earlier terms."""
         return self._raft.is_leader and self._applied() >= self._raft.first_of_term
 
     def next_due(self) -> float:
         dues = (self.proposals.next_due(), self._reads.next_due())
-        return min(*dues, self._handing_until if self._handing_to else float("inf"))
+        return min(*dues, self._transfer_deadline if self._transfer_target else float("inf"))
 
     def propose(self, data: bytes, done: OnDone) -> None:
         refusal = self._refusal()
@@ -157,7 +157,7 @@ class LeaderRequests:
             self.sends_now = True
 
     def confirm_reads(self) -> None:
-        """Answers have come in, or entries were told."""
+        """Complete the reads that are confirmed and applied."""
         voters = self._membership.current.voters
         self._reads.confirm(self._sender.majority_seq(voters, self._node_id), self._applied())
 
@@ -168,32 +168,32 @@ class LeaderRequests:
         elif target == self._node_id or target not in self._membership.current.voters:
             done(BadRequest(f"{target!r} is not another voting node"))
         else:
-            self._handing_to, self._handed = target, done
-            self._handing_until = self._clock() + self._times.election_max
+            self._transfer_target, self._transfer_done = target, done
+            self._transfer_deadline = self._clock() + self._times.election_max
 
     def hand_over(self) -> None:
-        """D9: intake is paused; as soon as the target has everything it is told to stand."""
-        if not self._handing_to:
+        """Send TimeoutNow once the transfer's target has the whole log (D9)."""
+        if not self._transfer_target:
             return
-        if self._clock() >= self._handing_until:
-            self._end_hand_over(BrokerUnavailable(f"{self._handing_to} did not take over in time"))
+        if self._clock() >= self._transfer_deadline:
+            self._end_transfer(BrokerUnavailable(f"{self._transfer_target} did not take over in time"))
             return
-        progress = self._sender.peers.get(self._handing_to)
+        progress = self._sender.peers.get(self._transfer_target)
         if progress is not None and progress.match == self._journal.last.index:
-            self._outbox.hold(self._handing_to, TimeoutNow(self._raft.term))
+            self._outbox.hold(self._transfer_target, TimeoutNow(self._raft.term))
 
     def change_members(self, wanted: Configuration, done: OnDone) -> None:
-        refusal = self._refusal() or self._objection(wanted)
+        refusal = self._refusal() or self._check_change(wanted)
         if refusal is not None:
             done(refusal)
         else:
             self._add(pack_configuration(wanted), done)
 
     def lost(self) -> None:
-        """This node leads no more. What was under way is settled by the next leader, or is unknown soon."""
+        """Handle stepping down. The next leader resolves pending proposals, or they soon time out."""
         self.proposals.shorten_deadlines(self._clock() + self._times.election_max)
         self._reads.refuse(self._not_leader())
-        self._end_hand_over(None)
+        self._end_transfer(None)
 
     def expire(self) -> None:
         now = self._clock()
@@ -203,45 +203,45 @@ class LeaderRequests:
     def close(self) -> None:
         self.proposals.close()
         self._reads.refuse(BrokerUnavailable("the broker is stopping"))
-        self._end_hand_over(BrokerUnavailable("the broker is stopping"))
+        self._end_transfer(BrokerUnavailable("the broker is stopping"))
 
     def _add(self, data: bytes, done: OnDone) -> None:
         self._append(self._raft.term, data)
         deadline = self._clock() + self._times.proposal
         self.proposals.add(self._journal.last.index, self._raft.term, data, deadline, done)
 
-    def _end_hand_over(self, error: TqError | None) -> None:
-        """error: why it did not happen; None = this node leads no more, as was asked."""
-        done, self._handed, self._handing_to = self._handed, None, ""
+    def _end_transfer(self, error: TqError | None) -> None:
+        """error: why the transfer failed, or None if this node stepped down."""
+        done, self._transfer_done, self._transfer_target = self._transfer_done, None, ""
         if done is not None:
             done(self._raft.term if error is None else error)
 
     def _refusal(self) -> TqError | None:
-        """Why nothing can be asked of this node now."""
+        """Return the reason why requests cannot be accepted now, if any."""
         if not self._raft.is_leader:
             return self._not_leader()
         if not self.is_ready:
             return BrokerUnavailable(
                 "this node was elected a moment ago and is catching up", retry_after_ms=50
             )
-        if self._handing_to:
-            return BrokerUnavailable("this node is handing over the leadership", retry_after_ms=100)
+        if self._transfer_target:
+            return BrokerUnavailable("this node is transferring leadership", retry_after_ms=100)
         if self.proposals.is_full:
-            return BrokerUnavailable("too many entries are under way", retry_after_ms=100)
+            return BrokerUnavailable("too many entries are in flight", retry_after_ms=100)
         return None
 
     def _not_leader(self) -> NotLeader:
         leader = self._raft.leader
         if not leader or leader == self._node_id:
             return NotLeader("no leader is elected at the moment", retry_after_ms=200)
-        return NotLeader(f"{leader} leads", leader=leader)
+        return NotLeader(f"the leader is {leader}", leader=leader)
 
-    def _objection(self, wanted: Configuration) -> TqError | None:
-        """Why the configuration cannot be the next one: I8, and no voter that has to learn everything first (D5)."""
+    def _check_change(self, wanted: Configuration) -> TqError | None:
+        """Return the reason why this configuration change is unsafe, if any (O5, O6)."""
         now = self._membership.current
         if self._membership.changed_at > self._applied():
             return BrokerUnavailable(
-                "the change of members before this is not committed yet", retry_after_ms=100
+                "the previous membership change is not committed yet", retry_after_ms=100
             )
         added, removed = set(wanted.voters) - set(now.voters), set(now.voters) - set(wanted.voters)
         if len(added) + len(removed) > 1:
@@ -255,12 +255,12 @@ class LeaderRequests:
                 return BadRequest(f"{node} must be a connected observer before it votes")
             if not self.has_caught_up(node):
                 return BrokerUnavailable(f"{node} is still catching up", retry_after_ms=1_000)
-        if removed and 2 * sum(map(self.answers, wanted.voters)) <= len(wanted.voters):
-            return BadRequest("without it, the nodes that answer would be no majority of those that vote")
+        if removed and 2 * sum(map(self.is_responsive, wanted.voters)) <= len(wanted.voters):
+            return BadRequest("removing it would leave no majority of responding voters")
         return None
 
     def has_caught_up(self, node: str) -> bool:
-        """Whether this leader knows the node to lack CAUGHT_UP_ENTRIES at most."""
+        """Whether the node is within CAUGHT_UP_ENTRIES of this leader."""
         progress = self._sender.peers.get(node)
         if progress is None or not progress.match:
             return False
@@ -270,8 +270,8 @@ class LeaderRequests:
         progress = self._sender.peers.get(node)
         return node == self._node_id or (progress is not None and progress.is_connected)
 
-    def answers(self, node: str) -> bool:
-        """Whether it did within the shortest election time-out: a process that hangs keeps its connection."""
+    def is_responsive(self, node: str) -> bool:
+        """Whether it replied within the minimum election timeout. A hung process stays connected."""
         progress = self._sender.peers.get(node)
         since = self._clock() - self._times.election_min
         return node == self._node_id or (progress is not None and progress.heard_at >= since)

@@ -1,9 +1,8 @@
-"""Who belongs to the cluster: the configuration as of the log's base, and what the log holds behind it.
+"""Cluster membership: the configuration at the log's base, and the changes logged since.
 
-A configuration counts from the moment its entry is in the log, committed or not, and no longer when the entry is cut
-off again (thesis 4.1). It is read from the log, so a restart knows what the process before knew (D2), and every entry
-names the whole configuration, so an old one cannot be applied twice. Two that follow each other differ by one voter,
-so that their majorities share a node (I8).
+A configuration takes effect when it is appended, and is reverted if its entry is truncated (thesis 4.1). It
+is read back from the log on restart. Each entry lists all members, so applying it is idempotent. Consecutive
+configurations differ by at most one voter, so their quorums overlap.
 """
 
 from __future__ import annotations
@@ -20,9 +19,10 @@ NODES_MAX = 64
 
 
 class MemberSpec(NamedTuple):
-    """One node of a configuration. address: where peers dial it. is_joining: an observer that is to vote.
+    """One member of a configuration.
 
-    disk: uuid and generation of the only data directory that counts as this node's; empty = the one seen first.
+    is_joining: an observer that is to be promoted.
+    disk: the uuid and generation of its data directory; if empty, the first one seen is trusted.
     """
 
     address: str
@@ -32,9 +32,9 @@ class MemberSpec(NamedTuple):
 
 
 class Configuration(NamedTuple):
-    """Node ids, sorted. addresses, disks: of each, in the order voters + observers; see `Node`.
+    """Sorted node ids. `addresses` and `disks` are in the order of voters + observers.
 
-    joining: the observers that are to vote once they have caught up.
+    joining: the observers to promote once they have caught up.
     """
 
     voters: tuple[str, ...]
@@ -61,11 +61,10 @@ class Configuration(NamedTuple):
         return dict(zip(self.nodes, self.disks, strict=False)).get(node, "")
 
     def disks_except(self, node: str) -> dict[str, str]:
-        """Of every node but this one: node id -> the disk that counts as its own, empty = not said."""
+        """Return node id -> disk id (empty if not logged) for all other nodes."""
         return {each: self.disk(each) for each in self.nodes_except(node)}
 
     def specs(self) -> dict[str, MemberSpec]:
-        """Node id -> what is known of it."""
         return {
             node: MemberSpec(self.address(node), node in self.voters, node in self.joining, self.disk(node))
             for node in self.nodes
@@ -94,13 +93,13 @@ class Configuration(NamedTuple):
 
 
 def pack_configuration(configuration: Configuration) -> bytes:
-    """As an entry's data."""
+    """Encode a configuration as a log entry."""
     packed: bytes = msgpack.packb(tuple(configuration))
     return CONTROL + packed
 
 
 def unpack_configuration(data: bytes) -> Configuration | None:
-    """None for an entry that is none. Raises StoreDamaged for one that this release cannot read."""
+    """Return None if the entry is not a configuration. Raises StoreDamaged if it is unreadable."""
     if data[:1] != CONTROL:
         return None
     try:
@@ -109,8 +108,8 @@ def unpack_configuration(data: bytes) -> Configuration | None:
         texts = [text for part in configuration for text in part]
         if not all(isinstance(text, str) for text in texts) or not configuration.voters:
             raise ValueError("not texts")
-    except Exception as error:  # noqa: BLE001  whatever msgpack raises: it is not what a node writes
-        raise StoreDamaged("an entry that should name the cluster's nodes is not readable") from error
+    except Exception as error:  # noqa: BLE001  malformed input raises many types
+        raise StoreDamaged("a membership entry is not readable") from error
     return configuration
 
 
@@ -126,7 +125,7 @@ class Membership:
 
     @property
     def changed_at(self) -> int:
-        """The entry that made it current; 0 = it is the base's."""
+        """The index of the current configuration's entry, or 0 for the base configuration."""
         return self._changes[-1][0] if self._changes else 0
 
     def as_of(self, index: int) -> Configuration:
@@ -138,19 +137,19 @@ class Membership:
         return found
 
     def appended(self, index: int, data: bytes) -> bool:
-        """An entry was added; whether it changed the configuration."""
+        """Record an appended entry. Return whether it changed the configuration."""
         configuration = unpack_configuration(data)
         if configuration is not None:
             self._changes.append((index, configuration))
         return configuration is not None
 
     def truncated(self, index: int) -> bool:
-        """Entry `index` and all behind it are gone; whether that changed the configuration."""
+        """Drop changes from `index` on. Return whether there were any."""
         before = len(self._changes)
         self._changes = [change for change in self._changes if change[0] < index]
         return len(self._changes) != before
 
     def rebase(self, index: int, base: Configuration) -> None:
-        """The log now begins behind entry `index`."""
+        """Move the base to entry `index`."""
         self._base = base
         self._changes = [change for change in self._changes if change[0] > index]

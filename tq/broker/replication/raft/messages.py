@@ -1,9 +1,8 @@
-"""What nodes say to each other, as values and as bytes.
+"""Messages between nodes, and their encoding.
 
-A frame is a msgpack list: a number for the kind, then the fields in order. Reading is total: bytes that are not one of
-these messages, with every field of its type and within its bounds, raise ProtocolError, and nothing is ever
-unpickled. `term` is always the sender's own at the moment of sending. `seq` numbers what a leader sends to all its
-peers together; an answer echoes the number of what it answers.
+A frame is a msgpack list of a type number and the fields. Decoding checks every type and bound, raises
+ProtocolError otherwise, and never unpickles. `term` is the sender's current term. `seq` is one counter over
+all of a leader's messages, which replies echo.
 """
 
 from __future__ import annotations
@@ -16,24 +15,24 @@ from tq.errors import ProtocolError
 
 INDEX_MAX = 2**63 - 1
 TERM_MAX = 2**62
-"""A term a peer may claim. At one election a millisecond it lasts for a hundred million years."""
+"""The highest term accepted from a peer: 100 million years at one election per millisecond."""
 DIGEST_BYTES = 32
 TEXT_CHARS_MAX = 300
 APPEND_ENTRIES_MAX = 256
-"""Entries of one message: bounds how long making or taking it holds the loop."""
+"""Entries per append, which bounds its time on the event loop."""
 APPEND_BYTES_MAX = 1024 * 1024
-"""Their data; a single larger entry travels alone."""
+"""Bytes per append. A larger entry is sent alone."""
 ENTRY_BYTES_MAX = 40 * 1024 * 1024
-"""The engine's entries are of 16 MiB, or of one larger request (a frame of its own limit)."""
+"""The engine's entries hold 16 MiB, or one larger request."""
 CHUNK_BYTES_MAX = 512 * 1024
-"""A piece of a snapshot: small beside what a link carries within a heartbeat."""
+"""Bytes per snapshot chunk, small enough not to delay heartbeats."""
 FRAME_BYTES_MAX = ENTRY_BYTES_MAX + 64 * 1024
 
 
 class Append(NamedTuple):
-    """Entries behind prev_index, each (term, data), numbered from prev_index + 1; none = is prev really your last?
+    """AppendEntries: (term, data) from prev_index + 1 on. With no entries, it probes for a match.
 
-    prev_crc: the checksum chain up to prev, which equal (index, term) must share. commit: the leader's.
+    prev_crc: the chained checksum up to prev_index, which must agree if the index and term do.
     """
 
     term: int
@@ -46,7 +45,7 @@ class Append(NamedTuple):
 
 
 class LeaderHeartbeat(NamedTuple):
-    """I lead. commit: at most what this leader knows the follower to hold."""
+    """commit: capped at the follower's match index."""
 
     term: int
     seq: int
@@ -54,10 +53,11 @@ class LeaderHeartbeat(NamedTuple):
 
 
 class Ack(NamedTuple):
-    """Answer to Append, Beat and SnapshotChunk.
+    """The reply to Append, LeaderHeartbeat and SnapshotChunk.
 
-    is_match: everything below next_index is as the leader has it, and durable. is_reject: it is not, go back to
-    next_index. Neither: I heard you.
+    is_match: all entries below next_index match the leader's and are durable.
+    is_reject: the append did not match; retry from next_index.
+    With neither set, it only shows that the follower is alive.
     """
 
     term: int
@@ -68,7 +68,7 @@ class Ack(NamedTuple):
 
 
 class VoteRequest(NamedTuple):
-    """is_transfer: the leader itself asked the sender to stand."""
+    """is_transfer: the leader asked the sender to campaign."""
 
     term: int
     last_index: int
@@ -77,13 +77,13 @@ class VoteRequest(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """For the one it is sent to, in this term. A refusal is silence, or a TermNotice."""
+    """Grants the recipient a vote in this term. A denial is silence or a TermNotice."""
 
     term: int
 
 
 class PreVoteRequest(NamedTuple):
-    """Would you vote for me in a term after `term`? round: echoed."""
+    """Asks whether the recipient would vote for the sender in the next term. The reply echoes `round`."""
 
     term: int
     round: int
@@ -98,20 +98,22 @@ class PreVote(NamedTuple):
 
 
 class TermNotice(NamedTuple):
-    """Your term is over; this is mine."""
+    """Tells a peer with a stale term the current one."""
 
     term: int
 
 
 class TimeoutNow(NamedTuple):
-    """Stand for election at once: I, the leader, hand over."""
+    """Tells the target of a leadership transfer to campaign at once."""
 
     term: int
 
 
 class Voucher(NamedTuple):
-    """A committed configuration says that `disk` is the own one of `leader`, whom I hear, or, where I hear nobody, of any node:
-    you may follow and elect it (see `trust`)."""
+    """Attests that a committed configuration gives node `leader` this disk; see `voter_identity`.
+
+    It is sent for the current leader, or for every node if there is none.
+    """
 
     term: int
     leader: str
@@ -119,10 +121,9 @@ class Voucher(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """I do not let you in, and this is why. The last frame of its stream, but for a leader's word to a node that is none
-    of the cluster's.
+    """Explains why the recipient is refused. `term` is always 0.
 
-    term: 0, for it says nothing of terms. Releases that do not know this kind end the stream, which is over anyway.
+    The connection then closes, unless a leader sent this to a non-member.
     """
 
     term: int
@@ -130,7 +131,7 @@ class Refusal(NamedTuple):
 
 
 class WallTime(NamedTuple):
-    """What my machine's clock says. term: 0, for it says nothing of terms."""
+    """The sender's wall clock. `term` is always 0."""
 
     term: int
     now_ms: int
@@ -145,9 +146,9 @@ class StateDigest(NamedTuple):
 
 
 class SnapshotChunk(NamedTuple):
-    """A piece of the snapshot that ends with entry (last_index, last_term, crc), is `size` bytes long and has this digest.
+    """Part of the snapshot that ends with entry (last_index, last_term, crc).
 
-    members: the configuration as of that entry. An empty piece asks how far the receiver is.
+    `size`, `digest` and `members` describe the whole snapshot. Empty data asks for the receiver's offset.
     """
 
     term: int
@@ -163,7 +164,7 @@ class SnapshotChunk(NamedTuple):
 
 
 class SnapshotAck(NamedTuple):
-    """Of the snapshot that ends with entry `last_index` I hold everything before offset. An Ack tells that it is installed."""
+    """Confirms the snapshot's bytes below `offset`. Installation is confirmed by an Ack."""
 
     term: int
     seq: int
@@ -206,7 +207,7 @@ _KINDS: dict[int, type[Any]] = {
     14: WallTime,
     15: StateDigest,
 }
-"""Numbers are never given to another kind."""
+"""Numbers are never reused."""
 _NUMBERS = {kind: number for number, kind in _KINDS.items()}
 _BOUNDS = {"term": TERM_MAX, "prev_term": TERM_MAX, "last_term": TERM_MAX}
 _FIELDS: dict[int, tuple[tuple[str, object, int], ...]] = {
@@ -232,7 +233,7 @@ def unpack_message(frame: bytes) -> Message:
             max_str_len=TEXT_CHARS_MAX,
             max_bin_len=ENTRY_BYTES_MAX,
         )
-    except Exception as error:  # noqa: BLE001  what msgpack raises for hostile bytes is not one class
+    except Exception as error:  # noqa: BLE001  malformed input raises many types
         raise ProtocolError(f"a peer's frame of {len(frame)} bytes is not msgpack") from error
     if type(fields) is not tuple or not fields or type(fields[0]) is not int:
         raise ProtocolError("a peer's frame is not a message")

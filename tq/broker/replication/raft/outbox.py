@@ -1,7 +1,7 @@
-"""What wants to leave the node, held back until the sync that covers it has returned.
+"""Holds the core's output until the sync that covers it has returned.
 
-The order is: messages to peers in the order of their names, each peer's in the order they were made, then commits.
-Sorted, because the library walks over sets of nodes, whose order differs from process to process.
+Messages are released by peer id, in order per peer, followed by commits. Sorting keeps this deterministic,
+since the library iterates over sets.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ class Outbox:
         self._committed: deque[tuple[int, Callable[[], None]]] = deque()
 
     def send(self, peer: str, message: Message) -> None:
-        """Now: only for what promises nothing, such as a leader's entries."""
+        """Send at once. Only for messages that promise no durability, such as a leader's appends."""
         self._links.send(peer, message)
 
     def hold(self, peer: str, message: Message) -> None:
         self._held.setdefault(peer, []).append(message)
 
     def commit(self, index: int, tell: Callable[[], None]) -> None:
-        """Entry `index` is committed; tell the owner once it is durable here too."""
+        """Queue a commit notification until the entry is durable here."""
         self._committed.append((index, tell))
 
     def drop_commits(self) -> None:
-        """The state was replaced by one that holds them all."""
+        """Drop the notifications that an installed snapshot has superseded."""
         self._committed.clear()
 
     def release(self, durable_index: int, *, may_commit: bool) -> None:
-        """Everything changed before is on the disk. may_commit: the state may move."""
+        """Release the output after a sync. `may_commit` is False while a snapshot is being installed."""
         held, self._held = self._held, {}
         for peer in sorted(held):
             for message in held[peer]:

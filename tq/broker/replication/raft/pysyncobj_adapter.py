@@ -1,22 +1,12 @@
-"""Every private name of pysyncobj that is overridden, read or set, and why. Nobody else may touch one.
+"""Isolates pysyncobj. No other module may use its private names.
 
-`reliability` numbers (O1 and so on) are those of the audit; DESIGN.md tells them. Python finds an override named
-`_SyncObj__x` because the library calls itself through `self`.
+The library decides terms, votes, roles, the commit index and the order of applying. It does not encode
+messages, send or store entries, handle snapshots, parse commands or manage membership. Methods named
+`_SyncObj__x` override its name-mangled private methods.
 
-What is left to the library: terms and votes, the three roles, who is leader, what is committed, the order of applying.
-What it no longer does: read or write messages, send entries, keep or load dumps, parse commands, know who may join.
-
-pysyncobj, pinned, checked, and cut off from clock, chance, network, disk and pickle.
-
-Each node gets the library's main module as a module of its own, made from the very bytes whose hash was checked, and
-with these of its names bound to something else: the clock, the source of chance, the journal, the serializer, the
-poller and pickle. So nodes of one process do not share a clock, nothing of the imported package is changed, and a
-path that would unpickle, write a dump or open a socket ends in an error.
-
-The journal as the Raft library sees it: a list whose first item is the entry below the first one held.
-
-The library never sees entries' data and never changes entries, but for the one it adds when it becomes leader; its
-items are (data, index, term) with the data left out. Term and vote pass through to the journal.
+Each node executes its own copy of the library's main module, from hash-checked source, with the clock,
+randomness, journal, serializer, poller and pickle replaced. Nodes in one process thus share no clock, the
+installed package is untouched, and any attempt to unpickle, dump or open a socket fails.
 """
 
 from __future__ import annotations
@@ -40,15 +30,15 @@ SOURCES = {
     "fast_queue.py": "8477fe5fdf36d9766df933310d3d66ee953d1afc195b1e6482b3a1498fc517bd",
     "serializer.py": "4d39fde2f15000ad8f507ec229ebd4f6a86371b6f84d4dc1439a9cccd52857ee",
 }
-"""SHA-256 of the files whose code runs here, as audited. A newer release is read and simulated before this changes."""
+"""SHA-256 of the library files that run. Review and simulate a new release before changing these."""
 NEVER = 2.0**60
-"""Seconds and entries that do not come: what the library would do by itself then, it never does."""
+"""A threshold that is never reached, which disables the library's log compaction."""
 
 
 def load_library(clock: Monotonic, chance: Rng, log: object) -> Any:
-    """The library's main module, for one node. Raises Unsupported when it is not the audited one.
+    """Return a private copy of the library that uses `log` as its journal.
 
-    log: what the library shall use as its journal.
+    Raises Unsupported if the installed source is not the pinned release.
     """
     directory = _directory()
     library = ModuleType("pysyncobj.syncobj")
@@ -98,22 +88,24 @@ def _code(directory: Path) -> CodeType:
 
 
 def _refuse(*_: object, **__: object) -> NoReturn:
-    raise AssertionError("the Raft library took a path that is closed: pickle, a dump or a sleep")
+    raise AssertionError("the Raft library used a disabled feature: pickle, a dump or a sleep")
 
 
 NO_OP = b""
-"""What a new leader's first entry holds. Nobody may propose it."""
+"""The data of a new leader's first entry. It cannot be proposed."""
 Item = tuple[bytes, int, int]
 
 
 class LogView:
-    """Serves what `pysyncobj.journal.Journal` would, as far as the hardened library asks."""
+    """The journal as the library sees it: a list of (data, index, term) that starts with the base entry.
+
+    The data is always empty. The library changes only the term, vote and commit index, and appends its no-op.
+    """
 
     def __init__(self, journal: RaftJournal) -> None:
         self._journal = journal
         self.is_dirty = False
-        """Whether anything was changed that an answer may hang on. The commit index alone is not: a node that
-        forgets it learns it again."""
+        """Whether a sync must precede further output. The commit index needs none, as it can be relearned."""
         self.has_new_term = False
         """Whether term or vote were changed and are not on the disk yet."""
 
@@ -180,13 +172,13 @@ APPLY_ENTRIES_MAX = 256
 
 
 class LibraryCallbacks(Protocol):
-    """What the overrides ask of the core."""
+    """The core's side of the overrides."""
 
-    may_stand: bool
-    """Whether the node may stand for election in this tick: a pre-vote was won, or the leader hands over."""
+    may_campaign: bool
+    """Whether the node may campaign in this tick, after a won pre-vote or a TimeoutNow."""
 
     def apply(self) -> None:
-        """The entry behind the one applied last is committed: apply it."""
+        """Apply the next committed entry."""
         ...
 
     def library_sends(self, peer: str, message: dict[str, Any]) -> None: ...
@@ -197,25 +189,26 @@ class LibraryCallbacks(Protocol):
 class SyncObjOverrides:
     """Mixed in before the library's class."""
 
-    seam: LibraryCallbacks
+    callbacks: LibraryCallbacks
     view: LogView
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
-        """O1. The library unpickles commands, and an error in one stops heartbeats for ever (E1) or skips a count
-        (E2). Here the core applies by index; whatever escapes it ends the process."""
-        self.seam.apply()
+        """O1. Apply by index. The original unpickles, and an error in it stops heartbeats or miscounts."""
+        self.callbacks.apply()
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        """O2. It swallows every error and then reports success (A7, C3, C5). Snapshots are the core's."""
+        """O2. The core handles snapshots. The original swallows errors and reports success."""
         raise AssertionError("the Raft library wanted to load a dump")
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
-        """O3. The gate before standing for election: without it every stall of a follower deposes a leader (B1)."""
-        return self.seam.may_stand
+        """O3. Gate campaigns on the pre-vote. Otherwise every follower stall deposes the leader."""
+        return self.callbacks.may_campaign
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:  # noqa: N802
-        """O4, O5, O6. It unpickles, forgets the configuration on restart (D2) and admits two changes at once (D1).
-        Configurations are the core's: see `membership`."""
+        """O4-O6. Replaced by `membership`.
+
+        The original unpickles, loses the configuration on restart and allows two changes at once.
+        """
         return
 
     def _SyncObj__getEntries(  # noqa: N802
@@ -224,34 +217,36 @@ class SyncObjOverrides:
         count: int | None = None,
         maxSizeBytes: int | None = None,  # noqa: N803
     ) -> list[Item]:
-        """O7. It copies list slices of any length; here they are bounded, and come without data."""
+        """O7. Return a bounded slice without data. The original copies any number of entries."""
         if fromIDx is None:
             return []
         return self.view.slice(fromIDx, min(count or APPLY_ENTRIES_MAX, APPLY_ENTRIES_MAX))
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """O9. Its loop pushes the whole log and whole dumps without waiting for answers, and sends empty messages as
-        fast as it can while a dump is made (2.G, A2, A8, A12, A13). `sending` does it, at the end of each step."""
+        """O9. Replaced by `Replicator`.
+
+        The original sends the whole log without flow control, and floods empty messages during a dump.
+        """
 
 
 class _Transport:
-    """What the library takes for its transport: it sends through the seam and receives from `Raft.deliver`."""
+    """The library's transport: sends through the core and receives from `SyncObjAdapter.deliver`."""
 
     ready = True
 
-    def __init__(self, seam: LibraryCallbacks) -> None:
-        self._seam = seam
-        self.receive: Callable[[Any, dict[str, Any]], None] = _nobody
+    def __init__(self, callbacks: LibraryCallbacks) -> None:
+        self._callbacks = callbacks
+        self.receive: Callable[[Any, dict[str, Any]], None] = _not_ready
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
-        self._seam.library_sends(node.id, message)
+        self._callbacks.library_sends(node.id, message)
         return True
 
     def setOnMessageReceivedCallback(self, receive: Callable[[Any, dict[str, Any]], None]) -> None:  # noqa: N802
         self.receive = receive
 
     def _ignore(self, *_: object) -> None:
-        """Connections, read-only nodes and admin commands are not the library's."""
+        """The library does not manage connections, read-only nodes or admin commands."""
 
     setOnNodeConnectedCallback = setOnNodeDisconnectedCallback = _ignore  # noqa: N815
     setOnReadonlyNodeConnectedCallback = setOnReadonlyNodeDisconnectedCallback = _ignore  # noqa: N815
@@ -259,25 +254,25 @@ class _Transport:
 
 
 class SyncObjAdapter:
-    """One node's library object behind words of our own. What is said of `voters` never includes this node."""
+    """A typed facade over one node's SyncObj. `voters` arguments exclude this node."""
 
     def __init__(
         self,
         node_id: str,
         voters: Iterable[str],
         view: LogView,
-        seam: LibraryCallbacks,
+        callbacks: LibraryCallbacks,
         *,
         clock: Monotonic,
         chance: Rng,
         times: RaftTimeouts,
         applied: int,
     ) -> None:
-        """applied: the entry at which the state stands; it is committed, and on this node's disk."""
+        """applied: the state's applied index, which is committed and durable here."""
         library = load_library(clock, chance, view)
         self._clock = clock
         self._make_node = library.Node
-        self._transport = _Transport(seam)
+        self._transport = _Transport(callbacks)
         configuration = library.SyncObjConf(
             autoTick=False,
             useFork=False,
@@ -286,16 +281,16 @@ class SyncObjAdapter:
             raftMinTimeout=times.election_min,
             raftMaxTimeout=times.election_max,
             leaderFallbackTimeout=times.election_max,
-            # Of connections that it does not have here; it only insists that this one is not shorter.
+            # Unused, but the library requires it to be at least the election timeout.
             connectionTimeout=times.election_max,
             appendEntriesPeriod=times.heartbeat,
             logCompactionMinEntries=NEVER,
             logCompactionMinTime=NEVER,
-            onStateChanged=seam.role_changed,
+            onStateChanged=callbacks.role_changed,
         )
         kind: Any = type("HardenedSyncObj", (SyncObjOverrides, library.SyncObj), {})
         self._raft = kind.__new__(kind)
-        self._raft.seam = seam
+        self._raft.callbacks = callbacks
         self._raft.view = view
         self._raft.__init__(
             self._make_node(node_id),
@@ -339,7 +334,7 @@ class SyncObjAdapter:
 
     @property
     def deadline(self) -> float:
-        """When a silent leader is given up."""
+        """The election deadline."""
         return self._raft._SyncObj__raftElectionDeadline  # type: ignore[no-any-return]
 
     @deadline.setter
@@ -347,7 +342,7 @@ class SyncObjAdapter:
         self._set("raftElectionDeadline", at)
 
     def fresh_timeout(self) -> float:
-        """Seconds, drawn anew."""
+        """Return a new random election timeout, in seconds."""
         return self._raft._SyncObj__generateRaftTimeout()  # type: ignore[no-any-return]
 
     def tick(self) -> None:
@@ -357,8 +352,7 @@ class SyncObjAdapter:
         self._transport.receive(self._make_node(peer), message)
 
     def set_voters(self, voters: Iterable[str]) -> None:
-        """O6. The others that count from here on. A leader's new peers start with nothing matched (D3: and never
-        from a dump, whose configuration is that of another moment)."""
+        """Replace the other voters (O6). New ones start with a match index of 0."""
         wanted = {self._make_node(voter) for voter in voters}
         match, next_index, heard = (
             self._get(name) for name in ("raftMatchIndex", "raftNextIndex", "lastResponseTime")
@@ -373,11 +367,11 @@ class SyncObjAdapter:
         self._set("otherNodes", wanted)
 
     def set_match(self, peer: str, index: int) -> None:
-        """What a new voter is known to hold from its time as an observer."""
+        """Carry over a promoted observer's match index."""
         self._get("raftMatchIndex")[self._make_node(peer)] = index
 
     def installed(self, index: int) -> None:
-        """The state is now that after entry `index`, and the log goes on behind it."""
+        """Advance the applied and commit indexes to an installed snapshot."""
         self._set("raftLastApplied", index)
         self._set("raftCommitIndex", max(self.commit_index, index))
 
@@ -388,5 +382,5 @@ class SyncObjAdapter:
         setattr(self._raft, f"_SyncObj__{name}", value)
 
 
-def _nobody(node: Any, message: dict[str, Any]) -> None:
+def _not_ready(node: Any, message: dict[str, Any]) -> None:
     raise AssertionError("the Raft library is not ready to receive")

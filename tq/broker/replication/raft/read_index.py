@@ -1,8 +1,7 @@
-"""Reads that see everything acknowledged before they were asked (ReadIndex, thesis 6.4), without an entry of their own.
+"""Linearizable reads without a log entry (ReadIndex, thesis 6.4).
 
-A read remembers the commit index, waits until a majority has answered a message sent after it was asked, so that
-nobody else led when it was, and then until the state has reached that index. Only a leader that has committed an
-entry of its own term may begin one: before that it does not know what is committed.
+A read records the commit index, waits for a quorum to acknowledge a later message, and then waits until that
+index is applied. The leader must have committed an entry in its own term, or its commit index could be stale.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from tq.broker.replication.raft.interfaces import OnDone
 from tq.errors import BrokerUnavailable, TqError
 
 READS_MAX = 10_000
-"""Waiting at once. They all end with the next round of heartbeats."""
+"""Pending reads. One round of heartbeats confirms them all."""
 
 
 class _Read(NamedTuple):
-    """seq: a majority must have answered a message numbered above it."""
+    """seq: a quorum must acknowledge a message with a higher number."""
 
     commit_index: int
     seq: int
@@ -37,7 +36,7 @@ class PendingReads:
         self._waiting.append(_Read(index, seq, deadline, done))
 
     def confirm(self, majority_seq: int, applied: int) -> None:
-        """A majority has answered message majority_seq or a later one; the owner was told of entries up to applied."""
+        """Complete reads older than `majority_seq`, the latest that a quorum acknowledged, once applied."""
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, []
@@ -49,7 +48,7 @@ class PendingReads:
             read.done(read.commit_index)
 
     def refuse(self, error: TqError) -> None:
-        """This node leads no more."""
+        """Fail all pending reads."""
         waiting, self._waiting = self._waiting, []
         for read in waiting:
             read.done(error)
@@ -59,7 +58,7 @@ class PendingReads:
         if overdue:
             self._waiting = [read for read in self._waiting if read.deadline > now]
             for read in overdue:
-                read.done(BrokerUnavailable("no majority of the nodes has answered in time"))
+                read.done(BrokerUnavailable("no majority of the nodes replied in time"))
 
     def next_due(self) -> float:
         return min(read.deadline for read in self._waiting) if self._waiting else float("inf")

@@ -1,4 +1,4 @@
-"""This node's copy: its log, the configuration that follows from it, and how far it is durable and told."""
+"""This node's log, the membership derived from it, and its durable and applied indexes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,7 @@ from tq.errors import StoreDamaged, Unsupported
 
 
 class Replica:
-    """view: the log, as what changes it sees it. applied: the entry the listener was told of last.
-
-    durable_index: entries up to it survive a crash of this node.
-    """
+    """applied: the last entry given to the listener. durable_index: the last that survives a crash."""
 
     def __init__(
         self,
@@ -32,9 +29,10 @@ class Replica:
         installed_members: bytes,
         on_members: Callable[[], None],
     ) -> None:
-        """configuration: where the journal knows none. on_members: the configuration in force may be another now.
+        """configuration: used if the journal has none. on_members: called when it may have changed.
 
-        Raises StoreDamaged when state and journal do not fit together, Unsupported for a journal of no cluster.
+        Raises StoreDamaged if the state and journal disagree, or Unsupported for a standalone broker's
+        journal.
         """
         self._journal = journal
         self._on_members = on_members
@@ -59,7 +57,7 @@ class Replica:
             self._on_members()
 
     def trim(self, upto: int) -> None:
-        """Entries up to `upto` may be forgotten; the configuration they led to is kept beside the log."""
+        """Trim up to `upto`, storing the configuration as of the new base."""
         before = self._journal.base.index
         self._journal.trim(min(upto, self.applied))
         base = self._journal.base.index
@@ -67,7 +65,7 @@ class Replica:
             self._rebase(base, self.membership.as_of(base))
 
     def reset(self, base: EntryId, members: bytes) -> None:
-        """The state was replaced by a snapshot that ends with `base`; the log goes on behind it."""
+        """Restart the log after an installed snapshot that ends with `base`."""
         self._journal.reset(base)
         self.view.is_dirty = True
         self._rebase(base.index, unpack_configuration(members) or self.membership.current)
@@ -79,18 +77,15 @@ class Replica:
         self._on_members()
 
     def _join(self, applied: int, installed: EntryId | None, members: bytes) -> None:
-        """Make the log go on where the state stands.
-
-        A crash between installing a snapshot and resetting the journal leaves a state that the log does not lead to.
-        """
+        """Check the journal against the state, and reset it if a snapshot was installed just before."""
         journal = self._journal
         if journal.last.term > journal.term:
-            # Only a log without consensus keeps entries of a term it never entered. The others know none of them,
-            # and two of three would elect a leader that has nothing.
+            # Only a standalone log has entries from a term it never entered. Two empty peers could elect a
+            # leader without them.
             raise Unsupported(
-                "the journal is that of a broker without a cluster, and its peers do not have what it holds: start it once "
-                "more with raft.enabled false, `tq-admin backup DIR`, then `tq-admin restore DIR --cluster` on every node. If "
-                "the others have a leader, empty this node's data directory instead: they teach it"
+                "the journal belongs to a standalone broker. To convert it, start it with raft.enabled"
+                " false, run `tq-admin backup DIR`, then `tq-admin restore DIR --cluster` on every node."
+                " If the cluster already has a leader, empty this node's data directory so that it resyncs"
             )
         if installed is not None and installed.index >= journal.base.index:
             is_held = installed.index <= journal.last.index and journal.entry_id(installed.index) == installed
@@ -100,7 +95,7 @@ class Replica:
                 self.view.is_dirty = True
         if not journal.base.index <= applied <= journal.last.index:
             raise StoreDamaged(
-                f"the journal begins with entry {journal.base.index + 1} and ends with {journal.last.index}, and the "
-                f"store ends with entry {applied}: what was between is lost; move the data directory away and let the "
-                "node be rebuilt from its peers"
+                f"the journal begins with entry {journal.base.index + 1} and ends with {journal.last.index},"
+                f" but the store ends with entry {applied}: entries are missing. Move the data directory"
+                " aside so that the node resyncs from its peers"
             )

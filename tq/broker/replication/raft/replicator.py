@@ -1,15 +1,12 @@
-"""What a leader sends: at most one message with entries under way to each peer, and a heartbeat beside it.
+"""Sends entries and heartbeats to followers, with one append in flight per follower.
 
-Where a peer stands is known from its answers alone. So nothing is sent twice but after a lost connection or a wrong
-first guess, and a peer that is far behind costs no more memory than one message.
+Progress comes only from acks. Entries are resent only after a disconnect or a rejection, and a lagging
+follower costs one message of memory.
 
-How fast a peer that is behind is brought up: slowly enough that those who serve meanwhile hardly notice.
-
-A follower that works flat out takes processor, disk and network from the leader and its clients: on a machine of two
-cores, 256 entries a message and one message after the other made the slowest of a hundred submits three times as slow.
-So a peer that lacks more than a message holds gets few entries a message, and rests after each for as long as that took,
-while the others commit without it, which is: have committed within a heartbeat. When they have not, nobody is disturbed,
-or everybody waits for this peer: then it gets what it can take.
+Catch-up at full speed takes CPU, disk and network from clients (see `DESIGN.md`). A follower more than one
+append behind therefore gets small batches, each followed by a pause as long as it took. This applies only
+while the others have committed within the last heartbeat; otherwise the cluster is idle or needs this
+follower.
 """
 
 from __future__ import annotations
@@ -30,32 +27,27 @@ from tq.broker.replication.raft.messages import (
 
 NEVER = -1e18
 THROTTLED_ENTRIES_MIN = 16
-"""A paced message brings at least so many."""
 ENTRIES_PER_SECOND = 1_000
-"""What catching up aims at: the 20,000 entries that a log keeps take twenty seconds, or forty beside 500 new ones a
-second."""
+"""The target catch-up rate: 20 s for the 20,000 retained entries, or 40 s at 500 new entries a second."""
 PAUSE_SECONDS_MAX = 0.02
 
 
 class CatchUpThrottle:
-    """Of one peer. Times by the leader's clock."""
+    """Limits one follower's catch-up rate."""
 
-    __slots__ = ("_asked_at", "_growth", "_keeps_up", "_last_index", "rests_until")
+    __slots__ = ("_asked_at", "_growth", "_keeps_up", "_last_index", "paused_until")
 
     def __init__(self) -> None:
         self.end()
 
     def end(self) -> None:
-        """It is behind no longer, or is to hurry."""
-        self._asked_at = self.rests_until = NEVER
+        """Stop throttling."""
+        self._asked_at = self.paused_until = NEVER
         self._last_index = self._growth = 0
         self._keeps_up = True
 
     def entries_max(self, last_index: int, now: float) -> int:
-        """How many entries the next message brings to it: twice what was written since the one before, or more.
-
-        last_index: where the leader's log ends.
-        """
+        """Return the next batch size, aiming at twice the log's growth since the last batch or more."""
         entries = THROTTLED_ENTRIES_MIN
         if self._asked_at != NEVER:
             passed, written = now - self._asked_at, last_index - self._last_index
@@ -65,21 +57,21 @@ class CatchUpThrottle:
         return min(entries, APPEND_ENTRIES_MAX)
 
     def sent(self, entries: int) -> None:
-        """So many went with the message, whose bytes are bounded, too: who gains no ground with it does not rest."""
+        """Record the actual batch size. If it gains too little on the log, there is no pause."""
         self._keeps_up = entries >= 2 * self._growth
 
     def answered(self, now: float) -> None:
         if self._asked_at != NEVER and self._keeps_up:
-            self.rests_until = now + min(now - self._asked_at, PAUSE_SECONDS_MAX)
+            self.paused_until = now + min(now - self._asked_at, PAUSE_SECONDS_MAX)
 
-    def is_resting(self, now: float) -> bool:
-        if now >= self.rests_until:
-            self.rests_until = NEVER
-        return self.rests_until != NEVER
+    def is_paused(self, now: float) -> bool:
+        if now >= self.paused_until:
+            self.paused_until = NEVER
+        return self.paused_until != NEVER
 
 
 class PeerProgress:
-    """One peer, as its leader knows it."""
+    """The leader's view of one follower."""
 
     __slots__ = (
         "acked_seq",
@@ -89,7 +81,7 @@ class PeerProgress:
         "heard_at",
         "is_connected",
         "is_fetching",
-        "is_short",
+        "has_lost_entries",
         "match",
         "next_index",
         "pace",
@@ -101,22 +93,22 @@ class PeerProgress:
         self.next_index = next_index
         self.disk = disk
         self.match = 0
-        """Everything up to it is durable there and as here."""
+        """The highest index that the follower has synced and that matches our log."""
         self.pending = 0
-        """Number of the message whose answer is waited for, 0 = none."""
+        """The seq of the append or chunk in flight, or 0."""
         self.fence = 0
-        """Rejections of messages numbered lower are history (A4)."""
+        """Rejections with a lower seq are stale (M5)."""
         self.acked_seq = 0
         self.sent_at = NEVER
         self.heard_at = NEVER
-        """When it last answered what was sent in this term, and since this process hung."""
+        """When it last replied, in this term and since our last stall."""
         self.is_connected = is_connected
         self.pace = CatchUpThrottle()
         self.fetched: LogSlice | None = None
-        """What comes next for it, read from the disk."""
+        """Its next entries, read from the disk."""
         self.is_fetching = False
-        self.is_short = False
-        """It lost entries it had acknowledged in this term (ID3): its disk is not to be trusted, and gets no more."""
+        self.has_lost_entries = False
+        """It lost entries that it acknowledged in this term, so it is sent no more (ID3)."""
 
 
 class Replicator:
@@ -130,7 +122,9 @@ class Replicator:
         send_snapshot: Callable[[str, PeerProgress, int], bool],
         fetch: Fetch,
     ) -> None:
-        """fetch: see `ports.Fetch`; done is called within a step. send_snapshot: sends the next piece to a peer whose next entry is no longer held; False = nothing sent."""
+        """fetch: see `Fetch`; its callback runs within a step.
+        send_snapshot: sends a chunk to a peer whose next entry was trimmed, and returns whether it did.
+        """
         self._journal = journal
         self._send = send
         self._clock = clock
@@ -140,21 +134,21 @@ class Replicator:
         self._connected: set[str] = set()
         self.peers: dict[str, PeerProgress] = {}
         self.seq = 0
-        self._news_seq = 0
-        """Answers to messages numbered lower say nothing of who is there now."""
+        self._fresh_seq = 0
+        """Acks with a lower seq predate our last stall and do not prove that the peer is alive."""
         self._commit = 0
         self._committed_at = NEVER
-        """When more was last found to be committed."""
+        """When the commit index last advanced."""
 
     def begin_term(self, peers: Mapping[str, str]) -> None:
-        """This node became leader. peers: node id -> the disk that counts as its own."""
+        """Reset progress on being elected. peers: node id -> disk id."""
         self.peers = {peer: self._fresh(peer, peers[peer]) for peer in sorted(peers)}
 
     def end_term(self) -> None:
         self.peers = {}
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
-        """The configuration changed while leading. What a peer acknowledged counts for the disk it was on."""
+        """Apply a configuration change. A peer with a new disk loses its progress."""
         known = self.peers
         self.peers = {
             peer: known[peer] if peer in known and known[peer].disk == disk else self._fresh(peer, disk)
@@ -168,7 +162,7 @@ class Replicator:
         self._connected.add(peer)
         progress = self.peers.get(peer)
         if progress is not None:
-            # What was under way may be lost; what is matched is not.
+            # Anything in flight may have been lost.
             progress.is_connected = True
             progress.pending = 0
             progress.pace.end()
@@ -178,7 +172,7 @@ class Replicator:
 
     def disconnected(self, peer: str) -> None:
         self._connected.discard(peer)
-        # Until the others are seen to commit without it the rest may be needed, and at once.
+        # Stop throttling until the next commit, since a lagging follower may now be needed for the quorum.
         self._committed_at = NEVER
         progress = self.peers.get(peer)
         if progress is not None:
@@ -187,8 +181,8 @@ class Replicator:
             progress.pace.end()
 
     def on_stall(self) -> None:
-        """This process stood still: the answers that came in meanwhile may be of peers that are gone."""
-        self._news_seq = self.seq + 1
+        """Discount acks queued during a stall of this process; their senders may have failed since."""
+        self._fresh_seq = self.seq + 1
         for progress in self.peers.values():
             progress.heard_at = NEVER
 
@@ -197,12 +191,12 @@ class Replicator:
         for progress in self.peers.values():
             if progress.is_connected:
                 dues.append(progress.sent_at + self._times.heartbeat)
-                if progress.pace.rests_until != NEVER:
-                    dues.append(progress.pace.rests_until)
+                if progress.pace.paused_until != NEVER:
+                    dues.append(progress.pace.paused_until)
         return min(dues)
 
     def send_all(self, term: int, commit: int, *, at_once: bool = False) -> None:
-        """Entries to whom they are due, a heartbeat to whom it is, or to all `at_once`."""
+        """Send the entries and heartbeats that are due. `at_once` sends every peer a message."""
         now = self._clock()
         if commit != self._commit:
             self._commit, self._committed_at = commit, now
@@ -212,8 +206,8 @@ class Replicator:
             is_due = at_once or now >= progress.sent_at + self._times.heartbeat
             if (
                 not progress.pending
-                and not progress.is_short
-                and not progress.pace.is_resting(now)
+                and not progress.has_lost_entries
+                and not progress.pace.is_paused(now)
                 and (is_due or progress.next_index <= self._journal.last.index)
             ):
                 is_sent = self._send_next(peer, progress, term, commit)
@@ -226,7 +220,7 @@ class Replicator:
                 progress.sent_at = now
 
     def send_heartbeats(self, term: int, commit: int) -> float:
-        """Heartbeats alone, to whom they are due; when the next ones are."""
+        """Send only the due heartbeats, and return when the next are due."""
         now, due = self._clock(), float("inf")
         for peer, progress in self.peers.items():
             if progress.is_connected:
@@ -263,7 +257,7 @@ class Replicator:
         return True
 
     def _behind(self, progress: PeerProgress, previous: int) -> LogSlice | None:
-        """What to send next, from memory or as it was fetched; None while it is being fetched."""
+        """Return the next entries to send, or None while they are being read from the disk."""
         journal = self._journal
         is_at_end = previous == journal.last.index
         knows_previous = is_at_end or previous == journal.base.index or journal.is_cached(previous)
@@ -306,15 +300,15 @@ class Replicator:
         return tuple(found)
 
     def on_ack(self, peer: str, ack: Ack) -> bool:
-        """Take in an answer of this term (M5). Whether the peer now holds more than was known."""
+        """Handle an ack from this term (M5). Return whether the match index advanced."""
         progress = self.peers[peer]
         now = self._clock()
-        if ack.seq >= self._news_seq:
+        if ack.seq >= self._fresh_seq:
             progress.heard_at = now
         progress.acked_seq = max(progress.acked_seq, min(ack.seq, self.seq))
         if progress.pending and ack.seq >= progress.pending:
             if not ack.is_match and not ack.is_reject and progress.match:
-                # A later message was answered first: on a stream that means this one was dropped on its way.
+                # A later message was acknowledged first, so the append was dropped.
                 progress.next_index = progress.match + 1
             progress.pending = 0
             progress.pace.answered(now)
@@ -329,8 +323,8 @@ class Replicator:
             progress.match = max(progress.match, match)
             return grew
         if ack.is_reject and ack.seq >= progress.fence:
-            progress.is_short = ack.next_index <= progress.match
-            if progress.is_short:
+            progress.has_lost_entries = ack.next_index <= progress.match
+            if progress.has_lost_entries:
                 progress.pace.end()
             else:
                 progress.next_index = max(1, min(ack.next_index, self._journal.last.index + 1))
@@ -347,7 +341,7 @@ class Replicator:
         }
 
     def majority_seq(self, voters: Iterable[str], node_id: str) -> int:
-        """The highest number that a majority of voters has answered, this node counting as one of them."""
+        """Return the highest seq acknowledged by a quorum that includes this node."""
         seqs = sorted(
             INDEX_MAX if voter == node_id else self.peers[voter].acked_seq if voter in self.peers else 0
             for voter in voters
@@ -356,7 +350,7 @@ class Replicator:
 
 
 def fetch_now(journal: RaftJournal) -> Fetch:
-    """Reads where it is asked: for journals without a disk."""
+    """Return a synchronous Fetch, for in-memory journals."""
 
     def fetch(previous: int, entries_max: int, done: Callable[[LogSlice | None], None]) -> None:
         done(journal.read_after(previous, entries_max=entries_max, bytes_max=APPEND_BYTES_MAX))
@@ -365,7 +359,7 @@ def fetch_now(journal: RaftJournal) -> Fetch:
 
 
 def fetched_in_steps(fetch: Fetch, put: Callable[[Callable[[], None]], None]) -> Fetch:
-    """What was read is taken in by the next step, like everything else that arrives."""
+    """Wrap a Fetch so that its result is handled in the next step."""
     return lambda previous, entries_max, done: fetch(
         previous, entries_max, lambda found: put(lambda: done(found))
     )

@@ -1,8 +1,8 @@
-"""Snapshots on their way between nodes: one piece under way per peer, asked for again after a lost connection.
+"""Resumable snapshot transfer, with one chunk in flight per peer.
 
-The sender asks with an empty piece how far the receiver is, and sends from there; so a transfer goes on where it was
-cut off, after a restart of either side, too. The receiver verifies the whole before it touches anything, and while it
-installs neither log nor state move. The library hears nothing of it before it is done (A6 to A9).
+The sender asks for the receiver's offset with an empty chunk, so a transfer survives disconnects and
+restarts. The receiver verifies the whole snapshot first, and freezes its log and state while installing. The
+library learns of it only afterwards (M8).
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from tq.broker.replication.raft.outbox import Outbox
 
 UNKNOWN = -1
 KEPT_SECONDS = 1_800.0
-"""How long the log is kept for a peer that got the last piece, or none: it installs, starts again and reads on. One that
-takes longer gets another snapshot."""
+"""How long the log is retained for a receiver that makes no progress, as while it installs and restarts."""
 
 
 class _Transfer:
-    """To one peer.
+    """A transfer to one peer.
 
-    info: what it gets, None until there is one that the log goes on from. kept: entries behind this one stay in the log,
-    because the peer needs them afterwards. until: by the clock, unless it gets on. offset: how much the receiver is known
-    to hold, UNKNOWN until it has said so.
+    info: the snapshot, or None until one is recent enough for the log to continue from.
+    kept: the log after this index is retained for the peer.
+    until: when that retention ends, unless the transfer progresses.
+    offset: the bytes that the receiver has confirmed, or UNKNOWN.
     """
 
     __slots__ = ("info", "kept", "offset", "until")
@@ -38,8 +38,7 @@ class _Transfer:
 
 
 class SnapshotSender:
-    """Sends snapshots, and says what the log must keep for those who get them: a large one takes minutes to be made, sent
-    and installed, and would be of no use if the log went on from somewhere else by then."""
+    """Sends snapshots, and retains the log that their receivers will need minutes later."""
 
     def __init__(
         self,
@@ -55,20 +54,19 @@ class SnapshotSender:
         self._transfers: dict[str, _Transfer] = {}
 
     def reconnected(self, peer: str) -> None:
-        """What was under way may be lost: ask again how far the peer is."""
+        """Ask for the offset again, since a chunk may have been lost."""
         transfer = self._transfers.get(peer)
         if transfer is not None:
             transfer.offset = UNKNOWN
 
     def forget(self) -> None:
-        """This node leads no longer."""
+        """Drop all transfers on stepping down."""
         self._transfers.clear()
 
     def lowest_index(self, behind: Collection[str]) -> int | None:
-        """Entries behind this one are needed after a transfer; None without one.
+        """Return the highest index that may be trimmed, or None if there are no transfers.
 
-        behind: the peers that still lack what the log has not in memory. Transfers to others are over, and so are those
-        that have not got on for KEPT_SECONDS.
+        Drops transfers that have timed out or whose peer is not in `behind`, the lagging peers.
         """
         now = self._clock()
         for peer, transfer in list(self._transfers.items()):
@@ -77,7 +75,7 @@ class SnapshotSender:
         return min((transfer.kept for transfer in self._transfers.values()), default=None)
 
     def send(self, peer: str, term: int, seq: int) -> bool:
-        """The next piece, if there is one to send; False: the peer has it all, or there is no snapshot yet."""
+        """Send the next chunk. Return False if the peer has them all or no snapshot is ready."""
         transfer = self._transfers.get(peer)
         if transfer is None:
             until = self._clock() + KEPT_SECONDS
@@ -116,7 +114,7 @@ class SnapshotSender:
         return True
 
     def _choose(self, transfer: _Transfer) -> SnapshotInfo | None:
-        """The newest snapshot, if the log goes on from it."""
+        """Select the newest snapshot, if the log still continues from it."""
         newest = self._snapshots.newest()
         if newest is None or newest.entry_id.index < self._journal.base.index:
             return None
@@ -129,8 +127,8 @@ class SnapshotSender:
             return
         size = transfer.info.size
         if transfer.offset >= size and ack.offset == 0:
-            # It was received whole and did not match its digest, or there was no room for it. Read again it would be as damaged: make
-            # another, but not while somebody else receives this one, who would have to begin anew.
+            # The receiver rejected it, for its digest or for lack of space. Our copy may be corrupt, so make
+            # another, unless that would restart another peer's transfer.
             refused, transfer.info = transfer.info, None
             if all(other.info != refused for other in self._transfers.values()):
                 self._snapshots.make()
@@ -150,7 +148,7 @@ class SnapshotReceiver:
         term: Callable[[], int],
         on_whole: Callable[[str, SnapshotInfo, bool], None],
     ) -> None:
-        """on_whole(peer, info, is_installed): a transfer that this peer sent has ended."""
+        """on_whole(peer, info, is_installed): called when a complete snapshot is installed or rejected."""
         self._snapshots = snapshots
         self._outbox = outbox
         self._term = term
@@ -161,7 +159,7 @@ class SnapshotReceiver:
         self.is_installing = False
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
-        """Keep a piece of a snapshot that is wanted: its last entry is above everything committed here."""
+        """Store a chunk of a snapshot that is ahead of the local commit index."""
         info = SnapshotInfo(
             EntryId(chunk.last_index, chunk.last_term, chunk.crc), chunk.size, chunk.digest, chunk.members
         )
@@ -180,7 +178,7 @@ class SnapshotReceiver:
             self._snapshots.install(info, lambda is_installed: self._on_whole(peer, info, is_installed))
 
     def ended(self, peer: str, info: SnapshotInfo, is_installed: bool) -> None:
-        """The owner has taken the outcome in; go on."""
+        """Reset after an installation, and tell the sender if it failed."""
         self.is_installing = False
         self._info = None
         self._offset = 0

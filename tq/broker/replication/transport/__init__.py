@@ -1,1 +1,1 @@
-"""The transport package."""
+"""Authenticated TCP connections between cluster nodes."""

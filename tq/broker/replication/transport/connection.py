@@ -1,7 +1,7 @@
-"""One connection between two nodes: the handshake, then frames; or, for a visit, whatever the visitor speaks.
+"""One connection between two nodes: a handshake, then Raft frames or a tunnel.
 
-A *visit* is a connection of its own beside the peers' stream, under the same proof of who is who: what a node asks
-another in the name of its clients must stand in nobody's way, least of all in that of heartbeats.
+A tunnel carries forwarded client requests. It uses the same handshake on a separate connection, so that it
+cannot delay heartbeats.
 """
 
 from __future__ import annotations
@@ -28,71 +28,68 @@ _log = get_logger("raft")
 
 LENGTH_BYTES = 4
 OUT_BYTES_MAX = 2 * FRAME_BYTES_MAX
-"""Unsent bytes of one stream. The core keeps one message under way per peer, so more is a peer that does not read."""
+"""Unsent bytes per connection. One append is in flight per peer, so more means that it is not reading."""
 HANDSHAKE_SECONDS = 5.0
 USER_TIMEOUT_MS = 3_000
-"""Sent data that nobody acknowledges for so long ends the stream: the peer's machine is gone."""
+"""Close the connection if sent data stays unacknowledged this long."""
 
 
 class ConnectionOwner(Protocol):
-    """Whose streams they are: see `transport.PeerTransport`."""
+    """Implemented by `PeerTransport`."""
 
     security: PeerSecurity
 
     def hello(self, target: str, purpose: ConnectionPurpose) -> PeerHello: ...
 
     def admit(self, stream: PeerConnection) -> bool:
-        """Whether a new connection may begin to prove itself."""
+        """Whether a new connection may start its handshake."""
         ...
 
     def check(self, hello: PeerHello) -> None:
-        """Raises AuthenticationFailed unless this hello is meant for us, from the disk its node always had."""
+        """Raise AuthenticationFailed unless the hello's target, version and disk are acceptable."""
         ...
 
     def refused(self, whom: str, text: str) -> None:
-        """What came over a stream was not believed. whom: the peer, or where the stranger is."""
+        """Report a rejected connection. whom: the peer, or an unauthenticated client's address."""
         ...
 
     def joined(self, stream: PeerConnection, hello: PeerHello) -> int:
-        """The stream is the peer's now; its epoch."""
+        """Register an authenticated Raft connection and return its epoch."""
         ...
 
-    def visited(self, hello: PeerHello) -> asyncio.Protocol:
-        """Who takes a visit over. Raises TqError when nobody does."""
+    def accept_tunnel(self, hello: PeerHello) -> asyncio.Protocol:
+        """Return the protocol for an incoming tunnel, or raise TqError."""
         ...
 
     def received(self, peer: str, epoch: int, frame: bytes) -> None: ...
 
     def receiving(self, peer: str, epoch: int) -> None:
-        """More of a frame has come, and not the end of it."""
+        """Called when part of a frame has arrived."""
         ...
 
     def left(self, stream: PeerConnection, peer: str, epoch: int) -> None: ...
 
 
 class PeerConnection(asyncio.Protocol):
-    """One connection."""
-
-    def __init__(self, owner: ConnectionOwner, *, dials: str, visit: asyncio.Protocol | None = None) -> None:
-        """dials: the node that was dialled; empty on the listening side. visit: takes the connection over once the
-        handshake is through."""
+    def __init__(self, owner: ConnectionOwner, *, dials: str, tunnel: asyncio.Protocol | None = None) -> None:
+        """dials: the target node, or empty when accepting. tunnel: takes over after the handshake."""
         self._owner = owner
         self._dials = dials
-        self._visit = visit
+        self._tunnel = tunnel
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._own_hello = b""
         self._peer_hello: tuple[PeerHello, bytes] | None = None
         self.proven = ""
-        """Who is at the other end, once it has proved that it is of this cluster."""
+        """The remote node's id, once authenticated."""
         self._peer = ""
         self._epoch = 0
         self._deadline: asyncio.TimerHandle | None = None
         self.is_handed_over = False
         self.host = ""
-        """Whoever is at the other end, as far as the network knows."""
-        self.reason = "it hung up before it had proved itself"
-        """Why it ended without ever being a peer's."""
+        """The remote IP address."""
+        self.reason = "the connection closed during the handshake"
+        """Why the connection ended, if its handshake failed."""
         self._ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     @property
@@ -101,8 +98,8 @@ class PeerConnection(asyncio.Protocol):
         return bool(self._dials)
 
     async def ended(self) -> bool:
-        """Wait until the connection is over, or handed over to a visit; whether it was ever a peer's."""
-        # Whoever waits may be cancelled, and others wait for the same.
+        """Wait until the connection closes or becomes a tunnel. Return whether it carried Raft traffic."""
+        # Shielded, because several callers share the future and one may be cancelled.
         return await asyncio.shield(self._ended)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -116,12 +113,12 @@ class PeerConnection(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HANDSHAKE_SECONDS, self.abort)
         if self._dials:
-            self._say_hello(
-                self._dials, ConnectionPurpose.RAFT if self._visit is None else ConnectionPurpose.VISIT
+            self._send_hello(
+                self._dials, ConnectionPurpose.RAFT if self._tunnel is None else ConnectionPurpose.VISIT
             )
 
     def give_up(self) -> None:
-        """The dial was cut short: the connection may have been made already, and then nobody tells of its loss."""
+        """Clean up after an interrupted dial, for which connection_lost may never be called."""
         self._end()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -148,7 +145,7 @@ class PeerConnection(asyncio.Protocol):
         except TqError as error:
             self.reason = error.text
             self._owner.refused(self._whom(), error.text)
-            if self._is_told(error):
+            if self._should_explain(error):
                 self.refuse(error.text)
             else:
                 self.abort()
@@ -158,20 +155,20 @@ class PeerConnection(asyncio.Protocol):
         elif self._peer:
             self._owner.receiving(self._peer, self._epoch)
         if self.is_handed_over and buffer:
-            assert self._visit is not None
-            # What came right behind the proof is the visitor's first word.
-            self._visit.data_received(bytes(buffer))
+            assert self._tunnel is not None
+            # Bytes after the proof belong to the tunnel.
+            self._tunnel.data_received(bytes(buffer))
 
     def _whom(self) -> str:
-        """What nobody has proved is told as the address that it came from, not as the name it gave."""
-        return self.proven or self._dials or f"a stranger at {self.host}"
+        """Identify an unauthenticated client by its address, not by the name it claims."""
+        return self.proven or self._dials or f"an unauthenticated client at {self.host}"
 
-    def _is_told(self, error: TqError) -> bool:
-        """Only who has proved itself learns why it is not let in; a visit speaks another protocol."""
-        is_visit = self._visit is not None or (
+    def _should_explain(self, error: TqError) -> bool:
+        """Only authenticated Raft connections get a Refusal; a tunnel could not parse it."""
+        is_tunnel = self._tunnel is not None or (
             self._peer_hello is not None and self._peer_hello[0].purpose is ConnectionPurpose.VISIT
         )
-        return bool(self.proven) and isinstance(error, AuthenticationFailed) and not is_visit
+        return bool(self.proven) and isinstance(error, AuthenticationFailed) and not is_tunnel
 
     def send(self, frame: bytes) -> None:
         transport = self._transport
@@ -179,7 +176,7 @@ class PeerConnection(asyncio.Protocol):
             return
         transport.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
         if transport.get_write_buffer_size() > OUT_BYTES_MAX:
-            _log.warning("peer_stuck", f"{self._peer} does not read what it is sent", peer=self._peer)
+            _log.warning("peer_stuck", f"{self._peer} has stopped reading; disconnecting", peer=self._peer)
             self.abort()
 
     def abort(self) -> None:
@@ -187,37 +184,37 @@ class PeerConnection(asyncio.Protocol):
             self._transport.abort()
 
     def refuse(self, text: str) -> None:
-        """Hang up, and say why: whoever runs the peer reads its log, not this one's."""
+        """Send the reason and close, so that it appears in the peer's log too."""
         assert self._transport is not None
         self.send(pack_message(Refusal(0, text[:TEXT_CHARS_MAX])))
         self._transport.close()
         if self._deadline is not None:
             self._deadline.cancel()
-        # One that does not read its last word would keep the stream for ever.
+        # A peer that does not read would otherwise keep the connection open.
         self._deadline = asyncio.get_running_loop().call_later(HANDSHAKE_SECONDS, self.abort)
 
     def _frame(self, frame: bytes) -> None:
         if self._peer:
             self._owner.received(self._peer, self._epoch, frame)
         elif self._peer_hello is None:
-            self._hear_hello(frame)
+            self._on_hello(frame)
         else:
-            self._hear_proof(frame)
+            self._on_proof(frame)
 
-    def _say_hello(self, target: str, purpose: ConnectionPurpose) -> None:
+    def _send_hello(self, target: str, purpose: ConnectionPurpose) -> None:
         self._own_hello = pack_hello(self._owner.hello(target, purpose))
         self.send(self._own_hello)
 
-    def _hear_hello(self, frame: bytes) -> None:
+    def _on_hello(self, frame: bytes) -> None:
         hello = unpack_hello(frame)
         if self._dials and hello.node_id != self._dials:
             raise AuthenticationFailed(f"{self._dials} was dialled and {hello.node_id} answered")
         self._peer_hello = (hello, frame)
         if not self._dials:
-            self._say_hello(hello.node_id, hello.purpose)
+            self._send_hello(hello.node_id, hello.purpose)
             self.send(prove(self._owner.security.secret, "listener", frame, self._own_hello))
 
-    def _hear_proof(self, frame: bytes) -> None:
+    def _on_proof(self, frame: bytes) -> None:
         assert self._peer_hello is not None
         hello, raw = self._peer_hello
         secret = self._owner.security.secret
@@ -228,21 +225,21 @@ class PeerConnection(asyncio.Protocol):
             check_proof(secret, "dialler", raw, self._own_hello, frame)
         self.proven = hello.node_id
         self._owner.check(hello)
-        if self._visit is not None or hello.purpose is ConnectionPurpose.VISIT:
-            self._hand_over(self._visit or self._owner.visited(hello))
+        if self._tunnel is not None or hello.purpose is ConnectionPurpose.VISIT:
+            self._hand_over(self._tunnel or self._owner.accept_tunnel(hello))
             return
         self._peer = hello.node_id
         if self._deadline is not None:
             self._deadline.cancel()
         self._epoch = self._owner.joined(self, hello)
 
-    def _hand_over(self, visit: asyncio.Protocol) -> None:
+    def _hand_over(self, tunnel: asyncio.Protocol) -> None:
         assert self._transport is not None
-        self._visit = visit
+        self._tunnel = tunnel
         self.is_handed_over = True
-        self._transport.set_protocol(visit)
+        self._transport.set_protocol(tunnel)
         self._end()
-        visit.connection_made(self._transport)
+        tunnel.connection_made(self._transport)
 
     def _end(self) -> None:
         if self._deadline is not None:

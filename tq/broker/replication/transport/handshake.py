@@ -1,13 +1,12 @@
-"""How two nodes find out that they are what they say, before either believes a frame.
+"""Mutual authentication of two nodes.
 
-    dialler  -> Hello(nonce)                      who I am, whom I mean
-    listener -> Hello(nonce), proof               and that I know the secret
-    dialler  -> proof                             so do I
+    dialler  -> hello (with a nonce)
+    listener -> hello (with a nonce), proof
+    dialler  -> proof
 
-A proof is HMAC-SHA256, keyed with the secret, over the side's name and both hellos: so it is of this connection, this
-direction, and these names. Without a secret the proofs are empty, and TLS with certificates of our own authority on
-both sides is what vouches for the peer. Frames that follow are bound to the connection; on a network where others can
-change packets, use TLS.
+A proof is an HMAC-SHA256 of the sender's role and both hellos, keyed with the cluster secret. That binds it
+to the connection, direction and node ids. Without a secret the proofs are empty and mutual TLS authenticates
+the peer. Later frames are not signed, so use TLS where packets could be altered.
 """
 
 from __future__ import annotations
@@ -44,18 +43,19 @@ UNVERSIONED = PeerVersions(1, 1)
 
 
 class ConnectionPurpose(IntEnum):
-    """What a connection is for."""
-
     RAFT = 0
-    """The peer's one stream of messages."""
+    """Raft messages; one such connection per peer."""
     VISIT = 1
-    """Requests of a node's clients: what follows the handshake is the task protocol (docs/protocol.md)."""
+    """Forwarded client requests, in the client protocol (docs/protocol.md)."""
 
 
 class PeerHello(NamedTuple):
-    """target: the node id that the sender means to talk to. generation: of its disk (see `storage.data_dir`).
+    """The first frame in each direction.
 
-    client_address: where its clients go, host:port. purpose: the dialler's; the listener says the same.
+    generation: the sender's disk generation; see `storage.data_dir`.
+    target: the node id that the sender expects to reach.
+    client_address: the sender's host:port for clients.
+    purpose: chosen by the dialler and echoed by the listener.
     """
 
     node_id: str
@@ -87,8 +87,8 @@ def unpack_hello(frame: bytes) -> PeerHello:
     try:
         magic, version, *fields = msgpack.unpackb(frame, max_str_len=TEXT_CHARS_MAX, max_bin_len=NONCE_BYTES)
         hello = PeerHello(*fields[:-1])._replace(purpose=ConnectionPurpose(fields[-1]))
-    except Exception as error:  # noqa: BLE001  what hostile bytes make of this is not one class
-        raise ProtocolError("the other side of the Raft port does not speak it") from error
+    except Exception as error:  # noqa: BLE001  malformed input raises many types
+        raise ProtocolError("the remote side does not speak tq's Raft protocol") from error
     if magic != MAGIC or version != VERSION:
         raise ProtocolError(
             f"a peer speaks {magic!r} version {version!r}, this node {MAGIC!r} version {VERSION}"
@@ -101,7 +101,7 @@ def unpack_hello(frame: bytes) -> PeerHello:
 
 
 def prove(secret: str, side: str, dialler: bytes, listener: bytes) -> bytes:
-    """side: `dialler` or `listener`. dialler, listener: the hellos as they were sent. Empty without a secret."""
+    """Return the proof of `side` ("dialler" or "listener") over the raw hellos; empty without a secret."""
     if not secret:
         return b""
     return hmac.digest(secret.encode(), side.encode() + b"\0" + dialler + b"\0" + listener, "sha256")

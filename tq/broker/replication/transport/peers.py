@@ -1,21 +1,10 @@
-"""Connections to the other nodes over TCP: one stream per peer for Raft's messages, and visits beside it.
+"""Maintains one Raft connection per peer, and opens tunnels.
 
-A stream belongs to a peer once both sides have proved themselves (`handshake`); a newer one closes the older first.
-Frames leave in order or not at all: a stream whose peer does not read is cut at OUT_BYTES_MAX, never thinned out.
-Nothing of a frame is read before its length is known to be allowed. Of two nodes the one with the smaller name dials;
-the other dials too when nothing has come of it for a while, for a node that was away may not know that the one that
-leads by now has joined at all.
+A newly authenticated connection replaces the peer's previous one. Frames are never dropped or reordered: if a
+peer stops reading, the connection is closed. Frame lengths are checked before the body is buffered.
 
-Heartbeats that wait behind a large entry.
-
-A leader's messages leave in order, and over a slow link an entry of megabytes takes longer than followers wait for a word of
-their leader. So as long as one comes the last heartbeat before it counts anew: the leader is heard, and hears the answer. It is
-what a network that repeats messages would do, which changes nothing but who is taken to be there.
-
-What the log is told of peers: of each the first lines in a minute; the rest is counted, and told with the next one.
-
-A node with another secret, or on another's disk, is met again every second for as long as nobody looks, and whoever
-finds the port can open as many connections as he likes. One line a minute says all there is to say.
+The node with the smaller id dials at once. The other dials after a delay, because a returning node may not
+know that the current leader is a member.
 """
 
 from __future__ import annotations
@@ -51,12 +40,16 @@ from tq.errors import AuthenticationFailed, BrokerUnavailable
 from tq.telemetry.logs import get_logger
 
 REPEAT_SECONDS = 0.05
-"""How often at most."""
+"""The minimum interval between repeated heartbeats."""
 
 
 class HeartbeatRepeater:
-    """Of all peers; only those that lead say anything that counts. A new connection may begin with a large entry, so what was
-    heard over the one before stands: if another one leads by now, this one is told so."""
+    """Repeats the leader's last heartbeat locally while a large frame is arriving.
+
+    On a slow link a large entry can take longer than the election timeout, and real heartbeats queue behind
+    it. Repeating is safe because Raft tolerates duplicated messages. The last heartbeat is kept across
+    reconnects, since a connection may start with a large entry.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -68,21 +61,21 @@ class HeartbeatRepeater:
             self._last[peer], self._at[peer] = LeaderHeartbeat(message.term, message.seq, 0), self._clock()
 
     def again(self, peer: str) -> LeaderHeartbeat | None:
-        """Part of a message has come: what counts anew, if it is time for that."""
-        beat, now = self._last.get(peer), self._clock()
-        if beat is None or now - self._at[peer] < REPEAT_SECONDS:
+        """Return the heartbeat to repeat, if one is due."""
+        heartbeat, now = self._last.get(peer), self._clock()
+        if heartbeat is None or now - self._at[peer] < REPEAT_SECONDS:
             return None
         self._at[peer] = now
-        return beat
+        return heartbeat
 
 
 _log = get_logger("raft")
 
 LINES_MAX = 5
-"""Lines of one event about one peer in a window."""
+"""Log lines per event, peer and window. A misconfigured peer is retried every second."""
 WINDOW_SECONDS = 60.0
 TOPICS_MAX = 1_000
-"""Pairs of event and peer whose lines are counted; beyond them strangers share one."""
+"""(event, peer) pairs tracked separately. Further peers share one counter."""
 OTHERS = "others"
 
 
@@ -101,15 +94,14 @@ class PeerLogLimiter:
         self._topics: dict[tuple[str, str], _Topic] = {}
 
     def info(self, event: str, peer: str, text: str, /, **fields: object) -> None:
-        """At level info."""
-        self._tell(_log.info, event, peer, text, fields, LINES_MAX)
+        self._write(_log.info, event, peer, text, fields, LINES_MAX)
 
     def warn(
         self, event: str, peer: str, text: str, /, *, lines_max: int = LINES_MAX, **fields: object
     ) -> None:
-        self._tell(_log.warning, event, peer, text, fields, lines_max)
+        self._write(_log.warning, event, peer, text, fields, lines_max)
 
-    def _tell(
+    def _write(
         self,
         write: Callable[..., None],
         event: str,
@@ -143,21 +135,22 @@ class PeerLogLimiter:
 
 
 REDIAL_SECONDS = (0.05, 1.0)
-"""Pause before dialling again: the first, and the longest it grows to."""
+"""The initial and maximum redial backoff."""
 UNAUTHENTICATED_MAX = 64
-"""Connections from outside that have not proved themselves yet; a port scan must not use up the descriptors, nor keep
-peers out: when there are more, the host that holds the most of them loses its oldest."""
+"""Incoming handshakes in progress. At the limit, the host with the most loses its oldest.
+
+A port scan can therefore neither exhaust file descriptors nor lock peers out.
+"""
 FIRST_DIAL_SECONDS = 0.2
-"""When the node with the greater name dials for the first time: well within an election time-out, for a node that has
-forgotten everything must hear so before it elects anybody."""
+"""The greater id's first dial delay. A wiped node must be refused before its first election timeout."""
 STEADY_SECONDS = 1.0
-"""A stream that ended sooner was refused by the other side: it is dialled again as patiently as one that never was."""
+"""A connection that ends sooner was probably refused, and does not reset the backoff."""
 UNREACHABLE_SECONDS = 5.0
-"""A peer that cannot be reached for so long is worth a line; starts and restarts are not."""
+"""A peer is logged as unreachable after this long, which normal restarts stay below."""
 
 
 class TransportCallbacks(Protocol):
-    """Who hears of streams and frames: see `ports.Links`."""
+    """Receives connection events and messages; see `PeerSender`."""
 
     def connected(self, peer: str, epoch: int, disk: str) -> None: ...
 
@@ -172,13 +165,13 @@ class _Peer(NamedTuple):
 
 
 class PeerTransport:
-    """Serves `ports.Links`. `open`, then `set_peers`; `close` at the end."""
+    """Implements `PeerSender`. Call `open`, then `set_peers`, and finally `close`."""
 
     def __init__(
         self,
         node_id: str,
         disk: tuple[str, int],
-        ears: TransportCallbacks,
+        callbacks: TransportCallbacks,
         security: PeerSecurity,
         *,
         check_disk: Callable[[str, str], bool],
@@ -187,11 +180,17 @@ class PeerTransport:
         versions: Callable[[], PeerVersions] = lambda: UNVERSIONED,
         cluster_version: Callable[[], int] = lambda: UNVERSIONED.supported,
     ) -> None:
-        """disk: this node's uuid and generation. check_disk(node, disk): whether it is believed to be the node's; raises
-        AuthenticationFailed where nobody else is let in. by_file: node id -> where it may be, too (`whereabouts`)."""
+        """Configure the transport without opening it.
+
+        disk: this node's uuid and generation.
+        check_disk(node, disk): whether the disk is recognised; raises AuthenticationFailed to refuse it.
+        by_file: addresses from the configuration file, tried as well as those in the log.
+        versions: returns what this node advertises.
+        cluster_version: returns the version that peers must support.
+        """
         self.node_id = node_id
         self._disk = disk
-        self._ears = ears
+        self._callbacks = callbacks
         self.security = security
         self._check_disk = check_disk
         self._client_address = client_address
@@ -205,23 +204,23 @@ class PeerTransport:
         self._dialled: dict[str, str] = {}
         """Node -> where it was dialled last."""
         self._streams: dict[str, PeerConnection] = {}
-        self._strangers: dict[PeerConnection, None] = {}
-        """From outside, the oldest first."""
+        self._unauthenticated: dict[PeerConnection, None] = {}
+        """Incoming handshakes, oldest first."""
         self._open: set[PeerConnection] = set()
-        self._late_beats = HeartbeatRepeater(lambda: asyncio.get_running_loop().time())
+        self._heartbeats = HeartbeatRepeater(lambda: asyncio.get_running_loop().time())
         self._client_addresses: dict[str, str] = {}
         self._disks: dict[str, str] = {}
-        self._believed: set[str] = set()
+        self._recognised: set[str] = set()
         self._epoch = 0
         self.refusals: dict[str, str] = {}
-        """Peer -> why it does not let this node in, or is not let in; until it says anything else."""
-        self._news = PeerLogLimiter(lambda: asyncio.get_running_loop().time())
+        """Peer -> why either side refuses the other. Cleared by the peer's next Raft message."""
+        self._limited_log = PeerLogLimiter(lambda: asyncio.get_running_loop().time())
         self._is_closed = False
         self.on_tunnel: Callable[[str], asyncio.Protocol] | None = None
-        """Given the visitor's node id, who takes the connection over."""
+        """Returns the protocol for an incoming tunnel, given the remote node id."""
 
     async def open(self, host: str, port: int) -> tuple[str, int]:
-        """Listen; the bound address."""
+        """Listen and return the bound address."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
             lambda: PeerConnection(self, dials=""),
@@ -235,7 +234,7 @@ class PeerTransport:
         return address[0], address[1]
 
     def set_peers(self, addresses: Iterable[tuple[str, str]]) -> None:
-        """(node id, host:port) of the others: they are dialled until there is a stream."""
+        """Set the (node id, host:port) pairs to stay connected to."""
         wanted = dict(addresses)
         self.refusals = {node: text for node, text in self.refusals.items() if node in wanted}
         for node in [node for node, peer in self._peers.items() if wanted.get(node) != peer.address]:
@@ -249,31 +248,31 @@ class PeerTransport:
                 self._peers[node] = _Peer(address, task)
 
     def recheck(self) -> None:
-        """Which disk counts as whose has changed: cut the streams with others."""
+        """Close connections whose disk or version is no longer acceptable."""
         for node, stream in list(self._streams.items()):
             try:
                 self._check_version(node, self.peer_versions[node])
-                self._take_in(node, self._disks[node])
+                self._update_recognised(node, self._disks[node])
             except AuthenticationFailed as error:
-                self._believed.discard(node)
+                self._recognised.discard(node)
                 self.refused(node, error.text)
                 stream.refuse(error.text)
 
     def client_address(self, node: str) -> str:
-        """Where a node's clients go, as it said; empty = not known."""
+        """Return the client address that a node advertised, or empty if unknown."""
         return self._client_address() if node == self.node_id else self._client_addresses.get(node, "")
 
     @property
     def connected(self) -> list[str]:
-        """All with whom there is a stream, believed or not, of this cluster or not."""
+        """All connected nodes, including non-members and unrecognised disks."""
         return list(self._streams)
 
     def is_connected(self, node: str) -> bool:
-        """Whether there is a stream with the node, from the disk that counts as its own."""
-        return node in self._streams and node in self._believed
+        """Whether the node is connected with its recognised disk."""
+        return node in self._streams and node in self._recognised
 
     def disk_of(self, node: str) -> str:
-        """The disk with which a node is connected and believed; this node's own; empty = not known."""
+        """Return this node's disk id or a connected peer's recognised one; otherwise empty."""
         if node == self.node_id:
             return _named(*self._disk)
         return self._disks[node] if self.is_connected(node) else ""
@@ -283,40 +282,40 @@ class PeerTransport:
         if stream is not None:
             stream.send(pack_message(message))
 
-    async def open_tunnel(self, node: str, visitor: asyncio.Protocol) -> None:
-        """Connect to a peer on behalf of `visitor`, who takes the connection over. Raises BrokerUnavailable."""
+    async def open_tunnel(self, node: str, protocol: asyncio.Protocol) -> None:
+        """Open a tunnel to a peer and attach the protocol to it. Raises BrokerUnavailable."""
         peer = self._peers.get(node)
         if peer is None or self._is_closed:
-            raise BrokerUnavailable(f"{node} is no node of this cluster, or its address is not known")
+            raise BrokerUnavailable(f"{node} is not a cluster member, or its address is not known")
         failures = []
-        for address in self._places(node, peer.address):
+        for address in self._addresses(node, peer.address):
             try:
-                stream = await self._dial(node, address, visitor)
+                stream = await self._dial(node, address, protocol)
                 await stream.ended()
             except (OSError, ValueError) as error:
                 failures.append(f"{node} at {address} cannot be reached: {error}")
                 continue
             if stream.is_handed_over:
                 return
-            failures.append(f"{node} at {address} did not let this node in")
+            failures.append(f"{node} at {address} refused this node")
         raise BrokerUnavailable("; ".join(failures))
 
     async def missing_at(self, node: str, address: str) -> str:
-        """Why the node is not to be found at an address; empty = somebody there has proved to be it."""
+        """Probe an address. Return empty if the node authenticates there, otherwise the reason."""
         try:
-            stream = await self._dial(node, address, _Knock())
+            stream = await self._dial(node, address, _Probe())
             await stream.ended()
         except (OSError, ValueError) as error:
             return str(error)
         return "" if stream.proven == node else stream.reason
 
-    def _places(self, node: str, address: str) -> list[str]:
-        """Where to dial a node: where it was dialled last, then by the log's word, then by the file's."""
-        places = dict.fromkeys((address, self._by_file.get(node, address)))
-        return sorted(places, key=lambda place: place != self._dialled.get(node))
+    def _addresses(self, node: str, address: str) -> list[str]:
+        """Return the logged and configured addresses, the last one dialled first."""
+        candidates = dict.fromkeys((address, self._by_file.get(node, address)))
+        return sorted(candidates, key=lambda candidate: candidate != self._dialled.get(node))
 
     async def close(self) -> None:
-        """Hang up. Calling it twice is allowed."""
+        """Close the listener and all connections. Idempotent."""
         self._is_closed = True
         tasks = [peer.dialler for peer in self._peers.values()]
         self._peers.clear()
@@ -336,17 +335,17 @@ class PeerTransport:
         shortest, longest = REDIAL_SECONDS
         pause = shortest if node > self.node_id else longest
         now = asyncio.get_running_loop().time
-        seen_at, patience = now(), FIRST_DIAL_SECONDS
-        places = deque(self._places(node, address))
+        seen_at, dial_delay = now(), FIRST_DIAL_SECONDS
+        candidates = deque(self._addresses(node, address))
         while True:
-            self._dialled[node] = places[0]
+            self._dialled[node] = candidates[0]
             stream = self._streams.get(node)
             if stream is None and node < self.node_id:
-                await asyncio.sleep(patience)
-                stream, patience = self._streams.get(node), longest
+                await asyncio.sleep(dial_delay)
+                stream, dial_delay = self._streams.get(node), longest
             dialled_at, reason = now(), None
             try:
-                stream = stream or await self._dial(node, places[0], None)
+                stream = stream or await self._dial(node, candidates[0], None)
                 if await stream.ended():
                     seen_at = now()
                     if seen_at - dialled_at >= STEADY_SECONDS:
@@ -356,20 +355,20 @@ class PeerTransport:
             except (OSError, ValueError) as error:
                 reason = str(error)
             if reason is not None:
-                self._missed(node, places[0], reason, now() - seen_at)
-                places.rotate(-1)
+                self._missed(node, candidates[0], reason, now() - seen_at)
+                candidates.rotate(-1)
             await asyncio.sleep(pause)
             pause = min(2 * pause, longest)
 
     def _missed(self, node: str, address: str, reason: str, seconds: float) -> None:
         if seconds >= UNREACHABLE_SECONDS:
             text = f"{node} at {address} cannot be reached for {seconds:.0f} s: {reason}"
-            self._news.warn("peer_unreachable", node, text, lines_max=1, peer=node)
+            self._limited_log.warn("peer_unreachable", node, text, lines_max=1, peer=node)
 
-    async def _dial(self, node: str, address: str, visitor: asyncio.Protocol | None) -> PeerConnection:
-        """Raises OSError, ValueError for a host's name that cannot be one."""
+    async def _dial(self, node: str, address: str, protocol: asyncio.Protocol | None) -> PeerConnection:
+        """Raises OSError, or ValueError for an invalid host name."""
         host, _, port = address.rpartition(":")
-        stream = PeerConnection(self, dials=node, visit=visitor)
+        stream = PeerConnection(self, dials=node, tunnel=protocol)
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 await asyncio.get_running_loop().create_connection(
@@ -381,13 +380,13 @@ class PeerTransport:
                 )
         except TimeoutError:
             stream.give_up()
-            raise OSError(f"nobody answered within {HANDSHAKE_SECONDS:g} s") from None
+            raise OSError(f"no response within {HANDSHAKE_SECONDS:g} s") from None
         except BaseException:
             stream.give_up()
             raise
         return stream
 
-    # ------------------------------------------------------------ for streams
+    # ------------------------------------------------------------ ConnectionOwner
 
     def hello(self, target: str, purpose: ConnectionPurpose) -> PeerHello:
         uuid, generation = self._disk
@@ -395,43 +394,38 @@ class PeerTransport:
         return PeerHello(self.node_id, uuid, generation, target, self._client_address(), nonce, purpose)
 
     def admit(self, stream: PeerConnection) -> bool:
-        """Whether a new connection may begin to prove itself."""
         self._open.add(stream)
-        # One that was accepted just before the port was closed would keep the server waiting for it.
+        # A connection accepted just before closing would block wait_closed.
         if self._is_closed:
             return False
         if not stream.is_dialled:
-            if len(self._strangers) >= UNAUTHENTICATED_MAX:
-                self._make_room()
-            self._strangers[stream] = None
+            if len(self._unauthenticated) >= UNAUTHENTICATED_MAX:
+                self._evict_unauthenticated()
+            self._unauthenticated[stream] = None
         return True
 
-    def _make_room(self) -> None:
-        held = Counter(stranger.host for stranger in self._strangers)
+    def _evict_unauthenticated(self) -> None:
+        held = Counter(pending.host for pending in self._unauthenticated)
         greediest = max(held, key=held.__getitem__)
-        oldest = next(stranger for stranger in self._strangers if stranger.host == greediest)
-        self._news.warn(
+        oldest = next(pending for pending in self._unauthenticated if pending.host == greediest)
+        self._limited_log.warn(
             "port_crowded",
             greediest,
-            f"{UNAUTHENTICATED_MAX} connections have not proved themselves, {held[greediest]} of them from {greediest}: "
-            "its oldest is let go",
+            f"{UNAUTHENTICATED_MAX} connections are unauthenticated, {held[greediest]} of them from"
+            f" {greediest}; closing its oldest",
             lines_max=1,
         )
-        del self._strangers[oldest]
+        del self._unauthenticated[oldest]
         oldest.abort()
 
     def refused(self, whom: str, text: str) -> None:
-        """What came over a stream was not believed. whom: the peer, or where the stranger is."""
         if whom in self._peers:
-            self.refusals[whom] = f"{whom} is not let in: {text}"
-        self._news.warn("peer_refused", whom, f"{whom}: {text}")
+            self.refusals[whom] = f"{whom} was refused: {text}"
+        self._limited_log.warn("peer_refused", whom, f"{whom}: {text}")
 
     def check(self, hello: PeerHello) -> None:
-        """Raises AuthenticationFailed unless this hello is meant for us, from a disk that is let in: see `trust`."""
         if hello.target != self.node_id or hello.node_id == self.node_id:
-            raise AuthenticationFailed(
-                f"{hello.node_id} looks for {hello.target}, and this is {self.node_id}"
-            )
+            raise AuthenticationFailed(f"{hello.node_id} expected {hello.target}, but this is {self.node_id}")
         self._check_version(hello.node_id, advertised_versions(hello))
         self._check_disk(hello.node_id, _disk_of(hello))
 
@@ -443,38 +437,35 @@ class PeerTransport:
             )
 
     def joined(self, stream: PeerConnection, hello: PeerHello) -> int:
-        """The stream is the peer's now; its epoch."""
         peer = hello.node_id
         older = self._streams.pop(peer, None)
         if older is not None:
             older.abort()
-        self._strangers.pop(stream, None)
+        self._unauthenticated.pop(stream, None)
         self._epoch += 1
         self._streams[peer] = stream
         self.peer_versions[peer] = advertised_versions(hello)
         self._client_addresses[peer] = hello.client_address
         self._disks[peer] = disk = _disk_of(hello)
-        self._take_in(peer, disk)
-        self._news.info("peer_connected", peer, f"{peer} is connected", peer=peer, epoch=self._epoch)
-        self._ears.connected(peer, self._epoch, disk)
+        self._update_recognised(peer, disk)
+        self._limited_log.info("peer_connected", peer, f"{peer} is connected", peer=peer, epoch=self._epoch)
+        self._callbacks.connected(peer, self._epoch, disk)
         return self._epoch
 
-    def _take_in(self, peer: str, disk: str) -> None:
+    def _update_recognised(self, peer: str, disk: str) -> None:
         """Raises AuthenticationFailed."""
         if self._check_disk(peer, disk):
-            self._believed.add(peer)
+            self._recognised.add(peer)
         else:
-            self._believed.discard(peer)
-            _log.debug(
-                "peer_unbelieved", f"{peer} is followed, and not counted before the log says who it is"
-            )
+            self._recognised.discard(peer)
+            _log.debug("peer_unbelieved", f"{peer} has an unrecognised disk; its votes and acks are ignored")
 
-    def visited(self, hello: PeerHello) -> asyncio.Protocol:
-        """Raises AuthenticationFailed for a node that is not among the peers, BrokerUnavailable when nobody is in."""
+    def accept_tunnel(self, hello: PeerHello) -> asyncio.Protocol:
+        """Raises AuthenticationFailed for a non-member, or BrokerUnavailable if not serving."""
         if hello.node_id not in self._peers:
-            raise AuthenticationFailed(f"{hello.node_id} is no node of this cluster")
+            raise AuthenticationFailed(f"{hello.node_id} is not a cluster member")
         if self.on_tunnel is None or self._is_closed:
-            raise BrokerUnavailable("this node takes no visits now")
+            raise BrokerUnavailable("this node is not accepting forwarded requests")
         return self.on_tunnel(hello.node_id)
 
     def received(self, peer: str, epoch: int, frame: bytes) -> None:
@@ -484,33 +475,35 @@ class PeerTransport:
         elif self.refusals and type(message) not in (
             WallTime,
             StateDigest,
-        ):  # which strangers are told as well
+        ):  # sent regardless of refusals
             self.refusals.pop(peer, None)
-        self._late_beats.heard(peer, message)
-        self._ears.receive(peer, epoch, message)
+        self._heartbeats.heard(peer, message)
+        self._callbacks.receive(peer, epoch, message)
 
     def receiving(self, peer: str, epoch: int) -> None:
-        beat = self._late_beats.again(peer)
-        if beat is not None:
-            self._ears.receive(peer, epoch, beat)
+        heartbeat = self._heartbeats.again(peer)
+        if heartbeat is not None:
+            self._callbacks.receive(peer, epoch, heartbeat)
 
     def _was_refused(self, peer: str, text: str) -> None:
-        self.refusals[peer] = told = f"{peer} does not let this node in: {text}"
-        # By the words, not by the peer: they are repeated with every connection, and others are news.
-        self._news.warn("refused_by_peer", told, told, lines_max=1, peer=peer)
+        self.refusals[peer] = reason = f"{peer} refuses this node: {text}"
+        # Rate-limited by text, so that a new reason is logged at once.
+        self._limited_log.warn("refused_by_peer", reason, reason, lines_max=1, peer=peer)
 
     def left(self, stream: PeerConnection, peer: str, epoch: int) -> None:
         self._open.discard(stream)
-        self._strangers.pop(stream, None)
+        self._unauthenticated.pop(stream, None)
         if peer:
             if self._streams.get(peer) is stream:
                 del self._streams[peer]
-            self._news.info("peer_disconnected", peer, f"{peer} is disconnected", peer=peer, epoch=epoch)
-            self._ears.disconnected(peer, epoch)
+            self._limited_log.info(
+                "peer_disconnected", peer, f"{peer} is disconnected", peer=peer, epoch=epoch
+            )
+            self._callbacks.disconnected(peer, epoch)
 
 
-class _Knock(asyncio.Protocol):
-    """A visitor who only wants to know who opens."""
+class _Probe(asyncio.Protocol):
+    """A tunnel that closes right after the handshake."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()

@@ -1,4 +1,4 @@
-"""By what nodes know each other: a secret, or certificates of an authority of their own, or both."""
+"""Peer authentication settings: a shared secret, mutual TLS with a private CA, or both."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq.errors import Unsupported
 
 @dataclass(frozen=True)
 class PeerSecurity:
-    """secret: proved by HMAC on both sides, empty = none. server, client: TLS with certificates on both sides."""
+    """secret: the HMAC key, or empty. server, client: contexts for mutual TLS."""
 
     secret: str = ""
     server: ssl.SSLContext | None = None
@@ -19,11 +19,12 @@ class PeerSecurity:
 
 
 def load_peer_security(raft: RaftSection) -> PeerSecurity:
-    """Raises Unsupported when there is nothing by which nodes could know each other, OSError for unreadable files."""
+    """Raises Unsupported if no authentication is configured, or OSError for unreadable files."""
     if not raft.tls_cert or not raft.tls_key or not raft.tls_ca:
         if not raft.secret:
             raise Unsupported(
-                "nodes must know each other: give raft.secret (the same on all), or raft.tls_ca, tls_cert and tls_key"
+                "a cluster needs peer authentication: set raft.secret (the same on every node),"
+                " or raft.tls_ca, tls_cert and tls_key"
             )
         return PeerSecurity(raft.secret)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -36,8 +37,10 @@ def load_peer_security(raft: RaftSection) -> PeerSecurity:
 
 
 def reload_peer_certificates(security: PeerSecurity, raft: RaftSection) -> None:
-    """Read the files again; connections that stand go on. Raises OSError; then nothing has changed. An authority that is no
-    longer in its file is believed until the next start."""
+    """Reload the certificates for new connections. Raises OSError, leaving everything unchanged.
+
+    A CA that was removed from the file stays trusted until the next start.
+    """
     load_peer_security(raft)
     for context in (security.server, security.client):
         if context is not None:
