@@ -1,1 +1,1 @@
-"""`stackduck.StackDuckService` on whatever backend runs; the words and numbers are in `compat/stackduck`."""
+"""The `stackduck.StackDuckService` gRPC service, which runs on either backend."""

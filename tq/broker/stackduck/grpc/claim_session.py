@@ -1,9 +1,7 @@
-"""A worker's session that takes jobs one claim at a time, for a stream of jobs or for single dequeues.
+"""A worker session that leases jobs by explicit claims, on behalf of ConsumeJobs or DequeueJob callers.
 
-StackDuck's clients have no slots: they take as many jobs as they can read, and end each by its id whenever they
-like. So a session has no capacity, and each claim asks for so many leases beyond it.
-
-Nor do they know of sessions: when another node leads, the session is taken there for them, with all that they hold.
+StackDuck clients declare no slots and finish jobs by id, so the session registers with zero capacity. They
+are also unaware of sessions: after a leader change, the session re-registers with their leases.
 """
 
 from __future__ import annotations
@@ -38,75 +36,80 @@ from tq.messages import (
 from tq.protocol.validate import check_request
 from tq.task import Cause
 
-ARRIVED_BYTES = 2 * 1024 * 1024
-"""Of jobs that are not handed on yet: with more than that here, no others are read."""
-COME_BACK_S = 0.2
-"""Between two tries to open a session again."""
+BUFFER_BYTES_MAX = 2 * 1024 * 1024
+"""Claiming pauses while the buffered payloads exceed this size."""
+REREGISTER_DELAY_S = 0.2
+"""Delay between attempts to re-register."""
 
 
-class Taker:
-    """The peer of one such session. caller: in whose name it asks, once it is registered.
+class ClaimSession:
+    """The peer of one session.
 
-    task_types: what it asks for. arrived: leased and not yet handed on. tokens: handed on and not yet settled.
-    news: set when something arrived. claimed, claimed_bytes: how many jobs the last claim brought, and of what size. error: why
-    it brought none. in_hand: taken from `arrived`, and about to be handed on. is_away: dismissed, and not registered again yet.
+    A leased job moves from `buffered` to `preparing` (its message is being built) to `tokens` (sent to the
+    client and not yet settled, in the order sent).
+
+    Attributes:
+        caller: The identity of the session's requests; set by `register`.
+        changed: Set when the state changes.
+        claimed, claimed_bytes: Job count and payload size of the last claim.
+        error: Why the last claim or re-registration failed.
+        is_detached: The backend dismissed the session and it has not re-registered yet.
     """
 
     caller: Caller
     _registration: Register
 
     def __init__(self, service: Service, on_lost: Callable[[bytes, int], None]) -> None:
-        """on_lost: told of each handed-on lease that was taken away."""
+        """`on_lost(task_id, token)` is called when the lease of a job sent to the client is revoked."""
         self._service = service
         self._on_lost = on_lost
         self.task_types: tuple[str, ...] = ()
-        self.arrived: deque[Delivery] = deque()
-        self.in_hand: dict[bytes, int] = {}
+        self.buffered: deque[Delivery] = deque()
+        self.preparing: dict[bytes, int] = {}
         self.tokens: dict[bytes, int] = {}
-        self.news = asyncio.Event()
+        self.changed = asyncio.Event()
         self.grace_ms = 0
         self.is_claiming = False
         self.claimed: int | None = None
         self.claimed_bytes = 0
         self.error: TqError | None = None
-        self.is_away = False
+        self.is_detached = False
         self._dismissals = 0
         self._registering = asyncio.Lock()
-        self._coming_back: asyncio.Task[None] | None = None
-        self._is_over = False
-        self._is_gone = False
+        self._reregistration: asyncio.Task[None] | None = None
+        self._is_stopped = False
+        self._is_closed = False
 
     # ------------------------------------------------------------ called by the backend
 
     def push(self, push: Push) -> None:
         if isinstance(push, Deliver):
-            self.take(push.tasks)
+            self.accept(push.tasks)
         elif isinstance(push, Abort):
-            self._let_go(push)
+            self._on_abort(push)
 
     @property
     def is_behind(self) -> bool:
-        """What else is leased to it comes when less is left, or with the next claim."""
-        return bytes_of(self.arrived) > ARRIVED_BYTES
+        """Whether the backend should hold deliveries until the buffer shrinks or the next claim."""
+        return _payload_size(self.buffered) > BUFFER_BYTES_MAX
 
     def dismiss(self, error: TqError) -> None:
-        """The session is to be opened again, where tasks are handed out now."""
+        """Start re-registering with the current leader."""
         self.task_types = ()
-        self.is_away = True
+        self.is_detached = True
         self._dismissals += 1
-        self.arrived.clear()  # what a registration does not list is delivered again
-        if not self._is_gone and (self._coming_back is None or self._coming_back.done()):
-            self._coming_back = asyncio.get_running_loop().create_task(self._come_back())
+        self.buffered.clear()  # Leases that the new registration omits are redelivered.
+        if not self._is_closed and (self._reregistration is None or self._reregistration.done()):
+            self._reregistration = asyncio.get_running_loop().create_task(self._reregister())
 
-    # ------------------------------------------------------------ taking
+    # ------------------------------------------------------------ claiming
 
     async def register(
         self, caller: Caller, *, session_id: bytes, worker: str, task_types: tuple[str, ...]
     ) -> None:
-        """Open the session, or have it ask for these types from now on; what it holds it keeps.
+        """Open the session, or change its task types while keeping its leases.
 
-        caller: its peer must be this taker. Raises BadRequest for names that no task can have, and what the service
-        answers.
+        `caller.peer` must be this session. Raises BadRequest for an invalid name, or the service's error.
         """
         self.caller = caller
         self.task_types = ()
@@ -114,44 +117,47 @@ class Taker:
         async with self._registering:
             self._registration = request
             await awaited(self._open)
-        if not self.is_away:
+        if not self.is_detached:
             self.task_types = task_types
 
     def _open(self, answer: Answer) -> None:
-        """Register with what is held now. Raises BadRequest."""
+        """Register with the current leases. Raises BadRequest."""
 
         def registered(reply: Reply | TqError) -> None:
             if isinstance(reply, Registered):
-                self.is_away = False
+                self.is_detached = False
                 self.grace_ms = reply.grace_ms
                 for task_id, token in reply.lost:
                     self._on_lost(task_id, token)
-                if self._is_gone:
+                if self._is_closed:
                     self._close()
-                self.news.set()
+                self.changed.set()
             answer(reply)
 
-        request = self._registration._replace(holds=tuple((self.tokens | self.in_hand).items()))
+        request = self._registration._replace(holds=tuple((self.tokens | self.preparing).items()))
         self._service.handle(self.caller, check_request(request), registered)
 
-    async def _come_back(self) -> None:
-        """Register again, before the grace is over. A stream ends when no leader is found: its client may know another node."""
-        while self.is_away:
+    async def _reregister(self) -> None:
+        """Re-register within the session grace period.
+
+        If there is no leader, the error ends the stream so that the client can try another node.
+        """
+        while self.is_detached:
             try:
                 async with self._registering:
-                    if self.is_away:
+                    if self.is_detached:
                         await awaited(self._open)
             except TqError as error:
                 if not isinstance(error, RateLimited):
                     self.error = error
-                    self.news.set()
+                    self.changed.set()
                 if error.outcome is Outcome.REJECTED:
                     self._lose_all()
                     return
-                await asyncio.sleep(COME_BACK_S)
+                await asyncio.sleep(REREGISTER_DELAY_S)
 
     def claim(self, limit: int, wait_ms: int) -> None:
-        """Ask for up to `limit` jobs; they turn up in `arrived`, or an error in `error`."""
+        """Request up to `limit` jobs. The result appears in `buffered` or `error`."""
         self.is_claiming = True
         self.task_types = self._registration.task_types
         dismissals = self._dismissals
@@ -160,90 +166,90 @@ class Taker:
             self.is_claiming = False
             if dismissals == self._dismissals:
                 self.error = error
-            self.news.set()
+            self.changed.set()
 
         def claimed(reply: Reply | TqError) -> None:
             if isinstance(reply, TqError):
-                # A link to the leader that breaks answers first, and dismisses then.
+                # A broken connection to the leader fails its requests before it dismisses the session.
                 asyncio.get_running_loop().call_soon(failed, reply)
                 return
             assert isinstance(reply, Claimed)
             self.is_claiming = False
-            self.claimed, self.claimed_bytes = len(reply.tasks), bytes_of(reply.tasks)
-            self.take(reply.tasks)
+            self.claimed, self.claimed_bytes = len(reply.tasks), _payload_size(reply.tasks)
+            self.accept(reply.tasks)
 
         self._service.handle(self.caller, Claim(limit, wait_ms), claimed)
 
-    def next_one(self) -> Delivery:
-        """The first of `arrived`, which is in hand from now on."""
-        task = self.arrived.popleft()
-        self.in_hand[task.task_id] = task.token
+    def pop_next(self) -> Delivery:
+        """Move the first buffered job to `preparing` and return it."""
+        task = self.buffered.popleft()
+        self.preparing[task.task_id] = task.token
         return task
 
-    def take(self, tasks: tuple[Delivery, ...]) -> None:
-        """Have these in `arrived`; what is not asked for any more goes back."""
-        # What was asked for before the types changed may still come.
-        wanted = () if self._is_over else self.task_types
-        self.arrived.extend(each for each in tasks if each.task_type in wanted)
+    def accept(self, tasks: tuple[Delivery, ...]) -> None:
+        """Buffer deliveries, releasing any that the session no longer wants."""
+        # A claim made before the task types changed may still be answered.
+        wanted = () if self._is_stopped else self.task_types
+        self.buffered.extend(each for each in tasks if each.task_type in wanted)
         self._release(each for each in tasks if each.task_type not in wanted)
-        self.news.set()
+        self.changed.set()
 
-    def _let_go(self, abort: Abort) -> None:
-        """Leases that were taken away: cancelled, or out of time. Nobody can be told; their slots are free at once."""
-        taken = {(task_id, token) for task_id, token, _ in abort.items}
-        self.arrived = deque(each for each in self.arrived if (each.task_id, each.token) not in taken)
-        for task_id, token in taken:
+    def _on_abort(self, abort: Abort) -> None:
+        """Settle cancelled or expired leases at once: StackDuck has no way to notify the client."""
+        revoked = {(task_id, token) for task_id, token, _ in abort.items}
+        self.buffered = deque(each for each in self.buffered if (each.task_id, each.token) not in revoked)
+        for task_id, token in revoked:
             self._on_lost(task_id, token)
-        self._settle([SettleItem(task_id, token, Cause.CANCELLED) for task_id, token in taken])
+        self._settle([SettleItem(task_id, token, Cause.CANCELLED) for task_id, token in revoked])
 
-    # ------------------------------------------------------------ keeping and ending
+    # ------------------------------------------------------------ renewing and closing
 
-    def keep(self) -> None:
-        """Say that the worker lives, and move the deadline of what it has. For a stream, whose end is noticed."""
-        self.beat()
-        leases = self.tokens | self.in_hand
-        # Waiting to be read is not the consumers' time: a job without retries would be dead before anybody saw it.
-        leases.update((each.task_id, each.token) for each in self.arrived)
+    def renew(self) -> None:
+        """Heartbeat and extend every lease. Only for streams, whose disconnection is detected."""
+        self.heartbeat()
+        leases = self.tokens | self.preparing
+        # Include buffered jobs, or one without retries could be dead-lettered before delivery.
+        leases.update((each.task_id, each.token) for each in self.buffered)
         if leases:
             items = tuple((task_id, token, LEASE_MS) for task_id, token in leases.items())
             self._service.handle(self.caller, Extend(items), _ignore)
 
-    def beat(self) -> None:
-        """Say that the worker lives; its leases keep their deadlines."""
+    def heartbeat(self) -> None:
+        """Keep the session alive without extending its leases."""
         self._service.handle(self.caller, Heartbeat(), _ignore)
 
-    def stop_taking(self) -> None:
-        """Hand back, uncharged, what was not handed on, and whatever may still come; and ask for nothing more."""
-        self._is_over = True
-        self.hand_back()
+    def stop_claiming(self) -> None:
+        """Stop claiming, and release unsent jobs, including any that arrive later."""
+        self._is_stopped = True
+        self.release_unsent()
         if self.is_claiming:
-            # A new claim ends the one that is open, and this one asks for nothing.
+            # An empty claim supersedes the outstanding one.
             self._service.handle(self.caller, Claim(0), _ignore)
 
-    def hand_back(self) -> None:
-        """Hand back, uncharged, what was not handed on."""
-        waiting, self.arrived = self.arrived, deque()
-        self.in_hand.clear()
+    def release_unsent(self) -> None:
+        """Requeue unsent jobs without counting a failure."""
+        waiting, self.buffered = self.buffered, deque()
+        self.preparing.clear()
         self._release(waiting)
 
-    def give_up(self) -> None:
-        """The client is gone for good: what it held goes back to others, counted as a worker that was lost."""
+    def abandon(self) -> None:
+        """Close the session after the client is gone, counting a lost lease for each of its jobs."""
         text = "its consumer left without completing or failing it"
-        held = [
+        lease = [
             SettleItem(task_id, token, Cause.LEASE_LOST, b"", text) for task_id, token in self.tokens.items()
         ]
-        for each in held:
+        for each in lease:
             self._on_lost(each.task_id, each.token)
-        self._settle(held)
+        self._settle(lease)
         self.deregister()
 
     def deregister(self) -> None:
-        """Close the session; what it holds goes back uncharged."""
-        if self._is_gone:
+        """Close the session, requeuing its jobs without counting a failure."""
+        if self._is_closed:
             return
-        self._is_gone = True
-        if self._coming_back is not None:
-            self._coming_back.cancel()
+        self._is_closed = True
+        if self._reregistration is not None:
+            self._reregistration.cancel()
         self._lose_all()
         self._close()
 
@@ -263,9 +269,8 @@ class Taker:
 
 
 def _ignore(_: Reply | TqError) -> None:
-    """Nobody is left who could act on it; what was not done the session's grace does."""
+    """Discard a reply. After a failure, session expiry releases the leases."""
 
 
-def bytes_of(tasks: Iterable[Delivery]) -> int:
-    """Of their payloads."""
+def _payload_size(tasks: Iterable[Delivery]) -> int:
     return sum([len(each.payload) for each in tasks])

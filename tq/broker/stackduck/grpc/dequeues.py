@@ -1,9 +1,8 @@
-"""DequeueJob: single jobs for callers that have no stream, taken over a few sessions that all of them share.
+"""DequeueJob: single jobs, leased through a small pool of sessions shared by all callers.
 
-Rules of the file:
-- A session asks for one job type at a time, and asks for another by registering again; leases stay with it. So any
-  number of types is dequeued over few sessions, however many jobs are out.
-- A session that holds nothing and was not used for a while is closed: the list of workers shows who is at work.
+A session serves one job type at a time and switches by re-registering, which keeps its leases. The pool
+therefore limits neither job types nor running jobs. Idle sessions without leases are closed, so that the
+worker list shows only active ones.
 """
 
 from __future__ import annotations
@@ -15,129 +14,129 @@ from collections.abc import Callable
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Answer
 from tq.broker.service import Caller, Service
-from tq.broker.stackduck.grpc.claim_session import Taker
-from tq.broker.stackduck.grpc.job_views import Pictures, held_by
+from tq.broker.stackduck.grpc.claim_session import ClaimSession
+from tq.broker.stackduck.grpc.job_views import JobViewBuilder, lease_of
 from tq.broker.stackduck.grpc.leases import Holdings
 from tq.broker.stackduck.model.jobs import Job
 from tq.broker.stackduck.model.names import task_type_of
 from tq.errors import LeaseLost, TqError
 from tq.messages import Claim, Claimed, Delivery, Reply
 
-COUNTERS_MAX = 32
-"""Sessions, and so calls that take at the same time; further ones wait for their turn, a commit or two."""
+SESSIONS_MAX = 32
+"""Pool size, which also limits concurrent dequeues. Further calls wait for a commit or two."""
 IDLE_S = 30.0
-"""Callers that poll come back sooner, and find their session open."""
+"""An unused session stays open this long, so that polling callers reuse it."""
 WORKER_NAME = "stackduck-dequeue"
 
 
-class _Counter:
-    """One session. users: calls that use it or wait to. turn: one claim at a time, because a session has one."""
+class _PooledSession:
+    """`users` counts the calls using or awaiting the session. `lock` allows one claim at a time."""
 
-    def __init__(self, taker: Taker, session_id: bytes) -> None:
-        self.taker = taker
+    def __init__(self, session: ClaimSession, session_id: bytes) -> None:
+        self.session = session
         self.session_id = session_id
         self.users = 0
         self.used_s = 0.0
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         self.is_registered = False
 
     @property
-    def burden(self) -> int:
-        """Thousands of jobs that it holds."""
-        return len(self.taker.tokens) // 1_000
+    def load(self) -> int:
+        """Leases held, in thousands."""
+        return len(self.session.tokens) // 1_000
 
     def close(self) -> None:
         if self.is_registered:
-            self.taker.stop_taking()
-            self.taker.deregister()
+            self.session.stop_claiming()
+            self.session.deregister()
 
 
 class Dequeues:
-    """A job taken here has LEASE_MS to be ended; then it goes back, as one that ran out of time."""
+    """Serves DequeueJob. A job that is not finished within LEASE_MS times out."""
 
     def __init__(
         self,
         service: Service,
-        holdings: Holdings,
-        pictures: Pictures,
+        leases: Holdings,
+        views: JobViewBuilder,
         *,
         new_id: Callable[[], bytes],
         idle_s: float,
     ) -> None:
         self._service = service
-        self._holdings = holdings
-        self._pictures = pictures
+        self._leases = leases
+        self._views = views
         self._new_id = new_id
         self._idle_s = idle_s
         self._loop = asyncio.get_running_loop()
-        self._room = asyncio.Semaphore(COUNTERS_MAX)
-        self._counters: OrderedDict[str, _Counter] = OrderedDict()
-        """by the task type each asks for now, used least lately first"""
+        self._capacity = asyncio.Semaphore(SESSIONS_MAX)
+        self._pool: OrderedDict[str, _PooledSession] = OrderedDict()
+        """Keyed by current task type, least recently used first."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def take(self, caller: Caller, job_type: str) -> Job | None:
-        """One job of this type, or None when none is due. Raises what the service answers."""
+        """Lease one job of this type, or return None if none is due. Raises the service's error."""
         task_type = task_type_of(job_type)
-        async with self._room:
-            counter = self._counter_for(task_type)
-            counter.users += 1
+        async with self._capacity:
+            pooled = self._session_for(task_type)
+            pooled.users += 1
             try:
-                async with counter.turn:
-                    return await self._take(counter, caller._replace(peer=counter.taker), task_type)
+                async with pooled.lock:
+                    return await self._take(pooled, caller._replace(peer=pooled.session), task_type)
             finally:
-                counter.users -= 1
-                counter.used_s = self._loop.time()
+                pooled.users -= 1
+                pooled.used_s = self._loop.time()
 
-    def keep(self) -> None:
-        """Keep the sessions; their jobs keep their deadlines. To be called every few minutes."""
-        for counter in self._counters.values():
-            if counter.is_registered:
-                counter.taker.beat()
+    def renew(self) -> None:
+        """Heartbeat the sessions without extending their leases. Call every few minutes."""
+        for pooled in self._pool.values():
+            if pooled.is_registered:
+                pooled.session.heartbeat()
 
     def stop(self) -> None:
-        """Give back everything at once, uncharged: the broker goes, not the callers."""
+        """Close all sessions for shutdown, requeuing their jobs without counting a failure."""
         if self._timer is not None:
             self._timer.cancel()
-        for counter in self._counters.values():
-            counter.close()
-        self._counters.clear()
+        for pooled in self._pool.values():
+            pooled.close()
+        self._pool.clear()
 
     # ------------------------------------------------------------ one call
 
-    async def _take(self, counter: _Counter, caller: Caller, task_type: str) -> Job | None:
-        while (task := await self._claim(counter, caller, task_type)) is not None:
+    async def _take(self, pooled: _PooledSession, caller: Caller, task_type: str) -> Job | None:
+        while (task := await self._claim(pooled, caller, task_type)) is not None:
             try:
-                shown = await self._pictures.take(caller, task)
+                view = await self._views.build(caller, task)
             except BaseException:
-                counter.taker.arrived.appendleft(task)
-                counter.taker.hand_back()
+                pooled.session.buffered.appendleft(task)
+                pooled.session.release_unsent()
                 raise
-            if shown is not None:
-                self._holdings.add(task.task_id, held_by(counter.taker, task, shown.job))
-                return shown.job
-            counter.taker.in_hand.pop(task.task_id, None)
+            if view is not None:
+                self._leases.add(task.task_id, lease_of(pooled.session, task, view.job))
+                return view.job
+            pooled.session.preparing.pop(task.task_id, None)
         return None
 
-    async def _claim(self, counter: _Counter, caller: Caller, task_type: str) -> Delivery | None:
-        """The next task. A session that was closed meanwhile is opened again."""
-        taker = counter.taker
-        if not taker.arrived:
-            if taker.task_types != (task_type,):
-                await self._register(counter, caller, task_type)
+    async def _claim(self, pooled: _PooledSession, caller: Caller, task_type: str) -> Delivery | None:
+        """Claim the next task, reopening the session if it was closed."""
+        session = pooled.session
+        if not session.buffered:
+            if session.task_types != (task_type,):
+                await self._register(pooled, caller, task_type)
             try:
-                await self._ask(taker, caller)
+                await self._send_claim(session, caller)
             except LeaseLost:
-                await self._register(counter, caller, task_type)
-                await self._ask(taker, caller)
-        return taker.next_one() if taker.arrived else None
+                await self._register(pooled, caller, task_type)
+                await self._send_claim(session, caller)
+        return session.pop_next() if session.buffered else None
 
-    async def _ask(self, taker: Taker, caller: Caller) -> None:
-        """Have the next task in `arrived`, if there is one. When the caller leaves before it comes, it goes back."""
+    async def _send_claim(self, session: ClaimSession, caller: Caller) -> None:
+        """Claim one task into the buffer. It is released if the caller cancels first."""
 
         def begin(answer: Answer) -> None:
             def claimed(reply: Reply | TqError) -> None:
                 if isinstance(reply, Claimed):
-                    taker.take(reply.tasks)
+                    session.accept(reply.tasks)
                 answer(reply)
 
             self._service.handle(caller, Claim(1), claimed)
@@ -145,41 +144,41 @@ class Dequeues:
         try:
             await awaited(begin)
         except asyncio.CancelledError:
-            taker.task_types = ()
-            taker.hand_back()
+            session.task_types = ()
+            session.release_unsent()
             raise
 
-    async def _register(self, counter: _Counter, caller: Caller, task_type: str) -> None:
-        """Ask for this type from now on. What arrived of another goes back."""
-        counter.taker.hand_back()
-        # From here on there may be a session, also when the caller leaves before the answer.
-        counter.is_registered = True
-        await counter.taker.register(
-            caller, session_id=counter.session_id, worker=WORKER_NAME, task_types=(task_type,)
+    async def _register(self, pooled: _PooledSession, caller: Caller, task_type: str) -> None:
+        """Switch the session to this task type, releasing buffered jobs."""
+        pooled.session.release_unsent()
+        # The session may exist from here on, even if the caller cancels before the reply.
+        pooled.is_registered = True
+        await pooled.session.register(
+            caller, session_id=pooled.session_id, worker=WORKER_NAME, task_types=(task_type,)
         )
 
     # ------------------------------------------------------------ the sessions
 
-    def _counter_for(self, task_type: str) -> _Counter:
-        """The one that asks for this type, a new one, or one that nobody uses: `_room` sees to it that there is one."""
-        counter = self._counters.pop(task_type, None)
-        if counter is None and len(self._counters) >= COUNTERS_MAX:
-            free = [name for name, each in self._counters.items() if not each.users]
-            # The one used least lately, of those that have little to list when they register again.
-            counter = self._counters.pop(min(free, key=lambda name: self._counters[name].burden))
-        if counter is None:
-            counter = _Counter(Taker(self._service, self._holdings.drop), self._new_id())
-        self._counters[task_type] = counter
+    def _session_for(self, task_type: str) -> _PooledSession:
+        """Return this type's session, a new one, or an unused one. `_capacity` guarantees that one exists."""
+        pooled = self._pool.pop(task_type, None)
+        if pooled is None and len(self._pool) >= SESSIONS_MAX:
+            free = [name for name, each in self._pool.items() if not each.users]
+            # Prefer few leases, since re-registering lists them all; then the least recently used.
+            pooled = self._pool.pop(min(free, key=lambda name: self._pool[name].load))
+        if pooled is None:
+            pooled = _PooledSession(ClaimSession(self._service, self._leases.drop), self._new_id())
+        self._pool[task_type] = pooled
         if self._timer is None:
             self._timer = self._loop.call_later(self._idle_s, self._close_idle)
-        return counter
+        return pooled
 
     def _close_idle(self) -> None:
         self._timer = None
         idle_since_s = self._loop.time() - self._idle_s
-        for task_type, counter in list(self._counters.items()):
-            if not counter.users and not counter.taker.tokens and counter.used_s <= idle_since_s:
-                del self._counters[task_type]
-                counter.close()
-        if self._counters:
+        for task_type, pooled in list(self._pool.items()):
+            if not pooled.users and not pooled.session.tokens and pooled.used_s <= idle_since_s:
+                del self._pool[task_type]
+                pooled.close()
+        if self._pool:
             self._timer = self._loop.call_later(self._idle_s, self._close_idle)

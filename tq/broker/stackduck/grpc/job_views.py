@@ -1,4 +1,4 @@
-"""Tasks as the jobs that StackDuck's clients see when they are given one."""
+"""Converts deliveries to the jobs that StackDuck clients receive."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from tq.broker.parser_process import Offload, takes_long
 from tq.broker.service import Caller, Service
-from tq.broker.stackduck.grpc.claim_session import Taker
-from tq.broker.stackduck.grpc.leases import Held
+from tq.broker.stackduck.grpc.claim_session import ClaimSession
+from tq.broker.stackduck.grpc.leases import JobLease
 from tq.broker.stackduck.model.jobs import Job, delay_of, job_of, retried, was_tried
 from tq.broker.stackduck.model.payloads import Normal
 from tq.errors import TqError
@@ -16,27 +16,27 @@ from tq.messages import Delivery, GetTask, Settle, SettleItem
 from tq.proto import stackduck_pb2 as pb
 from tq.task import Cause, TaskView
 
-_LOOK = frozenset({GetTask})
+_LOOKUP = frozenset({GetTask})
 
 
-class Picture(NamedTuple):
-    """was_tried: somebody had the job before, and did not just hand it back unseen."""
+class JobView(NamedTuple):
+    """`was_tried` is true if an earlier attempt ended other than by release."""
 
     job: Job
     was_tried: bool
 
 
-class Pictures:
-    """Makes them."""
+class JobViewBuilder:
+    """Builds job views, parsing large payloads in another process."""
 
     def __init__(self, service: Service, offload: Offload) -> None:
         self._service = service
         self._offload = offload
 
-    async def take(self, caller: Caller, task: Delivery) -> Picture | None:
-        """The job in this delivery; None for a task of another client whose payload no job can have, which is set aside.
+    async def build(self, caller: Caller, task: Delivery) -> JobView | None:
+        """Return the delivery as a job. If its payload is not JSON, dead-letter it and return None.
 
-        Raises BrokerUnavailable when its payload could not be read.
+        Raises BrokerUnavailable if the parser process fails.
         """
         try:
             if type(task.payload) is not Normal and takes_long(task.payload):
@@ -44,23 +44,23 @@ class Pictures:
             else:
                 job = job_of(task)
         except ValueError:
-            text = "the payload is not JSON, and StackDuck's jobs have no other"
+            text = "the payload is not JSON, which StackDuck jobs require"
             settle = Settle((SettleItem(task.task_id, task.token, Cause.FATAL, b"", text),))
             self._service.handle(caller, settle, lambda _: None)
             return None
         if task.attempt == 1:
-            return Picture(job, False)
+            return JobView(job, False)
         try:
-            view = await self._service.call(caller._replace(also=_LOOK), GetTask(task.task_id))
+            view = await self._service.call(caller._replace(also=_LOOKUP), GetTask(task.task_id))
         except TqError:
-            # The look-up failed: the job goes out with what the delivery says.
-            return Picture(job._replace(retry_count=min(task.attempt - 1, task.max_retries)), True)
+            # Fall back to the information in the delivery.
+            return JobView(job._replace(retry_count=min(task.attempt - 1, task.max_retries)), True)
         assert isinstance(view, TaskView)
-        return Picture(retried(job, view), was_tried(view))
+        return JobView(retried(job, view), was_tried(view))
 
 
-def held_by(taker: Taker, task: Delivery, job: Job) -> Held:
-    return Held(taker, task.token, job.retry_count, task.max_retries, delay_of(task))
+def lease_of(session: ClaimSession, task: Delivery, job: Job) -> JobLease:
+    return JobLease(session, task.token, job.retry_count, task.max_retries, delay_of(task))
 
 
 def message_of(job: Job) -> pb.GrpcJob:

@@ -1,16 +1,16 @@
-"""Which jobs are out, and by which session and token each can be settled: StackDuck's clients name a job by its id only."""
+"""Maps job ids to sessions and fencing tokens, because StackDuck clients send only the id."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from tq.broker.stackduck.grpc.claim_session import Taker
+from tq.broker.stackduck.grpc.claim_session import ClaimSession
 
 
-class Held(NamedTuple):
-    """taker: whose session holds the lease. retry_count, max_retries, delay_s: of the job, as it was handed out."""
+class JobLease(NamedTuple):
+    """A lease, with the job's retry settings at the time of dispatch."""
 
-    taker: Taker
+    session: ClaimSession
     token: int
     retry_count: int
     max_retries: int
@@ -18,35 +18,35 @@ class Held(NamedTuple):
 
 
 class Holdings:
-    """job id -> Held, for every job that is in the hands of a StackDuck client of this broker."""
+    """The leases of all jobs that this broker has sent to StackDuck clients."""
 
     def __init__(self) -> None:
-        self._held: dict[bytes, Held] = {}
+        self._by_id: dict[bytes, JobLease] = {}
 
-    def add(self, job_id: bytes, held: Held) -> None:
-        """The job is out; a lease from before is forgotten."""
-        before = self._held.get(job_id)
+    def add(self, job_id: bytes, lease: JobLease) -> None:
+        """Record a lease, replacing any earlier one for the job."""
+        before = self._by_id.get(job_id)
         if before is not None:
-            before.taker.tokens.pop(job_id, None)
-        self._held[job_id] = held
-        held.taker.in_hand.pop(job_id, None)
-        held.taker.tokens[job_id] = held.token
+            before.session.tokens.pop(job_id, None)
+        self._by_id[job_id] = lease
+        lease.session.preparing.pop(job_id, None)
+        lease.session.tokens[job_id] = lease.token
 
-    def find(self, job_id: bytes) -> Held | None:
-        return self._held.get(job_id)
+    def find(self, job_id: bytes) -> JobLease | None:
+        return self._by_id.get(job_id)
 
     def drop(self, job_id: bytes, token: int) -> None:
-        """The lease with this token is over. A later one of the same job stays."""
-        held = self._held.get(job_id)
-        if held is not None and held.token == token:
-            del self._held[job_id]
-            held.taker.tokens.pop(job_id, None)
+        """Remove the job's lease if it has this token."""
+        lease = self._by_id.get(job_id)
+        if lease is not None and lease.token == token:
+            del self._by_id[job_id]
+            lease.session.tokens.pop(job_id, None)
 
     def forget(self, job_id: bytes) -> None:
-        """Whoever had the job has it no more."""
-        held = self._held.pop(job_id, None)
-        if held is not None:
-            held.taker.tokens.pop(job_id, None)
+        """Remove the job's lease, whatever its token."""
+        lease = self._by_id.pop(job_id, None)
+        if lease is not None:
+            lease.session.tokens.pop(job_id, None)
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._by_id)

@@ -1,7 +1,7 @@
-"""`stackduck.StackDuckService`: seven calls, answered as its clients know them.
+"""The seven methods of `stackduck.StackDuckService`.
 
-What was asked for wrongly is INVALID_ARGUMENT, and a key that is missing or may not is a status of its own. Every
-other failure is OK with success = false, because that is what StackDuck's clients look at.
+Invalid input and authentication or permission failures are gRPC statuses. Every other failure is OK with
+`success = false`, which is what StackDuck clients check.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tq.broker.service import Caller
 from tq.broker.stackduck.grpc.completion import Done, Endings
 from tq.broker.stackduck.grpc.consumers import Consumers
 from tq.broker.stackduck.grpc.dequeues import IDLE_S, Dequeues
-from tq.broker.stackduck.grpc.job_views import Pictures, message_of
+from tq.broker.stackduck.grpc.job_views import JobViewBuilder, message_of
 from tq.broker.stackduck.grpc.leases import Holdings
 from tq.broker.stackduck.model.enqueue import task_of
 from tq.broker.stackduck.model.jobs import REFUSAL
@@ -32,20 +32,20 @@ from tq.proto import stackduck_pb2 as pb
 from tq.protocol.validate import check_tasks
 from tq.task import ERROR_CHARS_MAX, TaskSpec
 
-Ending: TypeAlias = Callable[[Caller, bytes, str, Done], None]
-EndRequest: TypeAlias = pb.CompleteJobRequest | pb.FailJobRequest | pb.RetryJobRequest
-EndResponse: TypeAlias = pb.CompleteJobResponse | pb.FailJobResponse | pb.RetryJobResponse
+FinishJob: TypeAlias = Callable[[Caller, bytes, str, Done], None]
+FinishRequest: TypeAlias = pb.CompleteJobRequest | pb.FailJobRequest | pb.RetryJobRequest
+FinishResponse: TypeAlias = pb.CompleteJobResponse | pb.FailJobResponse | pb.RetryJobResponse
 
 DENIALS = (AuthenticationFailed, PermissionDenied)
-"""Who may not is told by the status: StackDuck has no keys, and its clients no field for it."""
-KEEP_S = 300.0
-"""How often leases of open streams are kept: well within their half hour."""
+"""Reported as a gRPC status: StackDuck has no API keys, so its responses have no field for these."""
+RENEW_INTERVAL_S = 300.0
+"""Interval between lease renewals for open streams; well under the 30-minute lease."""
 
 
 class StackDuck:
-    """One more service for `GrpcDoor`.
+    """The StackDuck service, to be added to the gRPC server.
 
-    new_id: makes the ids of jobs and sessions. idle_s: how long a session of DequeueJob outlives its last use.
+    `new_id` generates job and session ids. `idle_s` is how long an unused DequeueJob session stays open.
     """
 
     name = pb.DESCRIPTOR.services_by_name["StackDuckService"].full_name
@@ -55,15 +55,15 @@ class StackDuck:
     ) -> None:
         self._calls = calls
         self._new_id = new_id
-        self._holdings = Holdings()
-        self._offload = Offload()
-        # Of its own, and without a bound: what is handed out has been taken in, and waits behind no new jobs.
-        self._reading = Offload(waiting_bytes_max=inf)
-        pictures = Pictures(calls.service, self._reading)
-        self._consumers = Consumers(calls, self._holdings, pictures, new_id=new_id)
-        self._dequeues = Dequeues(calls.service, self._holdings, pictures, new_id=new_id, idle_s=idle_s)
-        self._endings = Endings(calls.service, self._holdings)
-        self._timer = asyncio.get_running_loop().call_later(KEEP_S, self._keep)
+        self._leases = Holdings()
+        self._submit_parser = Offload()
+        # Separate and unbounded: accepted jobs must not be refused or wait behind new submissions.
+        self._delivery_parser = Offload(waiting_bytes_max=inf)
+        views = JobViewBuilder(calls.service, self._delivery_parser)
+        self._consumers = Consumers(calls, self._leases, views, new_id=new_id)
+        self._dequeues = Dequeues(calls.service, self._leases, views, new_id=new_id, idle_s=idle_s)
+        self._finisher = Endings(calls.service, self._leases)
+        self._timer = asyncio.get_running_loop().call_later(RENEW_INTERVAL_S, self._renew)
 
     def handlers(self) -> dict[str, Handler]:
         unary, streaming = self._calls.unary, self._calls.streaming
@@ -79,45 +79,47 @@ class StackDuck:
             "DequeueJob": unary(self.dequeue_job),
             "DequeueRetriedJob": unary(self.dequeue_retried_job),
             "ConsumeJobs": streaming(self._consumers.consume),
-            "CompleteJob": self._end(pb.CompleteJobRequest, self._endings.complete, pb.CompleteJobResponse),
-            "FailJob": self._end(pb.FailJobRequest, self._endings.fail, pb.FailJobResponse),
-            "RetryJob": self._end(pb.RetryJobRequest, self._endings.retry, pb.RetryJobResponse),
+            "CompleteJob": self._finish_handler(
+                pb.CompleteJobRequest, self._finisher.complete, pb.CompleteJobResponse
+            ),
+            "FailJob": self._finish_handler(pb.FailJobRequest, self._finisher.fail, pb.FailJobResponse),
+            "RetryJob": self._finish_handler(pb.RetryJobRequest, self._finisher.retry, pb.RetryJobResponse),
         }
 
     def stop(self) -> None:
         self._timer.cancel()
         self._consumers.stop()
         self._dequeues.stop()
-        self._offload.close()
-        self._reading.close()
+        self._submit_parser.close()
+        self._delivery_parser.close()
 
-    def _keep(self) -> None:
-        self._consumers.keep()
-        self._dequeues.keep()
-        self._timer = asyncio.get_running_loop().call_later(KEEP_S, self._keep)
+    def _renew(self) -> None:
+        self._consumers.renew()
+        self._dequeues.renew()
+        self._timer = asyncio.get_running_loop().call_later(RENEW_INTERVAL_S, self._renew)
 
     # ------------------------------------------------------------ jobs in
 
-    def _submit_of(self, asked: pb.EnqueueJobRequest, headers: Mapping[str, str]) -> Asked[Submit]:
-        reading = partial(
+    def _submit_of(self, request: pb.EnqueueJobRequest, headers: Mapping[str, str]) -> Asked[Submit]:
+        build_spec = partial(
             task_of,
             self._new_id(),
-            job_type=asked.job_type,
-            payload=asked.payload,
-            priority=asked.priority,
-            delay=asked.delay,
-            max_retries=asked.max_retries,
-            scheduled_at=asked.scheduled_at,
+            job_type=request.job_type,
+            payload=request.payload,
+            priority=request.priority,
+            delay=request.delay,
+            max_retries=request.max_retries,
+            scheduled_at=request.scheduled_at,
         )
-        if takes_long(asked.payload):
-            return asyncio.ensure_future(self._submit_later(reading, headers))
-        return _submit(reading(), headers)
+        if takes_long(request.payload):
+            return asyncio.ensure_future(self._submit_later(build_spec, headers))
+        return _submit(build_spec(), headers)
 
     async def _submit_later(
-        self, reading: Callable[[], TaskSpec], headers: Mapping[str, str]
+        self, build_spec: Callable[[], TaskSpec], headers: Mapping[str, str]
     ) -> Late[Submit]:
         try:
-            return _submit(await self._offload.run(reading), headers)
+            return _submit(await self._submit_parser.run(build_spec), headers)
         except BrokerUnavailable as error:
             return _refusal_of(error)
         except TqError as error:
@@ -126,48 +128,52 @@ class StackDuck:
     # ------------------------------------------------------------ jobs out
 
     async def dequeue_job(self, context: Context, data: bytes) -> pb.DequeueJobResponse:
-        asked = parse(pb.DequeueJobRequest, data, self._calls)
+        request = parse(pb.DequeueJobRequest, data, self._calls)
         caller = await self._caller(context, Claim)
         try:
-            job = await self._dequeues.take(caller, asked.queue_name)
+            job = await self._dequeues.take(caller, request.queue_name)
         except TqError as error:
             _raise_denials(error)
             return pb.DequeueJobResponse(success=False, error_message=error.text)
         return pb.DequeueJobResponse(job=None if job is None else message_of(job), success=True)
 
     async def dequeue_retried_job(self, context: Context, data: bytes) -> pb.DequeueRetriedJobResponse:
-        asked = parse(pb.DequeueRetriedJobRequest, data, self._calls)
+        request = parse(pb.DequeueRetriedJobRequest, data, self._calls)
         await self._caller(context, Claim)
-        # It asks to wake the consumers of a job that is due again; here they need no waking.
-        return pb.DequeueRetriedJobResponse(success=asked.HasField("job"))
+        # In StackDuck this wakes the consumers of a retried job. tq dispatches it without prompting.
+        return pb.DequeueRetriedJobResponse(success=request.HasField("job"))
 
-    # ------------------------------------------------------------ endings
+    # ------------------------------------------------------------ completion
 
-    def _end(self, kind: type[EndRequest], ending: Ending, response: type[EndResponse]) -> Handler:
-        """The answer says whether it could be done: a bad id, an unknown job and a broker in trouble are all `no`."""
+    def _finish_handler(
+        self, kind: type[FinishRequest], finish: FinishJob, response: type[FinishResponse]
+    ) -> Handler:
+        """Build a handler that returns `success = false` for a bad id, an unknown job or a broker error."""
 
-        def errand_of(asked: EndRequest, _headers: Mapping[str, str]) -> Errand | EndResponse:
+        def call_of(request: FinishRequest, _headers: Mapping[str, str]) -> Errand | FinishResponse:
             try:
-                job_id = read_id(asked.job_id, "job_id")
+                job_id = read_id(request.job_id, "job_id")
             except BadRequest:
                 return response(success=False)
-            error = "" if isinstance(asked, pb.CompleteJobRequest) else asked.error_message[:ERROR_CHARS_MAX]
-            return Errand(lambda caller, done: ending(caller, job_id, error, done))
+            error = (
+                "" if isinstance(request, pb.CompleteJobRequest) else request.error_message[:ERROR_CHARS_MAX]
+            )
+            return Errand(lambda caller, done: finish(caller, job_id, error, done))
 
         return exchange(
             self._calls,
             kind,
-            errand_of,
-            lambda _errand, is_done: response(success=is_done),
+            call_of,
+            lambda _call, is_done: response(success=is_done),
             needs=Claim,
             excuse=lambda error: None if isinstance(error, DENIALS) else response(success=False),
         )
 
-    async def _caller(self, context: Context, verb: type[Request]) -> Caller:
-        """Who calls, if they may do what the call is about. Raises what becomes the status."""
+    async def _caller(self, context: Context, request_type: type[Request]) -> Caller:
+        """Authenticate the caller and check that it may make this type of request."""
         caller = await self._calls.caller(context)
-        if verb not in caller.principal.verbs:
-            raise denial(caller.principal, verb)
+        if request_type not in caller.principal.verbs:
+            raise denial(caller.principal, request_type)
         return caller
 
 

@@ -1,1 +1,1 @@
-"""StackDuck: how its jobs become tasks and its answers are worded. Facts are those of the crate stackduck 0.1.3."""
+"""StackDuck's data formats and their mapping to tq tasks, as of the stackduck 0.1.3 crate."""

@@ -1,4 +1,4 @@
-"""From an EnqueueJob to a task: what is refused, what is silently clamped, and what the numbers mean."""
+"""Converts an EnqueueJob request to a task, with StackDuck's validation and defaults."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tq.retry import EXPONENTIAL, RetryPolicy
 from tq.task import TaskSpec
 
 PRIORITY_OF = {1: 200, 2: 150, 3: 50}
-"""StackDuck's 1 is its highest. The same tiers as tq's high, normal and low."""
+"""StackDuck priority (1 is highest) to tq's high, normal and low."""
 DEFAULT_PRIORITY = 2
 DEFAULT_DELAY_S, DELAY_S_MAX = 30, 3_600
 DEFAULT_MAX_RETRIES, MAX_RETRIES_MAX = 2, 3
 LEASE_MS = 1_800_000
-"""StackDuck gives a running job half an hour, and never looks; here it is the time limit of an attempt."""
+"""The attempt timeout. StackDuck records the same 30 minutes but never enforces them."""
 DELAY_KEY, SCHEDULED_KEY = "stackduck.delay", "stackduck.scheduled_at"
-"""Where a task's metadata keep what a job shows and a task has no place for; in seconds."""
+"""Metadata keys for job fields that tasks lack. Values are in seconds."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _RFC_3339 = re.compile(
@@ -38,12 +38,12 @@ def task_of(
     max_retries: int,
     scheduled_at: str,
 ) -> TaskSpec:
-    """The task for a job. Raises BadRequest with StackDuck's own words for a bad payload or time, in that order."""
+    """Build the task. Raises BadRequest with StackDuck's message; the payload is checked before the time."""
     try:
         text = normalise(payload)
     except InvalidJson as error:
         raise BadRequest(f"Invalid JSON payload: {error}") from None
-    schedule_at_ms = moment_ms(scheduled_at) if scheduled_at.strip() else 0
+    schedule_at_ms = parse_timestamp_ms(scheduled_at) if scheduled_at.strip() else 0
     delay_s = delay if 1 <= delay <= DELAY_S_MAX else DEFAULT_DELAY_S
     metadata = {}
     if delay_s != DEFAULT_DELAY_S:
@@ -56,7 +56,7 @@ def task_of(
         text.encode(),
         QUEUE,
         PRIORITY_OF.get(priority, PRIORITY_OF[DEFAULT_PRIORITY]),
-        # The broker refuses times before 1970, and to a queue they are all the same: past.
+        # The broker rejects times before 1970, and any past time has the same effect.
         schedule_at_ms=min(max(schedule_at_ms, 1), TIME_MS_MAX) if schedule_at_ms else 0,
         timeout_ms=LEASE_MS,
         max_retries=max_retries if 0 <= max_retries <= MAX_RETRIES_MAX else DEFAULT_MAX_RETRIES,
@@ -66,7 +66,7 @@ def task_of(
 
 
 def retry_policy(delay_s: int) -> RetryPolicy:
-    """delay * 2^n seconds, an hour at most, to the second: StackDuck spreads nothing."""
+    """StackDuck's backoff: delay * 2^n seconds, capped at one hour, without jitter."""
     return RetryPolicy(EXPONENTIAL, delay_s * 1000, 2_000, DELAY_S_MAX * 1000, jitter_permille=0)
 
 
@@ -74,12 +74,12 @@ _DEFAULT_RETRY = retry_policy(DEFAULT_DELAY_S)
 
 
 def retry_delay_s(delay_s: int, retry_count: int) -> int:
-    """Seconds until a job runs again that had been retried so often before."""
+    """The backoff after `retry_count` earlier retries."""
     return min(delay_s << min(retry_count, DELAY_S_MAX.bit_length()), DELAY_S_MAX)
 
 
-def moment_ms(text: str) -> int:
-    """RFC 3339 text, which has an offset, as milliseconds since 1970. Raises BadRequest."""
+def parse_timestamp_ms(text: str) -> int:
+    """Parse an RFC 3339 timestamp to Unix milliseconds. Raises BadRequest."""
     found = _RFC_3339.fullmatch(text)
     if found is None:
         raise BadRequest(f"Invalid scheduled_at format: {text[:40]!r} is not RFC 3339 with an offset")
@@ -88,7 +88,7 @@ def moment_ms(text: str) -> int:
     try:
         if hours > 23 or minutes > 59:
             raise ValueError("offset out of range")
-        # A leap second is the first of the next minute to every clock that has none.
+        # Treat a leap second as the first second of the next minute.
         leap, second = divmod(second, 60) if second == 60 else (0, second)
         when = datetime(year, month, day, hour, minute, second, tzinfo=UTC) - _EPOCH
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""From a task to a job as StackDuck's consumers see it, and the words that come with it."""
+"""Converts tasks to the jobs and notification types that StackDuck consumers receive."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from tq.messages import Delivery
 from tq.task import PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Cause, TaskView
 
 EXISTING, NEW, RETRY = "ExistingJob", "NewJob", "RetryJob"
-"""What a consumer is told of a job: it waited before the consumer came, it is new, or it is due (again)."""
+"""Notification types: queued before the consumer connected, new, and retried or scheduled."""
 STATUS = "Queued"
-"""What a delivered job says: it is the picture of the job as it was queued."""
+"""The status of every delivered job: StackDuck sends the job as it was queued."""
 REFUSAL = "Job Error: Failed to insert job into Postgres: "
-"""How the text of an enqueue that failed begins. Clients look for it, whatever keeps the jobs."""
+"""Prefix of an enqueue error. Clients match on it, so both backends use it."""
 
 UNCHECKED = "Failed to check existing jobs"
-"""What a stream ends with, as INTERNAL, when the jobs that wait cannot be had."""
+"""Message of the INTERNAL status that ends a stream when the initial backlog cannot be read."""
 
 
 class Job(NamedTuple):
-    """The fields of a GrpcJob, in their order. Times are seconds since 1970, 0 = unset."""
+    """The fields of a GrpcJob, in order. Times are Unix seconds; 0 means unset."""
 
     id: str
     job_type: str
@@ -42,7 +42,7 @@ class Job(NamedTuple):
 
 
 def job_of(task: Delivery) -> Job:
-    """A job that is delivered for the first time. Raises InvalidJson, UnicodeDecodeError (a ValueError, both)."""
+    """Build a job for its first delivery. Raises ValueError if the payload is not UTF-8 JSON."""
     created_at = task.created_ms // 1000
     return Job(
         to_text(task.task_id),
@@ -63,7 +63,7 @@ def job_of(task: Delivery) -> Job:
 
 
 def retried(job: Job, view: TaskView) -> Job:
-    """A job that ran before: with its count, its last error, and when it was put back and due."""
+    """Add the retry count, last error and retry times from the task's history."""
     ended = [attempt for attempt in view.attempts if attempt.ended_ms]
     failed = [attempt for attempt in ended if attempt.error]
     last_ms = ended[-1].ended_ms if ended else 0
@@ -79,12 +79,12 @@ def retried(job: Job, view: TaskView) -> Job:
 
 
 def was_tried(view: TaskView) -> bool:
-    """Whether an attempt before this one came to an end. One that was only handed back was none to StackDuck."""
+    """Whether an earlier attempt ended. A released lease does not count as an attempt."""
     return any(attempt.ended_ms and attempt.cause != Cause.RELEASED for attempt in view.attempts)
 
 
 def notification_of(task: Delivery, *, is_backlog: bool, was_tried: bool) -> str:
-    """The word for a delivery. is_backlog: the consumer is still being given what waited when it came."""
+    """The notification type. `is_backlog` is true while the stream sends its initial backlog."""
     if is_backlog:
         return EXISTING
     return RETRY if was_tried or SCHEDULED_KEY in task.metadata else NEW
@@ -97,10 +97,10 @@ def priority_of(priority: int) -> int:
 
 
 def delay_of(task: Delivery | TaskView) -> int:
-    """The base of its retry delay in seconds."""
+    """The base retry delay in seconds."""
     return _number(task.metadata.get(DELAY_KEY)) or DEFAULT_DELAY_S
 
 
 def _number(text: str | None) -> int:
-    """Metadata are text that anybody can write; what is no plain number counts as unset."""
+    """Parse a metadata value. Any client can write one, so an invalid number counts as unset."""
     return int(text) if text and text.isascii() and text.isdigit() and len(text) < 12 else 0

@@ -1,7 +1,6 @@
-"""Job types and task types: StackDuck takes any text, also none at all, tq takes names.
+"""Escapes StackDuck job types, which may be any string, as tq task types.
 
-A job type is its own task type, except for what a name may not hold: control characters and `%` are written `%XX`
-as in URLs, and the empty one is a lone `%`.
+Control characters and `%` are percent-encoded, and the empty string becomes a single `%`.
 """
 
 from __future__ import annotations
@@ -9,10 +8,10 @@ from __future__ import annotations
 import re
 
 QUEUE = "stackduck"
-"""The queue that all jobs are in; tq's own clients and workers reach them there."""
+"""The queue of all StackDuck jobs. tq clients and workers can use it too."""
 _EMPTY = "%"
 _FORBIDDEN = re.compile("[\x00-\x1f\x7f-\x9f%]")
-_WRITTEN = re.compile("%([0-9A-F]{2})")
+_ESCAPE = re.compile("%([0-9A-F]{2})")
 WORKER_NAME_MAX = 255
 
 
@@ -23,9 +22,9 @@ def task_type_of(job_type: str) -> str:
 def job_type_of(task_type: str) -> str:
     if task_type == _EMPTY:
         return ""
-    return _WRITTEN.sub(lambda found: chr(int(found[1], 16)), task_type)
+    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), task_type)
 
 
 def worker_name_of(worker_id: str) -> str:
-    """A name for the worker list; StackDuck's worker ids mean nothing to it."""
+    """Sanitize a StackDuck worker id for display in the worker list."""
     return _FORBIDDEN.sub("?", worker_id)[:WORKER_NAME_MAX] or "stackduck"

@@ -1,7 +1,7 @@
-"""Payloads as StackDuck shows them: any JSON text, read and written again by the rules of serde_json.
+"""Normalises JSON as StackDuck does, by a round trip through serde_json's rules.
 
-Keys in alphabetical order, no white space, of a key that stands twice the last value. Integers that fit 64 bits stay,
-every other number becomes a double and is written in the shortest form that reads back the same.
+Keys are sorted, whitespace is removed, and the last duplicate key wins. Integers that fit 64 bits are kept.
+Other numbers become doubles, written in their shortest round-trip form.
 """
 
 from __future__ import annotations
@@ -11,32 +11,32 @@ import math
 from typing import Any
 
 DEPTH_MAX = 127
-"""Arrays and objects inside each other that serde_json reads."""
+"""serde_json's nesting limit."""
 _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**64 - 1
 _encode = json.JSONEncoder(ensure_ascii=False, sort_keys=True, separators=(",", ":")).encode
-"""One for all: to make it costs more than to use it."""
+"""Shared, because creating an encoder costs more than using it."""
 _DIGITS_MAX = 20
-"""An integer of more digits is outside 64 bits, and need not be worked out to know it."""
+"""Longer integers cannot fit 64 bits and need not be converted."""
 _PLAIN_DIGITS_MAX = 18
-"""An integer of so many digits is inside, whichever its sign."""
+"""Integers up to this length always fit 64 bits."""
 _PLAIN_MIN, _PLAIN_MAX = 1e-4, 1e16
-"""Between them Python writes a double as Rust does."""
+"""Python and Rust format doubles identically in this range."""
 
 
 class InvalidJson(ValueError):
-    """The text is not JSON that StackDuck reads; the message says where."""
+    """serde_json would reject the text."""
 
 
 class Normal(bytes):
-    """A text that `normalise` has written: whoever has it need not do that again."""
+    """Marks a payload as already normalised."""
 
 
 def normalise(text: str) -> str:
-    """The text as StackDuck gives it back. Raises InvalidJson."""
+    """Return the text as StackDuck would serialize it. Raises InvalidJson."""
     reader = _Reader()
     try:
         value = reader.read(text)
-        # Deep texts are rare, and counting brackets is enough to know that this is none.
+        # Counting brackets avoids the depth check for most payloads.
         if text.count("[") + text.count("{") > DEPTH_MAX and _depth(value) > DEPTH_MAX:
             raise InvalidJson("recursion limit exceeded")
         written = _write(value) if reader.has_floats else _dump(value)
@@ -44,7 +44,7 @@ def normalise(text: str) -> str:
     except InvalidJson:
         raise
     except UnicodeEncodeError as error:
-        raise InvalidJson("a surrogate without its other half") from error
+        raise InvalidJson("unpaired surrogate") from error
     except RecursionError as error:
         raise InvalidJson("recursion limit exceeded") from error
     except ValueError as error:
@@ -53,17 +53,17 @@ def normalise(text: str) -> str:
 
 
 def read_value(text: str) -> tuple[Any, bool]:
-    """What any JSON text says, and whether `write_value` must be told of floats in it. Raises InvalidJson."""
+    """Parse JSON. Returns the value and the `has_floats` flag for `write_value`. Raises InvalidJson."""
     reader = _Reader()
     try:
         value = reader.read(text)
-        if "\\u" in text:  # nothing else brings in what UTF-8 does not have
+        if "\\u" in text:  # Only an escape can produce an unpaired surrogate.
             _dump(value).encode()
         return value, reader.has_floats
     except InvalidJson:
         raise
     except UnicodeEncodeError as error:
-        raise InvalidJson("a surrogate without its other half") from error
+        raise InvalidJson("unpaired surrogate") from error
     except RecursionError as error:
         raise InvalidJson("recursion limit exceeded") from error
     except ValueError as error:
@@ -71,12 +71,12 @@ def read_value(text: str) -> tuple[Any, bool]:
 
 
 def write_value(value: object, has_floats: bool) -> str:
-    """The value as `normalise` writes it."""
+    """Serialize a value in normalised form."""
     return _write(value) if has_floats else _dump(value)
 
 
 class _Reader:
-    """has_floats: whether there was a double that has to be written by other rules than Python's."""
+    """A JSON parser that sets `has_floats` on a double that Python and Rust format differently."""
 
     def __init__(self) -> None:
         self.has_floats = False
@@ -84,7 +84,7 @@ class _Reader:
     def read(self, text: str) -> Any:
         try:
             return _plain_decode(text)
-        except _Special:
+        except _SpecialNumber:
             pass
         decoder = json.JSONDecoder(parse_float=self._float, parse_int=self._integer, parse_constant=_refuse)
         return decoder.decode(text)
@@ -109,22 +109,22 @@ def _refuse(text: str) -> Any:
     raise InvalidJson(f"{text} is not JSON")
 
 
-class _Special(Exception):
-    """There is a number that Python may read otherwise than serde_json: no integer, minus zero, or about 64 bits."""
+class _SpecialNumber(Exception):
+    """A number needs the slow path: a float, negative zero or an integer near the 64-bit limit."""
 
 
 def _stop(text: str) -> Any:
-    raise _Special
+    raise _SpecialNumber
 
 
 def _plain_integer(text: str) -> int:
     if len(text) > _PLAIN_DIGITS_MAX or text == "-0":
-        raise _Special
+        raise _SpecialNumber
     return int(text)
 
 
 _plain_decode = json.JSONDecoder(parse_float=_stop, parse_int=_plain_integer, parse_constant=_refuse).decode
-"""For most texts: those without such numbers. One for all: to make it costs more than to use it."""
+"""The fast path. Shared, because creating a decoder costs more than using it."""
 
 
 def _dump(value: object) -> str:
@@ -142,11 +142,11 @@ def _write(value: object) -> str:
 
 
 def write_double(number: float) -> str:
-    """The shortest digits, laid out as Rust's ryu does: plain from 1e-5 up to 1e16, `1.5e-7` and `1e16` outside."""
+    """Format like Rust's ryu: decimal from 1e-5 up to 1e16, otherwise as `1.5e-7` or `1e16`."""
     if not number:
         return "-0.0" if math.copysign(1, number) < 0 else "0.0"
     sign = "-" if number < 0 else ""
-    # Python finds the same shortest digits; only where it puts the point differs.
+    # Python produces the same digits; only the position of the point differs.
     mantissa, _, exponent = f"{abs(number)!r}".partition("e")
     whole, _, fraction = mantissa.partition(".")
     digits = (whole + fraction).lstrip("0")
@@ -156,7 +156,7 @@ def write_double(number: float) -> str:
 
 
 def _lay_out(digits: str, point: int) -> str:
-    """point: how many of the digits stand before the decimal point; negative = zeros after it."""
+    """`point` is the number of digits before the decimal point or, if negative, of zeros after it."""
     if len(digits) <= point <= 16:
         return digits.ljust(point, "0") + ".0"
     if 0 < point <= 16:
@@ -168,7 +168,7 @@ def _lay_out(digits: str, point: int) -> str:
 
 
 def _depth(value: object) -> int:
-    """How many arrays and objects stand inside each other at the deepest place."""
+    """The maximum nesting depth of arrays and objects."""
     depth, level = 0, [value] if isinstance(value, (dict, list)) else []
     while level:
         depth += 1

@@ -1,7 +1,7 @@
-"""Jobs as StackDuck keeps them: the JSON of queue, cache and running set, its dead letters, and the scores.
+"""StackDuck's storage formats: job JSON, dead-letter entries and queue scores.
 
-The order of the keys matters: StackDuck finds a job by the prefix `{"id":"<uuid>"` in a queue and `<uuid>:` in the running
-set. Times are microseconds since 1970, None = unset; StackDuck writes them as RFC 3339 text with `Z`.
+Key order matters: StackDuck finds a job by the prefix `{"id":"<uuid>"` in a queue and `<uuid>:` in the
+running set. Times here are Unix microseconds or None; they are stored as RFC 3339 with `Z`.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from tq.errors import BadRequest
 from tq.ids import from_text, to_text
 
 QUEUED, RUNNING, COMPLETED, FAILED, CANCELLED = "Queued", "Running", "completed", "Failed", "Cancelled"
-"""Status in Redis. PostgreSQL has `running` and `failed` instead; both are compared without case."""
+"""Statuses in Redis. PostgreSQL uses `running` and `failed`; comparisons ignore case."""
 ROW_STATUS = {RUNNING: "running", FAILED: "failed"}
 ENDED = ("completed", "failed", "cancelled")
-"""In lower case."""
+"""Terminal statuses, in lower case."""
 
 QUEUE_PREFIX, CACHE_PREFIX, DLQ_PREFIX = "Stackduck:queue:", "Stackduck:job:", "Stackduck:dlq:"
 RUNNING_KEY = "Stackduck:running"
 CACHE_S, CACHE_RETRY_S = 3_600, 1_800
 RUNNING_S = 1_800
-"""How far ahead of the dequeue the score of a running job is."""
+"""A running job's score is its dequeue time plus this."""
 DEFAULT_PRIORITY, DEFAULT_DELAY_S, DEFAULT_MAX_RETRIES = 2, 30, 3
-"""What stands for a field that is null."""
+"""Defaults for null fields."""
 
 BAND_S = 400_000_000
 TIME_DIVISOR = 8
 READY_BELOW = 3 * BAND_S
-"""Every score below is of a job that tq found ready; those of StackDuck itself are times of this century."""
+"""Lower scores mark jobs that tq found ready. StackDuck's own scores are current Unix times."""
 PRIORITY_OFFSET_S = 1_000
-"""StackDuck adds so much to the score for each step above the lowest priority, and so delays what should come first."""
+"""StackDuck adds this to the score per priority level, which delays its most urgent jobs."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -41,11 +41,11 @@ _I32_MIN, _I32_MAX = -(2**31), 2**31 - 1
 
 
 class BadJob(ValueError):
-    """The text is no job; the message says why."""
+    """The text is not a valid job."""
 
 
 class StoredJob(NamedTuple):
-    """payload: JSON text, normalised. status: as in Redis."""
+    """A job record. `payload` is normalised JSON, and `status` uses the Redis spelling."""
 
     job_id: bytes
     job_type: str
@@ -64,7 +64,7 @@ class StoredJob(NamedTuple):
 
     @property
     def due_us(self) -> int:
-        """When it may run, by what it says itself. Scores do not tell: StackDuck's are shifted by priority."""
+        """When the job may run. Its score is unreliable, because StackDuck offsets it by priority."""
         return self.scheduled_us or self.created_us or 0
 
     @property
@@ -81,7 +81,7 @@ class StoredJob(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """1 to 3, 1 first."""
+        """Priority from 1 (highest) to 3."""
         return min(max(self.priority or DEFAULT_PRIORITY, 1), 3)
 
     @property
@@ -90,25 +90,25 @@ class StoredJob(NamedTuple):
 
     @property
     def cache_s(self) -> int:
-        """How long its picture in the cache lives: StackDuck adds for retries when it changes one, not when it queues the job."""
+        """TTL of the cache entry. StackDuck adds time per retry on updates, but not when it queues a job."""
         return CACHE_S if self.status == QUEUED else CACHE_S + self.retries * CACHE_RETRY_S
 
 
 def write_job(job: StoredJob) -> str:
-    """The JSON text, as serde writes it."""
+    """Serialize a job exactly as serde does."""
     text = _text
     return (
         f'{{"id":"{to_text(job.job_id)}","job_type":{text(job.job_type)},"payload":{job.payload}'
         f',"status":{text(job.status)},"priority":{_null(job.priority)},"retry_count":{_null(job.retry_count)}'
         f',"max_retries":{_null(job.max_retries)},"error_message":{text(job.error_message)}'
-        f',"delay":{_null(job.delay)},"scheduled_at":{_moment(job.scheduled_us)}'
-        f',"started_at":{_moment(job.started_us)},"completed_at":{_moment(job.completed_us)}'
-        f',"created_at":{_moment(job.created_us)},"updated_at":{_moment(job.updated_us)}}}'
+        f',"delay":{_null(job.delay)},"scheduled_at":{_timestamp(job.scheduled_us)}'
+        f',"started_at":{_timestamp(job.started_us)},"completed_at":{_timestamp(job.completed_us)}'
+        f',"created_at":{_timestamp(job.created_us)},"updated_at":{_timestamp(job.updated_us)}}}'
     )
 
 
 def read_job(text: str) -> StoredJob:
-    """What the JSON text says. Raises BadJob."""
+    """Parse a job. Raises BadJob."""
     try:
         found, has_floats = read_value(text)
     except InvalidJson as error:
@@ -141,12 +141,12 @@ def read_job(text: str) -> StoredJob:
 
 
 def running_member(job_id: bytes, queued: str) -> str:
-    """What stands in the running set for a job whose text in the queue was this."""
+    """Build the running-set member from a job's queue member."""
     return f"{to_text(job_id)}:{queued}"
 
 
 def split_running(member: str) -> str:
-    """The queued text in a member of the running set. Raises BadJob."""
+    """Extract the queue member from a running-set member. Raises BadJob."""
     head, colon, text = member.partition(":")
     if not colon or len(head) != 36:
         raise BadJob("not <uuid>:<job>")
@@ -154,10 +154,10 @@ def split_running(member: str) -> str:
 
 
 def score_of(job: StoredJob, now_us: int) -> float:
-    """Where a job stands in its queue.
+    """Return the job's score in its queue.
 
-    A job that is due stands in the band of its priority, below any time of this century: StackDuck pops the lowest score
-    first and takes any that is not in the future, so both pop in order of priority. A future one stands at its second.
+    A due job scores within its priority's band, below any current Unix time. StackDuck pops the lowest score
+    that is not in the future, so it follows the same order. A future job scores its due second.
     """
     due_us = job.due_us
     if due_us > now_us:
@@ -166,7 +166,7 @@ def score_of(job: StoredJob, now_us: int) -> float:
 
 
 def dead_letter(job: StoredJob, *, reason: str, failed_us: int) -> str:
-    """The entry of the dead-letter list; its keys are in alphabetical order."""
+    """Serialize a dead-letter entry, with sorted keys."""
     created = _rfc_3339(job.created_us, "+00:00")
     return (
         f'{{"delay":{job.delay_s},"failed_at":{_rfc_3339(failed_us, "+00:00")},"job_id":"{to_text(job.job_id)}"'
@@ -180,7 +180,7 @@ def exhausted_reason(job: StoredJob, error: str) -> str:
 
 
 def parse_time(text: str) -> int:
-    """RFC 3339 text in microseconds. Raises ValueError."""
+    """Parse an RFC 3339 timestamp to Unix microseconds. Raises ValueError."""
     when = datetime.fromisoformat(text)
     if when.tzinfo is None:
         raise ValueError("no offset")
@@ -195,12 +195,12 @@ def _null(value: int | None) -> str:
     return "null" if value is None else str(value)
 
 
-def _moment(us: int | None) -> str:
+def _timestamp(us: int | None) -> str:
     return _rfc_3339(us, "Z")
 
 
 def _rfc_3339(us: int | None, offset: str) -> str:
-    """Quoted; with 0, 3 or 6 digits of fraction, as few as tell it all."""
+    """Format as a JSON string with the fewest fractional digits (0, 3 or 6) that are exact."""
     if us is None:
         return "null"
     seconds, fraction = divmod(us, 1_000_000)
@@ -212,11 +212,11 @@ def _rfc_3339(us: int | None, offset: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _second(seconds: int) -> str:
-    """Most jobs of a moment are of the same few seconds."""
+    """Cached, because jobs handled together mostly share the same few seconds."""
     try:
         return (_EPOCH + timedelta(seconds=seconds)).isoformat()[:19]
     except OverflowError:
-        # PostgreSQL has later and earlier times, and 'infinity'; nobody else can say them.
+        # PostgreSQL allows 'infinity' and years that RFC 3339 cannot express.
         return "9999-12-31T23:59:59" if seconds > 0 else "0001-01-01T00:00:00"
 
 

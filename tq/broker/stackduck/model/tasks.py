@@ -1,8 +1,8 @@
-"""Tasks on StackDuck's stores: which ones fit, the job that one becomes, and the task that a job is.
+"""Converts between tasks and the job records in StackDuck's stores.
 
-StackDuck's record has no place for dependencies, unique keys, metadata, time limits of their own or other retry policies
-than its own; a task that asks for them is refused. Payloads are JSON there: other bytes are wrapped, as
-`{"tq:bytes":"<base64>"}`, and unwrapped for tq's own workers.
+A record cannot hold dependencies, unique keys, metadata, custom timeouts or custom retry policies, so tasks
+that use them are rejected. A payload that is not JSON is stored as `{"tq:bytes":"<base64>"}` and unwrapped
+for tq workers.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ from tq.task import (
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
 QUEUES = (QUEUE, DEFAULT_QUEUE)
-"""StackDuck knows no queues beside its job types: these two names mean all of it."""
+"""StackDuck has only job types, not queues. Both names refer to all jobs."""
 _METADATA = frozenset({DELAY_KEY, SCHEDULED_KEY, TRACEPARENT, TRACESTATE})
-"""What a task's metadata may hold: what a job has a place for, and its trace, which is not kept: no task is refused for it."""
+"""Accepted metadata keys. Trace context is accepted but not stored."""
 _KEPT_PRIORITIES = frozenset(PRIORITY_OF.values())
 _WRAP = "tq:bytes"
 _WRAP_START = '{"tq:bytes":"'
 STATE_OF = {"completed": COMPLETED, "failed": DEAD_LETTER, "cancelled": CANCELLED, "running": IN_PROGRESS}
-"""lower-case status -> state; what is not here waits."""
+"""Task state by lower-case status. Any other status is a waiting job."""
 
 
 def job_of_task(spec: TaskSpec, now_us: int) -> StoredJob:
-    """The job for a task. Raises Unsupported for what a job cannot be."""
-    _refuse(spec)
+    """Build the job record. Raises Unsupported for options that it cannot hold."""
+    _check_supported(spec)
     delay_s = _delay_s(spec)
     scheduled_us: int | None = None
     if spec.schedule_at_ms or spec.delay_ms:
@@ -83,35 +83,35 @@ def job_of_task(spec: TaskSpec, now_us: int) -> StoredJob:
 
 
 def is_rounded(spec: TaskSpec) -> bool:
-    """Whether the job runs a little otherwise than the task says: StackDuck has three priorities and no jitter.
+    """Whether the job only approximates the task: StackDuck has three priorities and no jitter.
 
-    The jitter of the policy that a task has without asking does not count.
+    The default retry policy's jitter is ignored.
     """
     return spec.priority not in _KEPT_PRIORITIES or (
         spec.retry is not None and spec.retry.jitter_permille > 0
     )
 
 
-def _refuse(spec: TaskSpec) -> None:
-    wrong = ""
+def _check_supported(spec: TaskSpec) -> None:
+    option = ""
     if spec.queue not in QUEUES:
-        wrong = f"queues other than {QUEUE!r} (or {DEFAULT_QUEUE!r}, the same)"
+        option = f"queues other than {QUEUE!r} (or {DEFAULT_QUEUE!r}, the same)"
     elif spec.dependencies:
-        wrong = "dependencies"
+        option = "dependencies"
     elif spec.unique_key:
-        wrong = "unique_key"
+        option = "unique_key"
     elif spec.expires_at_ms:
-        wrong = "expires_at"
+        option = "expires_at"
     elif spec.timeout_ms not in (DEFAULT_TIMEOUT_MS, LEASE_MS):
-        wrong = "timeout_seconds: every attempt has half an hour"
+        option = "timeout_seconds: every attempt has 30 minutes"
     elif spec.metadata and not spec.metadata.keys() <= _METADATA:
-        wrong = "metadata"
-    if wrong:
-        raise Unsupported(f"StackDuck's stores have no place for {wrong}")
+        option = "metadata"
+    if option:
+        raise Unsupported(f"the StackDuck backend does not support {option}")
 
 
 def _delay_s(spec: TaskSpec) -> int:
-    """The base of the retry delay. The default policy's jitter is left out: StackDuck spreads nothing."""
+    """The base retry delay. Raises Unsupported unless the policy, jitter aside, is StackDuck's."""
     policy = spec.retry or DEFAULT_RETRY
     base_s, rest = divmod(policy.base_ms, 1000)
     fits = (
@@ -123,29 +123,29 @@ def _delay_s(spec: TaskSpec) -> int:
     )
     if not fits:
         raise Unsupported(
-            "StackDuck retries after base * 2^n seconds, an hour at most; retry: another policy has no place in its stores"
+            "retry: the StackDuck backend supports only delays of base * 2^n seconds, capped at one hour"
         )
     return base_s
 
 
 def payload_text(payload: bytes) -> str:
-    """The payload as a job has it."""
+    """Return the payload as normalised JSON, wrapping it if necessary."""
     try:
         text = normalise(payload.decode())
     except (InvalidJson, UnicodeDecodeError):
         return wrapped(payload)
     if text.startswith(_WRAP_START) and payload_bytes(text) != text.encode():
-        return wrapped(text.encode())  # or it would be taken for a wrapping of ours
+        return wrapped(text.encode())  # Otherwise it would be mistaken for a wrapper.
     return text
 
 
 def wrapped(payload: bytes) -> str:
-    """The payload as JSON that holds its bytes."""
+    """Wrap arbitrary bytes in a JSON object."""
     return f'{_WRAP_START}{base64.b64encode(payload).decode()}"}}'
 
 
 def payload_bytes(text: str) -> bytes:
-    """The payload as tq's workers get it."""
+    """Return the payload for a tq worker, unwrapping it if necessary."""
     if text.startswith(_WRAP_START):
         try:
             found = json.loads(text)
@@ -157,13 +157,12 @@ def payload_bytes(text: str) -> bytes:
 
 
 def check_payload(job: StoredJob) -> None:
-    """Raises BadRequest for what PostgreSQL's JSON does not take."""
-    if "\\u0000" in job.payload.replace("\\\\", ""):  # an escaped backslash begins no escape
-        raise BadRequest("payload: PostgreSQL keeps no \\u0000 in JSON")
+    """Raise BadRequest if PostgreSQL would reject the payload."""
+    if "\\u0000" in job.payload.replace("\\\\", ""):  # Skip escaped backslashes.
+        raise BadRequest("payload: PostgreSQL cannot store \\u0000 in JSON")
 
 
 def delivery_of(job: StoredJob, *, token: int, timeout_ms: int) -> Delivery:
-    """A job that is handed to a worker."""
     metadata: dict[str, str] = {}
     if job.delay_s != DEFAULT_DELAY_S:
         metadata[DELAY_KEY] = str(job.delay_s)
@@ -194,7 +193,7 @@ def state_of(job: StoredJob, now_us: int) -> int:
 
 
 def view_of(job: StoredJob, now_us: int, *, worker_id: str = "", token: int = 0) -> TaskView:
-    """A job as tq shows it. It remembers no more than its last failure."""
+    """Build the task view. A job records only its last failure."""
     state = state_of(job, now_us)
     created_ms, updated_ms = ms_of(job.created_us), ms_of(job.updated_us)
     error = job.error_message or ""
@@ -237,12 +236,12 @@ def _policy(job: StoredJob) -> RetryPolicy:
 
 def _reason(job: StoredJob, state: int) -> str:
     if state == DEAD_LETTER:
-        return job.error_message or "StackDuck gave it up"
+        return job.error_message or "dead-lettered by StackDuck"
     return {
-        PENDING: "waits for a worker",
-        SCHEDULED: "waits until its time",
-        RETRYING: "failed, and waits for its retry",
-        IN_PROGRESS: "a worker has it",
+        PENDING: "waiting for a worker",
+        SCHEDULED: "waiting for its scheduled time",
+        RETRYING: "failed; waiting to be retried",
+        IN_PROGRESS: "running on a worker",
         CANCELLED: "cancelled",
     }.get(state, "")
 

@@ -286,7 +286,7 @@ def test_trouble_while_looking_for_waiting_jobs_has_stackducks_words() -> None:
 
 
 def test_jobs_that_wait_for_their_consumer_to_read_keep_their_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(servicer, "KEEP_S", 0.01)
+    monkeypatch.setattr(servicer, "RENEW_INTERVAL_S", 0.01)
 
     async def scenario() -> None:
         async with serving() as here:

@@ -53,7 +53,7 @@ def test_a_session_that_holds_nothing_is_closed_when_nobody_uses_it() -> None:
 
 
 def test_jobs_of_any_number_of_types_can_be_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dequeues, "COUNTERS_MAX", 2)
+    monkeypatch.setattr(dequeues, "SESSIONS_MAX", 2)
 
     async def scenario() -> None:
         async with serving() as here:
@@ -74,7 +74,7 @@ def test_jobs_of_any_number_of_types_can_be_out(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_dequeues_at_the_same_time_each_get_their_own_type(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dequeues, "COUNTERS_MAX", 3)
+    monkeypatch.setattr(dequeues, "SESSIONS_MAX", 3)
 
     async def scenario() -> None:
         async with serving() as here:

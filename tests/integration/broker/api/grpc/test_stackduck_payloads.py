@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.broker.stackduck.model.enqueue import moment_ms, retry_delay_s, retry_policy, task_of
+from tq.broker.stackduck.model.enqueue import parse_timestamp_ms, retry_delay_s, retry_policy, task_of
 from tq.broker.stackduck.model.names import job_type_of, task_type_of, worker_name_of
 from tq.broker.stackduck.model.payloads import InvalidJson, normalise, write_double
 from tq.errors import BadRequest
@@ -131,13 +131,13 @@ def test_written_double_reads_back_the_same(number: float) -> None:
 
 @pytest.mark.parametrize("text", MOMENTS)
 def test_time_with_an_offset_is_read_to_the_millisecond(text: str) -> None:
-    assert moment_ms(text) == MOMENTS[text]
+    assert parse_timestamp_ms(text) == MOMENTS[text]
 
 
 @pytest.mark.parametrize("text", NO_MOMENTS, ids=range(len(NO_MOMENTS)))
 def test_other_times_are_refused_in_stackducks_words(text: str) -> None:
     with pytest.raises(BadRequest, match="^Invalid scheduled_at format: "):
-        moment_ms(text)
+        parse_timestamp_ms(text)
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
