@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 WATCH_SECONDS = 2.0
 """Interval of `--watch` without a value."""
+_INTERVAL = re.compile(r"[+-]?[0-9.]+(e[+-]?[0-9]+| ?(ms|s|secs?|m|mins?|h))?", re.IGNORECASE)
 
 GLOBAL_VALUES = frozenset(
     {"--broker-addr", "--api-key", "--format", "--tls-ca", "--tls-cert", "--tls-key", "--timeout"}
@@ -46,9 +48,5 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
 
 
 def _pop_interval(words: list[str]) -> str:
-    """Pop and return the next argument if it is a number; otherwise return the default interval."""
-    try:
-        float(words[0])
-    except (IndexError, ValueError):
-        return str(WATCH_SECONDS)
-    return words.pop(0)
+    """Pop and return the next argument if it is a duration; otherwise return the default interval."""
+    return words.pop(0) if words and _INTERVAL.fullmatch(words[0]) else str(WATCH_SECONDS)

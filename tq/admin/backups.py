@@ -59,7 +59,7 @@ def is_backup(path: Path) -> bool:
 def read_backup(path: Path) -> Backup:
     """Parse a backup's manifest. Raises NotABackup or OSError."""
     if not is_backup(path):
-        raise NotABackup(f"{path} has no {MANIFEST}: it is not a backup, or one that was never finished")
+        raise NotABackup(f"{path} has no {MANIFEST}: it is not a backup, or the backup was interrupted")
     try:
         with (path / MANIFEST).open("rb") as stream:
             document = json.loads(stream.read(MANIFEST_BYTES_MAX))
@@ -71,7 +71,7 @@ def read_backup(path: Path) -> Backup:
         )
         backup = Backup(path, int(document["index"]), files, int(document["format"]))
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise NotABackup(f"{path / MANIFEST} is damaged: {error}") from error
+        raise NotABackup(f"{path / MANIFEST} is corrupt: {error}") from error
     for file in files:
         if _escapes_backup(file.name):
             raise NotABackup(f"{path / MANIFEST} names {file.name!r}, which is not inside the backup")
@@ -88,9 +88,9 @@ def verify_files(backup: Backup, advance: OnProgress) -> Iterator[str]:
             yield f"{file.name} cannot be read: {error.strerror or error}"
             continue
         if size != file.size:
-            yield f"{file.name} has {size} bytes, and had {file.size}"
+            yield f"{file.name} has {size} bytes, expected {file.size}"
         elif digest != file.sha256:
-            yield f"{file.name} is not what was written: its SHA-256 differs"
+            yield f"{file.name} has changed: its SHA-256 differs"
     known = {file.name for file in backup.files} | {MANIFEST}
     found = (path.relative_to(backup.path).as_posix() for path in backup.path.rglob("*") if path.is_file())
     for name in sorted(set(found) - known):

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from tq.admin import values
 from tq.admin.arguments import hoist_global_options
 from tq.admin.commands import Command, backup, brokers, keys, rustq, stackduck, tasks
 from tq.admin.output.printer import FORMATS
@@ -18,15 +19,12 @@ from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
 from tq.errors import TqError
 from tq.version import VERSION
 
-INTERVAL_SECONDS_MIN = 0.1
-"""Lower bound on `--watch`, to limit the load on the broker."""
+HELP = """Administer a tq broker: tasks, queues, workers, the cluster and backups.
 
-HELP = """Look after a tq broker: submit and inspect tasks, watch queues and workers, make backups.
+The options below may come before or after the command. They can also be set with TQ_BROKER_ADDR, TQ_API_KEY,
+TQ_FORMAT, TQ_TLS, TQ_TLS_CA, TQ_TLS_INSECURE, TQ_TLS_CERT, TQ_TLS_KEY and TQ_TIMEOUT.
 
-Options may stand before or after the command. Each has a twin in the environment: TQ_BROKER_ADDR, TQ_API_KEY,
-TQ_FORMAT, TQ_TLS, TQ_TLS_CA, TQ_TLS_INSECURE, TQ_TLS_CERT, TQ_TLS_KEY, TQ_TIMEOUT.
-
-Exit codes: 0 done, 1 the broker said no, 2 usage, 3 cannot reach a broker, 4 outcome unknown.
+Exit codes: 0 success, 1 rejected, 2 usage error, 3 broker unreachable, 4 outcome unknown.
 """
 
 
@@ -91,62 +89,70 @@ def _print_version(is_requested: bool) -> None:
 def global_options(
     context: typer.Context,
     broker_addr: Annotated[
-        str, typer.Option(envvar="TQ_BROKER_ADDR", metavar="A", help="host:port, several with commas.")
+        str, typer.Option(envvar="TQ_BROKER_ADDR", metavar="HOST:PORT[,...]", help="Broker addresses.")
     ] = "127.0.0.1:6379",
     api_key: Annotated[
         str,
         typer.Option(
             envvar="TQ_API_KEY",
-            metavar="K",
-            help="Key; better in the variable than here.",
+            metavar="KEY",
+            help="API key. Prefer TQ_API_KEY: other users can read command lines.",
             show_default=False,
         ),
     ] = "",
     format: Annotated[
-        str, typer.Option(envvar="TQ_FORMAT", metavar="F", help="table, json or yaml.")
+        str, typer.Option(envvar="TQ_FORMAT", metavar="table|json|yaml", help="Output format.")
     ] = "table",
     watch: Annotated[
         float | None,
         typer.Option(
-            metavar="[S]", min=INTERVAL_SECONDS_MIN, help="Again every S seconds (2), until Ctrl-C."
+            metavar="[SECONDS]",
+            parser=values.interval_s,
+            help="Repeat until Ctrl-C, by default every 2 seconds.",
         ),
     ] = None,
     tls: Annotated[bool, typer.Option("--tls", envvar="TQ_TLS", help="Connect with TLS.")] = False,
     tls_ca: Annotated[
         str | None,
-        typer.Option(
-            envvar="TQ_TLS_CA", metavar="F", help="PEM file of the authority to trust; turns TLS on."
-        ),
+        typer.Option(envvar="TQ_TLS_CA", metavar="FILE", help="PEM file of a CA to trust. Enables TLS."),
     ] = None,
     tls_insecure: Annotated[
         bool,
-        typer.Option("--tls-insecure", envvar="TQ_TLS_INSECURE", help="TLS without checking who answers."),
+        typer.Option(
+            "--tls-insecure", envvar="TQ_TLS_INSECURE", help="TLS without certificate verification."
+        ),
     ] = False,
     tls_cert: Annotated[
         str | None,
         typer.Option(
             envvar="TQ_TLS_CERT",
-            metavar="F",
-            help="PEM file with the certificate to show a broker that asks for one; turns TLS on.",
+            metavar="FILE",
+            help="PEM file with a client certificate for mutual TLS. Enables TLS.",
         ),
     ] = None,
     tls_key: Annotated[
         str | None,
         typer.Option(
-            envvar="TQ_TLS_KEY", metavar="F", help="PEM file with its key, when it is not in the same."
+            envvar="TQ_TLS_KEY",
+            metavar="FILE",
+            help="PEM file with the client's private key, if it is separate.",
         ),
     ] = None,
     timeout: Annotated[
         float,
         typer.Option(
-            envvar="TQ_TIMEOUT", metavar="S", min=0.1, help="How long one call may take, in seconds."
+            envvar="TQ_TIMEOUT",
+            metavar="SECONDS",
+            parser=values.interval_s,
+            help="Timeout of each request to the broker.",
         ),
     ] = 30.0,
     version: Annotated[
         bool,
-        typer.Option("--version", is_eager=True, callback=_print_version, help="Say which release this is."),
+        typer.Option("--version", is_eager=True, callback=_print_version, help="Print the version and exit."),
     ] = False,
 ) -> None:
+    format = format.lower()
     if format not in FORMATS:
         raise typer.BadParameter(f"--format {format!r} is not one of {', '.join(FORMATS)}")
     context.obj = Options(

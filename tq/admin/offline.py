@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tq.admin.backups import sync_directory
+from tq.admin.backups import Backup, sync_directory
 from tq.admin.output.progress import progress
 
 MARKER, LOCK, JOURNAL = "node.json", "LOCK", "journal"
@@ -52,26 +52,30 @@ def verify_rows(directory: Path) -> list[str]:
             read = event.get("rows", 0)
             advance(read - rows.get(event.get("place"), 0))
             rows[event.get("place")] = read
-        raise OfflineFailed(_last_line(tool.stderr.read()) or "the broker's code is not installed here")
+        raise OfflineFailed(_last_line(tool.stderr.read()) or "tq.broker.offline exited without output")
 
 
-def finish_restore(data_dir: Path, log_index: int, *, is_node: bool) -> None:
+def finish_restore(data_dir: Path, backup: Backup, *, is_node: bool) -> None:
     """Turn a restored store into a data directory whose log continues after the backup.
 
     The marker is moved into place last, atomically. A broker refuses data without a marker, so it never
     starts on an interrupted restore. Set `is_node` for a cluster member. Raises OfflineFailed or OSError.
     """
     scratch = data_dir / SCRATCH
-    command = [*PROGRAM, "begin-behind", str(scratch), str(log_index), *(["cluster"] if is_node else [])]
-    made = subprocess.run(command, capture_output=True, text=True, check=False)
-    if made.returncode:
-        said = _event(_last_line(made.stdout)).get("text")
-        raise OfflineFailed(str(said or _last_line(made.stderr) or "the broker's code is not installed here"))
+    _run("begin-behind", str(scratch), str(backup.log_index), *(["cluster"] if is_node else []))
+    _run("raise-format", str(scratch), str(backup.format))
     os.replace(scratch / JOURNAL, data_dir / JOURNAL)
     (scratch / LOCK).unlink()
     os.replace(scratch / MARKER, data_dir / MARKER)
     scratch.rmdir()
     sync_directory(data_dir)
+
+
+def _run(*arguments: str) -> None:
+    done = subprocess.run([*PROGRAM, *arguments], capture_output=True, text=True, check=False)
+    if done.returncode:
+        reason = _event(_last_line(done.stdout)).get("text") or _last_line(done.stderr)
+        raise OfflineFailed(str(reason or "tq.broker.offline exited without output"))
 
 
 def _event(line: str) -> dict[str, Any]:

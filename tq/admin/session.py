@@ -95,7 +95,7 @@ def connected_for_write(options: Options) -> Iterator[Client]:
         try:
             yield client
         except KeyboardInterrupt as error:
-            raise OutcomeUnknown("interrupted; it may have happened") from error
+            raise OutcomeUnknown("interrupted; the request may have taken effect") from error
 
 
 def _report_missing_leader(client: Client) -> None:
@@ -108,7 +108,7 @@ def _report_missing_leader(client: Client) -> None:
 
 def reject_watch(options: Options) -> None:
     if options.watch_s is not None:
-        raise typer.BadParameter("--watch goes with commands that only look")
+        raise typer.BadParameter("--watch works only with read-only queries")
 
 
 def call(client: Client, request: messages.Request, reply_type: type[_Reply]) -> _Reply:

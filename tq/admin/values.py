@@ -11,9 +11,12 @@ from typing import BinaryIO, TypeVar
 
 import typer
 
-from tq import ids
+from tq import ids, parsing
 from tq.errors import BadRequest, PayloadTooLarge
-from tq.task import PAYLOAD_BYTES_MAX, STATE_OF_STATUS
+from tq.task import PAYLOAD_BYTES_MAX
+
+INTERVAL_SECONDS_MIN = 0.1
+"""Lower bound on --watch and --timeout. A faster watch would put load on the broker."""
 
 _Value = TypeVar("_Value")
 
@@ -23,27 +26,31 @@ def task_id(text: str) -> bytes:
 
 
 def status(text: str) -> int:
-    """The state a status word means."""
-    word = text.lower().replace("-", "_")
-    if word not in STATE_OF_STATUS:
-        raise typer.BadParameter(
-            f"{text!r} is not a status; give one of {', '.join(sorted(STATE_OF_STATUS))}"
-        )
-    return STATE_OF_STATUS[word]
+    return _checked(parsing.parse_status, text)
 
 
 def priority(text: str) -> int:
-    """0-255, or high, normal, low."""
-    from tq.client.task import priority_number
-
-    return _checked(priority_number, int(text) if text.isascii() and text.isdigit() else text)
+    return _checked(parsing.parse_priority, text)
 
 
 def duration_ms(text: str) -> int:
-    """`90s`, `5m`, `1h30m`, `7d`; a bare number is seconds."""
-    from tq.client import durations
+    """Parse `90s`, `5min`, `1h30m` or `7d`. A bare number is seconds."""
+    with usage_errors():
+        return parsing.duration_ms(text, "the duration")
 
-    return _checked(lambda given: durations.duration_ms(given, "it"), text)
+
+def seconds(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        return duration_ms(text) / 1000
+
+
+def interval_s(text: str) -> float:
+    interval = seconds(text)
+    if not interval >= INTERVAL_SECONDS_MIN:  # also rejects NaN
+        raise typer.BadParameter(f"{text} is below the minimum of {INTERVAL_SECONDS_MIN} seconds")
+    return interval
 
 
 def start(text: str) -> tuple[datetime | None, str | None]:
@@ -52,15 +59,15 @@ def start(text: str) -> tuple[datetime | None, str | None]:
         duration_ms(text[1:])
         return None, text[1:]
     try:
-        return datetime.fromisoformat(text).astimezone(), None
-    except ValueError as error:
+        return parsing.parse_timestamp(text, "--schedule-at", allow_naive=True).astimezone(), None
+    except (BadRequest, ValueError, OverflowError) as error:
         raise typer.BadParameter(f"{text!r} is neither an ISO 8601 time nor a delay such as +5m") from error
 
 
 def payload(*, text: str | None, file: str | None, source: str | None) -> bytes:
     """Read the payload, of at most PAYLOAD_BYTES_MAX bytes, from the one source given. Defaults to empty."""
     if sum(given is not None for given in (text, file, source)) > 1:
-        raise typer.BadParameter("give one of --payload, --payload-file and -")
+        raise typer.BadParameter("use only one of --payload, --payload-file and -")
     if source not in (None, "-"):
         raise typer.BadParameter(f"{source!r} is not expected here; - reads the payload from stdin")
     if text is not None:

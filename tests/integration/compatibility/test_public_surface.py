@@ -16,7 +16,7 @@ import pytest
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import read_openapi
 from tests.support.paths import ROOT
-from tq.broker.machine.commands import CODE_OF
+from tq.broker.machine.commands import COMMAND_CODES
 from tq.broker.replication.raft.messages import _NUMBERS
 from tq.protocol.operations import TYPE_OF
 
@@ -32,7 +32,7 @@ def describe_python() -> surface.Surface:
 def describe_tuples() -> surface.Surface:
     return {
         **surface.of_numbered_tuples("frame", TYPE_OF),
-        **surface.of_numbered_tuples("command", CODE_OF),
+        **surface.of_numbered_tuples("command", COMMAND_CODES),
         **surface.of_numbered_tuples("raft", _NUMBERS),
     }
 

@@ -62,7 +62,7 @@ def test_submit_waits_for_the_result(admin: Admin) -> None:
 def test_a_task_that_did_not_complete_makes_waiting_end_with_one(admin: Admin) -> None:
     done = admin.run("submit", "--type", "fail", "--payload", "no luck", "--max-retries", "0", "--wait")
     assert done.exit_code == 1
-    assert "dead_letter" in done.errors
+    assert "dead-lettered" in done.errors
 
 
 def test_a_payload_comes_from_a_file_or_from_stdin(admin: Admin, tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_the_same_id_and_the_same_unique_key_are_the_same_task(admin: Admin) -> 
     assert admin.submit("--type", "t", "--queue", "same", "--task-id", mine) == mine
     again = admin.run("submit", "--type", "t", "--queue", "same", "--task-id", mine)
     assert again.exit_code == 0
-    assert "exists already" in again.errors
+    assert "already exists" in again.errors
     first = admin.submit("--type", "t", "--queue", "same", "--unique-key", "k")
     assert admin.submit("--type", "t", "--queue", "same", "--unique-key", "k") == first
 

@@ -36,14 +36,25 @@ TOO_LATE_MS = 60_000
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("status", "not-a-uuid"), ("submit",), ("submit", "--type", ""), ("submit", "--type", "t", "--priority", "999"),
-        ("submit", "--type", "t", "--schedule-at", "tomorrow"), ("submit", "--type", "t", "--payload-file", "absent"),
-        ("submit", "--type", "t", "--depends-on", "x"), ("submit", "--type", "t", "--watch"),
-        ("list", "--status", "lost"), ("list", "--limit", "0"), ("purge", "--status", "completed"), ("dance",),
-        ("stats", "--format", "xml"), ("stats", "--watch", "0"), ("stats", "--tls-ca", "absent.pem"),
-        ("stats", "--broker-addr", "a:b:c"), ("hash-key", "two words"),
+        ("status", "not-a-uuid"),
+        ("submit",),
+        ("submit", "--type", ""),
+        ("submit", "--type", "t", "--priority", "999"),
+        ("submit", "--type", "t", "--schedule-at", "tomorrow"),
+        ("submit", "--type", "t", "--payload-file", "absent"),
+        ("submit", "--type", "t", "--depends-on", "x"),
+        ("submit", "--type", "t", "--watch"),
+        ("list", "--status", "lost"),
+        ("list", "--limit", "0"),
+        ("purge", "--status", "completed"),
+        ("dance",),
+        ("stats", "--format", "xml"),
+        ("stats", "--watch", "0"),
+        ("stats", "--tls-ca", "absent.pem"),
+        ("stats", "--broker-addr", "a:b:c"),
+        ("hash-key", "two words"),
     ],
-)  # fmt: skip
+)
 def test_a_mistake_on_the_command_line_ends_with_two(arguments: tuple[str, ...]) -> None:
     done = Admin().run(*arguments)
     assert (done.exit_code, done.out) == (2, "")
@@ -148,8 +159,8 @@ def test_an_answer_that_finds_no_room_ends_with_four_and_says_that_the_command_w
         _, errors = process.communicate(timeout=COMMAND_SECONDS_MAX)
     assert process.returncode == 4, errors
     assert errors.decode().splitlines() == [
-        "tq-admin: it was done, but the answer could not be written: No space left on device",
-        f"tq-admin: the task is {task_id}",
+        "tq-admin: the request succeeded, but the output could not be written: No space left on device",
+        f"tq-admin: the task id is {task_id}",
     ]
 
 
@@ -167,7 +178,7 @@ def test_a_purge_goes_on_while_there_is_more_and_says_what_went_before_a_failure
         steps[:] = [messages.Purged(1000, True), PermissionDenied("no more")]
         failed = Admin(address).run(*command)
     assert failed.exit_code == 1
-    assert "1,000 tasks were purged before this" in failed.errors
+    assert "1,000 tasks were purged before the failure" in failed.errors
 
 
 def test_an_unwell_broker_makes_health_end_with_one() -> None:
@@ -247,20 +258,40 @@ def test_version_and_help_need_no_broker_and_name_every_command() -> None:
     assert Admin().run("--version").out == f"tq-admin {VERSION}\n"
     shown = Admin().run("--help")
     assert shown.exit_code == 0
-    for command in ("submit", "status", "list", "cancel", "retry", "purge", "workers", "stats", "queue-depth",
-                    "cluster-status", "transfer-leadership", "add-node", "remove-node", "backup", "restore", "verify",
-                    "hash-key", "health", "pause", "resume"):  # fmt: skip
+    for command in (
+        "submit",
+        "status",
+        "list",
+        "cancel",
+        "retry",
+        "purge",
+        "workers",
+        "stats",
+        "queue-depth",
+        "cluster-status",
+        "transfer-leadership",
+        "add-node",
+        "remove-node",
+        "backup",
+        "restore",
+        "verify",
+        "hash-key",
+        "health",
+        "pause",
+        "resume",
+    ):
         assert f"  {command} " in shown.out
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", [command.name for command in COMMANDS])
 def test_every_command_has_help_with_examples(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
     assert f"tq-admin {command}" in capsys.readouterr().out.partition("Examples:")[2]
 
 
 def test_help_imports_neither_rich_nor_the_client() -> None:
-    code = "import sys, tq.admin.main as m; m.main(['--help']); sys.exit(bool({'rich', 'tq.client', 'yaml', 'bcrypt', 'ssl'} & set(sys.modules)))"
+    slow = {"rich", "tq.client", "yaml", "bcrypt", "ssl"}
+    code = f"import sys, tq.admin.main as m; m.main(['--help']); sys.exit(bool({slow} & set(sys.modules)))"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, timeout=COMMAND_SECONDS_MAX, check=False
     )

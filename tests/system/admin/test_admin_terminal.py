@@ -74,7 +74,7 @@ def test_watch_waits_for_a_broker_that_went_away(tmp_path: Path) -> None:
             assert process.stderr is not None
             process.stdout.readline()
             broker.stop()
-            assert b"waiting for it" in process.stderr.readline()
+            assert b"reconnecting" in process.stderr.readline()
             with start_broker(
                 tmp_path, *TCP_ONLY, port=port.number, log_path=tmp_path / "second.log"
             ) as second:
@@ -107,7 +107,7 @@ def test_purge_asks_whoever_sits_at_the_terminal(admin: Admin, answer: bytes, co
     for descriptor in (leader, follower):
         os.close(descriptor)
     assert process.returncode == code, errors
-    assert b"This forgets 1 pending task of queue" in errors
+    assert b"Permanently delete 1 pending task in queue" in errors
     assert admin.document("list", "--queue", queue)["total"] == left
 
 

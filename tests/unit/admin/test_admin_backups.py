@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.admin.backups import BLOCK_BYTES, MANIFEST, NotABackup, copy, read_backup, verify_files
+from tq.admin.backups import BLOCK_BYTES, FORMAT_MAX, MANIFEST, NotABackup, copy, read_backup, verify_files
 
 CONTENT = {"store/CURRENT": b"MANIFEST-1\n", "store/000001.sst": bytes(BLOCK_BYTES + 7), "store/empty": b""}
 
@@ -48,7 +48,7 @@ def test_one_flipped_bit_is_found(backup: Path) -> None:
     content = bytearray(path.read_bytes())
     content[BLOCK_BYTES] ^= 1
     path.write_bytes(content)
-    assert found_in(backup) == ["store/000001.sst is not what was written: its SHA-256 differs"]
+    assert found_in(backup) == ["store/000001.sst has changed: its SHA-256 differs"]
 
 
 def test_a_cut_a_missing_and_a_strange_file_are_found(backup: Path) -> None:
@@ -57,13 +57,13 @@ def test_a_cut_a_missing_and_a_strange_file_are_found(backup: Path) -> None:
     (backup / "store/strange").write_bytes(b"?")
     assert found_in(backup) == [
         "store/CURRENT cannot be read: No such file or directory",
-        f"store/000001.sst has 5 bytes, and had {BLOCK_BYTES + 7}",
+        f"store/000001.sst has 5 bytes, expected {BLOCK_BYTES + 7}",
         "store/strange is not part of the backup",
     ]
 
 
 def test_a_directory_without_a_manifest_is_not_a_backup(tmp_path: Path) -> None:
-    with pytest.raises(NotABackup, match="never finished"):
+    with pytest.raises(NotABackup, match="was interrupted"):
         read_backup(tmp_path)
 
 
@@ -77,7 +77,7 @@ def test_a_damaged_manifest_is_refused(text: str, backup: Path) -> None:
 
 
 def test_a_newer_format_is_refused(backup: Path) -> None:
-    write_manifest(backup, [], format=2)
+    write_manifest(backup, [], format=FORMAT_MAX + 1)
     with pytest.raises(NotABackup, match="newer"):
         read_backup(backup)
 

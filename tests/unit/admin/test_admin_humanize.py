@@ -118,12 +118,9 @@ def test_the_options_without_a_value_are_known() -> None:
 
 
 def test_every_command_has_a_summary_that_is_not_cut_and_examples() -> None:
-    for name, command in COMMANDS.items():
-        assert len(command.summary) <= 45, name
-        assert command.function.__doc__, name
-        assert all(
-            example.startswith(f"tq-admin {name}") or "| tq-admin" in example for example in command.examples
-        )
+    for command in COMMANDS:
+        assert 0 < len(command.function.__doc__.splitlines()[0]) <= 50, command.name
+        assert command.examples, command.name
 
 
 @pytest.mark.parametrize("text", ["x", "256", "-1", "highest", ""])

@@ -43,7 +43,7 @@ def test_a_list_shows_ids_in_full_even_where_the_screen_is_narrow() -> None:
     shown = text_of(tables.of_page(page, NOW_MS), width=60)
 
     assert ID_TEXT in shown
-    assert "1 of 7 tasks; the next page: --cursor 42" in shown
+    assert "1 of 7 tasks; next page: --cursor 42" in shown
 
 
 def test_a_list_shows_ages_and_why_tasks_wait() -> None:
@@ -94,7 +94,7 @@ def test_a_task_shows_attempts_error_payload_and_result() -> None:
         "2s",
         "error",
         "ValueError: no",
-        "runs",
+        "running",
         'payload, 7 B\n{\n  "a": 1\n}',
         "result, 1 B\nff",
     ):

@@ -22,9 +22,7 @@ PROBLEMS_SHOWN_MAX = 100
 
 def backup(
     context: typer.Context,
-    directory: Annotated[
-        str, typer.Argument(metavar="DIR", help="A directory on the broker's disk that is not there yet.")
-    ],
+    directory: Annotated[str, typer.Argument(metavar="DIR", help="A new directory on the broker's host.")],
 ) -> None:
     """Back up a running broker.
 
@@ -56,20 +54,20 @@ def verify(
     found = found or _verify_rows(directory)
     _show_verdict(directory, found, options)
     if found:
-        raise failure(f"{directory} is damaged")
+        raise failure(f"{directory} is corrupt")
 
 
 def restore(
     context: typer.Context,
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The backup.")],
     data_dir: Annotated[
-        Path, typer.Option("--data-dir", metavar="D", help="The new data directory, empty or absent.")
+        Path, typer.Option("--data-dir", metavar="DIR", help="The new data directory, empty or absent.")
     ] = Path("data"),
     cluster: Annotated[
         bool,
         typer.Option(
             "--cluster",
-            help="It is a node's: restore the same backup on every node before any of them starts.",
+            help="Restore a cluster member. Restore the same backup on every node before starting any.",
         ),
     ] = False,
 ) -> None:
@@ -81,19 +79,17 @@ def restore(
     reject_watch(options)
     found = _read(directory)
     if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
-        raise failure(
-            f"{data_dir} is not empty; nothing was changed. Name a directory that is empty or not there yet"
-        )
+        raise failure(f"{data_dir} is not empty; nothing was changed. Use an empty or new directory")
     problems = _verify_files(found)
     if problems:
         _show_verdict(directory, problems, options)
-        raise failure(f"{directory} is damaged; nothing was restored")
+        raise failure(f"{directory} is corrupt; nothing was restored")
     try:
         with progress("copying", found.size) as advance:
             backups.copy(found, data_dir, advance)
-        offline.finish_restore(data_dir, found.log_index, is_node=cluster)
+        offline.finish_restore(data_dir, found, is_node=cluster)
     except (OSError, backups.NotABackup, offline.OfflineFailed) as error:
-        raise failure(f"{error}; {data_dir} is not complete, remove it") from error
+        raise failure(f"{error}; {data_dir} is incomplete, so delete it") from error
     document: json_views.Document = {
         "data_dir": str(data_dir),
         "index": found.log_index,
@@ -131,12 +127,12 @@ def _verify_rows(directory: Path) -> list[str]:
 def _show_verdict(directory: Path, problems: list[str], options: Options) -> None:
     shown = problems[:PROBLEMS_SHOWN_MAX]
     if len(problems) > len(shown):
-        print_message(f"tq-admin: {len(problems) - len(shown)} more damages are not shown")
+        print_message(f"tq-admin: {len(problems) - len(shown)} more problems are not shown")
     parts: list[Part] = [
-        KeyValues([("directory", str(directory)), ("verdict", "damaged" if problems else "good")])
+        KeyValues([("directory", str(directory)), ("status", "corrupt" if problems else "good")])
     ]
     if shown:
-        parts.append(TextBlock("\n".join(shown), "damages"))
+        parts.append(TextBlock("\n".join(shown), "problems"))
     document: json_views.Document = {
         "directory": str(directory),
         "status": "damaged" if problems else "good",

@@ -25,7 +25,7 @@ def pause(
     context: typer.Context,
     queue: Queue,
     reason: Annotated[
-        str, typer.Option(metavar="TEXT", help="Why; shown to whoever asks why tasks wait.")
+        str, typer.Option(metavar="TEXT", help="Shown as the wait reason of the queue's tasks.")
     ] = "",
 ) -> None:
     """Stop dispatching tasks from a queue.
@@ -53,9 +53,7 @@ def workers(context: typer.Context) -> None:
 
 def drain_worker(
     context: typer.Context,
-    worker: Annotated[
-        str, typer.Argument(metavar="ID", help="The worker's id, or one of its sessions' as UUID.")
-    ],
+    worker: Annotated[str, typer.Argument(metavar="ID", help="A worker id or session UUID.")],
 ) -> None:
     """Shut a worker down gracefully.
 
@@ -96,7 +94,7 @@ def cluster_status(context: typer.Context) -> None:
 def transfer_leadership(
     context: typer.Context,
     node: Annotated[
-        str, typer.Argument(metavar="[NODE]", help="Who is to lead; else the member that is furthest on.")
+        str, typer.Argument(metavar="[NODE]", help="The new leader. Default: the most up-to-date member.")
     ] = "",
 ) -> None:
     """Transfer leadership to another node."""
@@ -106,9 +104,9 @@ def transfer_leadership(
 def add_node(
     context: typer.Context,
     node: Annotated[str, typer.Argument(metavar="NODE", help="The new node's id.")],
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Where its peers reach it.")],
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="The node's Raft address.")],
     observer: Annotated[
-        bool, typer.Option("--observer", help="Keep it an observer: it holds a copy and does not vote.")
+        bool, typer.Option("--observer", help="Add it as an observer, which replicates but does not vote.")
     ] = False,
 ) -> None:
     """Add a node to the cluster.

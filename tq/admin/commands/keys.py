@@ -22,11 +22,11 @@ def hash_key(
     context: typer.Context,
     key: Annotated[
         str | None,
-        typer.Argument(
-            metavar="[KEY]", help="The key. Better left out: then it is asked for, or read from stdin."
-        ),
+        typer.Argument(metavar="[KEY]", help="The key. Omit it to be prompted, or to read it from stdin."),
     ] = None,
-    cost: Annotated[int, typer.Option(metavar="N", min=4, max=16, help="One more doubles the work.")] = COST,
+    cost: Annotated[
+        int, typer.Option(metavar="N", min=4, max=16, help="bcrypt cost; each step doubles the work.")
+    ] = COST,
 ) -> None:
     """Print the bcrypt hash of an API key.
 
@@ -49,10 +49,12 @@ def _key(given: str | None) -> bytes:
         raise typer.BadParameter("the key is empty")
     if len(content) > KEY_BYTES_MAX:
         raise typer.BadParameter(
-            f"the key has {len(content)} bytes; bcrypt looks at the first {KEY_BYTES_MAX} only"
+            f"the key has {len(content)} bytes; bcrypt uses only the first {KEY_BYTES_MAX}"
         )
     if not (given.isascii() and given.isprintable()) or " " in given:
-        raise typer.BadParameter("a key is letters, digits and signs without spaces: it travels in a header")
+        raise typer.BadParameter(
+            "a key must be printable ASCII without spaces, because it is sent in a header"
+        )
     return content
 
 

@@ -32,23 +32,23 @@ TYPES_SHOWN_MAX = 20
 
 def adopt(
     context: typer.Context,
-    queue: Annotated[str, typer.Argument(metavar="QUEUE", help="The name that rustq's programs give it.")],
+    queue: Annotated[str, typer.Argument(metavar="QUEUE", help="The rustq queue name.")],
     redis_url: Annotated[
-        str, typer.Option(envvar="TQ_RUSTQ_REDIS_URL", metavar="U", help="Where its job documents are.")
+        str, typer.Option(envvar="TQ_RUSTQ_REDIS_URL", metavar="URL", help="Redis with the job documents.")
     ] = "redis://127.0.0.1:6379",
     amqp_url: Annotated[
-        str, typer.Option(envvar="TQ_RUSTQ_AMQP_URL", metavar="U", help="Where its messages are.")
+        str, typer.Option(envvar="TQ_RUSTQ_AMQP_URL", metavar="URL", help="RabbitMQ with the messages.")
     ] = "amqp://guest:guest@127.0.0.1:5672/",
     types: Annotated[
         str,
         typer.Option(
-            metavar="T,T",
-            help="Job types of this queue: documents do not name theirs. Otherwise those of the messages found in it.",
+            metavar="TYPE[,...]",
+            help="Job types that belong to this queue. Default: the types of its current messages.",
         ),
     ] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Count everything, change nothing.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Although workers are still connected to the queue.")
+        bool, typer.Option("--force", help="Proceed even if rustq workers are still connected.")
     ] = False,
 ) -> None:
     """Move a rustq queue's jobs into the broker.
@@ -67,14 +67,14 @@ def adopt(
         except (TqError, KeyboardInterrupt):
             if not dry_run:
                 moved = humanize.number(adoption.counts["moved"])
-                print_message(f"tq-admin: {moved} jobs were moved before this; run it again")
+                print_message(f"tq-admin: {moved} jobs were moved before the failure; run the command again")
             raise
     _show(context, adoption)
     if adoption.types_left:
         left = ", ".join(sorted(adoption.types_left)[:TYPES_SHOWN_MAX])
         print_message(
-            f"tq-admin: jobs of types that no message in the queue has were left: {left}; if they are of this queue,"
-            " run it again with --types"
+            f"tq-admin: skipped job types that have no message in the queue: {left};"
+            " if they belong to this queue, run the command again with --types"
         )
 
 
@@ -115,12 +115,12 @@ async def _run(adoption: Adoption, *, allow_consumers: bool) -> None:
         consumers = await adoption.consumers()
         if consumers is None and not adoption.job_types:
             raise failure(
-                f"RabbitMQ has no queue {adoption.names.main!r}; `rabbitmqctl list_queues` shows those it has."
+                f"RabbitMQ has no queue {adoption.names.main!r}; `rabbitmqctl list_queues` lists the queues."
                 " If it was deleted, name its job types with --types"
             )
         if consumers and not allow_consumers:
             raise failure(
-                f"{consumers} consumers are connected to {adoption.names.main!r}; stop them first, or add --force"
+                f"{consumers} consumers are connected to {adoption.names.main!r}; stop them or add --force"
             )
         with progress("adopting", None) as advance:
             adoption.on_step = advance

@@ -31,7 +31,7 @@ from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, Ended
 if TYPE_CHECKING:
     from tq.client.sync import Client
 
-_Task = TypeVar("Each", TaskSpec, EndedTask)
+_Task = TypeVar("_Task", TaskSpec, EndedTask)
 PROGRAM = (sys.executable, "-m", "tq.broker.stackduck.backend.inspection")
 BATCH_MAX = 200
 QUEUE = "stackduck"
@@ -42,25 +42,28 @@ DELAY_MS_MAX = 3_600_000
 WAITING, IDLE = "waiting", "idle"
 STATE_OF_KIND = {"dead": DEAD_LETTER, "completed": COMPLETED, "cancelled": CANCELLED}
 COUNT_DESCRIPTIONS = {
-    "queue": "jobs that wait",
-    "running": "jobs that somebody ran; they run again",
-    "orphan_rows": "rows that wait and that no queue knows",
-    "redis_only": "jobs without a row",
+    "queue": "waiting jobs",
+    "running": "running jobs; they will run again",
+    "orphan_rows": "waiting PostgreSQL rows that are in no Redis queue",
+    "redis_only": "jobs without a PostgreSQL row",
     "dead_letters": "dead letters",
-    "history": "jobs that have completed or were cancelled",
-    "unreadable": "members that are no jobs; left",
-    "refused": "jobs that no task can be; left",
-    "moved": "jobs that are tasks now",
-    "already_there": "jobs that were tasks before",
+    "history": "completed or cancelled jobs",
+    "unreadable": "Redis members that are not valid jobs; skipped",
+    "refused": "jobs that cannot be converted to tasks; skipped",
+    "moved": "jobs copied by this run",
+    "already_there": "jobs that the broker already had",
 }
 MANUAL_FINDINGS = ("misused_keys", "rows_nobody_runs", "payloads_stackduck_cannot_read")
 """Findings that a broker does not repair."""
 RedisUrl = Annotated[
-    str, typer.Option("--redis-url", envvar="TQ_STACKDUCK_REDIS_URL", metavar="U", help="Its Redis.")
+    str,
+    typer.Option("--redis-url", envvar="TQ_STACKDUCK_REDIS_URL", metavar="URL", help="StackDuck's Redis."),
 ]
 DatabaseUrl = Annotated[
     str,
-    typer.Option("--database-url", envvar="TQ_STACKDUCK_DATABASE_URL", metavar="U", help="Its PostgreSQL."),
+    typer.Option(
+        "--database-url", envvar="TQ_STACKDUCK_DATABASE_URL", metavar="URL", help="StackDuck's PostgreSQL."
+    ),
 ]
 
 
@@ -68,7 +71,7 @@ def adopt(
     context: typer.Context,
     redis_url: RedisUrl,
     database_url: DatabaseUrl,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Count everything, change nothing.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")] = False,
 ) -> None:
     """Copy a deployment's jobs into the broker.
 
@@ -117,9 +120,10 @@ def check(context: typer.Context, redis_url: RedisUrl, database_url: DatabaseUrl
         left = sum(len(findings[name]) for name in MANUAL_FINDINGS)
         text = f"findings: {len(named)}"
         if len(named) > left:
-            text += f"; put right by a broker on these stores: {len(named) - left}"
+            text += f"; repaired automatically by a broker on these stores: {len(named) - left}"
         if left:
-            text += f"; left to you: {left} (rename or delete such keys, set such rows to Queued, mend such payloads)"
+            text += f"; to repair manually: {left}"
+            text += " (rename or delete the keys, set the rows to Queued, fix the payloads)"
         raise failure(text)
 
 
@@ -141,7 +145,8 @@ class Adopter:
         for job in jobs:
             if job["kind"] == IDLE:
                 self._refuse(
-                    job["task_id"], f"nobody runs rows with the status {job['status']!r}; set it to 'Queued'"
+                    job["task_id"],
+                    f"no worker runs rows with the status {job['status']!r}; set it to 'Queued'",
                 )
         if self._is_dry:
             task_ids = [task.task_id for task in waiting] + [task.task_id for task in ended]

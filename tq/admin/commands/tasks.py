@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -33,7 +34,6 @@ from tq.task import (
     DEFAULT_TIMEOUT_MS,
     RETRIES_MAX,
     STATUS_OF_STATE,
-    TIMEOUT_MS_MAX,
     TaskSpec,
     TaskView,
 )
@@ -59,19 +59,22 @@ def list_tasks(
     status: Annotated[
         int | None,
         typer.Option(
-            metavar="S", parser=values.status, help="pending, in_progress, completed, dead_letter, ..."
+            metavar="STATUS",
+            parser=values.status,
+            help="Filter by status, such as pending, running or dead_letter.",
         ),
     ] = None,
     task_type: Annotated[
-        str, typer.Option("--task-type", "--type", metavar="T", help="Only of this type.")
+        str, typer.Option("--task-type", "--type", metavar="TYPE", help="Filter by task type.")
     ] = "",
-    queue: Annotated[str, typer.Option(metavar="Q", help="Only of this queue.")] = "",
-    limit: Annotated[int, typer.Option(metavar="N", min=1, max=1000, help="How many.")] = 100,
-    offset: Annotated[
-        int, typer.Option(metavar="N", min=0, max=100_000, help="How many to leave out first.")
-    ] = 0,
+    queue: Annotated[str, typer.Option(metavar="QUEUE", help="Filter by queue.")] = "",
+    limit: Annotated[int, typer.Option(metavar="N", min=1, max=1000, help="Maximum tasks to list.")] = 100,
+    offset: Annotated[int, typer.Option(metavar="N", min=0, max=100_000, help="Tasks to skip.")] = 0,
     cursor: Annotated[
-        int, typer.Option(metavar="C", min=0, help="The page before said it; stays right while tasks move.")
+        int,
+        typer.Option(
+            metavar="CURSOR", min=0, help="Cursor from the previous page; stable while tasks change."
+        ),
     ] = 0,
 ) -> None:
     """List tasks, newest first."""
@@ -83,7 +86,7 @@ def cancel(
     context: typer.Context,
     task_id: TaskId,
     force: Annotated[
-        bool, typer.Option("--force", help="A running task too: its worker is told to stop.")
+        bool, typer.Option("--force", help="Also cancel a running task, by telling its worker to stop it.")
     ] = False,
 ) -> None:
     """Cancel a task.
@@ -101,7 +104,7 @@ def retry(
     task_id: TaskId,
     max_retries: Annotated[
         int | None,
-        typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="Retries from now on; else as before."),
+        typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
     ] = None,
 ) -> None:
     """Requeue a dead-lettered or cancelled task.
@@ -156,45 +159,50 @@ def _changed(task_id: bytes, new_status: str) -> Result:
 def submit(
     context: typer.Context,
     task_type: Annotated[
-        str, typer.Option("--type", "--task-type", metavar="T", help="What kind of task it is.")
+        str,
+        typer.Option("--type", "--task-type", metavar="TYPE", help="Task type, which selects the handler."),
     ],
     source: Annotated[str | None, typer.Argument(metavar="-", help="- reads the payload from stdin.")] = None,
-    payload: Annotated[str | None, typer.Option(metavar="TEXT", help="The payload as text.")] = None,
+    payload: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="The payload; for an @app.task, its arguments as JSON.")
+    ] = None,
     payload_file: Annotated[
-        str | None, typer.Option(metavar="F", help="A file with the payload; - is stdin.")
+        str | None, typer.Option(metavar="FILE", help="A file with the payload; - is stdin.")
     ] = None,
     priority: Annotated[
         int | None,
         typer.Option(
-            metavar="P", parser=values.priority, help="0-255, higher first; or high, normal (150), low."
+            metavar="PRIORITY", parser=values.priority, help=f"{PRIORITY_HELP} Default: {DEFAULT_PRIORITY}."
         ),
     ] = None,
-    queue: Annotated[str, typer.Option(metavar="Q", help="The queue to put it on.")] = DEFAULT_QUEUE,
+    queue: Annotated[str, typer.Option(metavar="QUEUE", help="Target queue.")] = DEFAULT_QUEUE,
     schedule_at: Annotated[
-        str | None, typer.Option(metavar="T", help="Not before: an ISO 8601 time, or a delay such as +5m.")
+        str | None,
+        typer.Option(metavar="TIME", help="Earliest start: an ISO 8601 time, or a delay such as +5m."),
     ] = None,
     timeout_seconds: Annotated[
         float,
-        typer.Option(
-            metavar="N", min=0.001, max=TIMEOUT_MS_MAX / 1000, help="Longest run time of an attempt."
-        ),
+        typer.Option(metavar="SECONDS", parser=values.seconds, help="Timeout of each attempt."),
     ] = DEFAULT_TIMEOUT_MS / 1000,
     max_retries: Annotated[
-        int, typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="It runs at most once more than that.")
+        int, typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="Retries after an error or timeout.")
     ] = DEFAULT_MAX_RETRIES,
     task_id: Annotated[
         str | None,
-        typer.Option(metavar="ID", help="An id of your own; submitting it again is the same task."),
+        typer.Option(metavar="ID", help="Task UUID; makes the submit idempotent. Default: generated."),
     ] = None,
     unique_key: Annotated[
-        str, typer.Option(metavar="KEY", help="While a task with this key lives, it is that task.")
+        str,
+        typer.Option(
+            metavar="KEY", help="Deduplication key. If an unfinished task has it, return that task."
+        ),
     ] = "",
     depends_on: Annotated[
         list[str] | None,
-        typer.Option(metavar="ID", help="Only after this task has completed; may be repeated."),
+        typer.Option(metavar="ID", help="Run only after this task has completed. Repeatable."),
     ] = None,
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait for its end; exit code 1 unless it completed.")
+        bool, typer.Option("--wait", help="Wait for the result; exit with 1 unless the task completes.")
     ] = False,
 ) -> None:
     """Submit a task.
@@ -224,10 +232,24 @@ def submit(
             unique_ttl=None,
             metadata={},
         )
+    _explain_options(context, start_at)
     with connected_for_write(options) as client:
         task_id = _submit(client, spec, options, is_shown=not wait)
         if wait:
             _wait(client, task_id, options)
+
+
+def _explain_options(context: typer.Context, start_at: datetime | None) -> None:
+    """Say how the two options of `submit` that are easily misread were understood."""
+    if start_at is not None:
+        print_message(f"tq-admin: scheduling for {start_at.isoformat()}")
+    if _is_given(context.find_root(), "timeout") and not _is_given(context, "timeout_seconds"):
+        print_message("tq-admin: --timeout limits this request; --timeout-seconds sets the task's timeout")
+
+
+def _is_given(context: typer.Context, option: str) -> bool:
+    source = context.get_parameter_source(option)
+    return source is not None and source.name == "COMMANDLINE"
 
 
 def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool) -> str:
@@ -243,13 +265,13 @@ def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool)
     if submitted.existing:
         task_id, created_ms = submitted.existing[0].task_id, submitted.existing[0].created_ms
         name = ids.to_text(task_id)
-        print_message(f"tq-admin: task {name} exists already")
+        print_message(f"tq-admin: task {name} already exists")
     if is_shown:
         facts = KeyValues([("task", name), ("status", tables.status(STATUS_OF_STATE[state]))])
         try:
             show(Result(json_views.of_submitted(task_id, state, created_ms), [facts]), options)
         except typer.Exit:
-            print_message(f"tq-admin: the task is {name}")  # stdout failed, and the caller needs the id
+            print_message(f"tq-admin: the task id is {name}")  # stdout failed, and the caller needs the id
             raise
     return name
 
@@ -259,27 +281,31 @@ def _wait(client: Client, task_id: str, options: Options) -> None:
     try:
         (task,) = client.wait_for_tasks([task_id])
     except KeyboardInterrupt as error:
-        print_message(f"tq-admin: interrupted; task {task_id} goes on")
+        print_message(f"tq-admin: interrupted; task {task_id} was not cancelled")
         raise typer.Exit(EXIT_INTERRUPTED) from error
     show(Result(json_views.of_task(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
     if task.view.state != COMPLETED:
-        raise failure(f"task {task_id} is {task.status}")
+        raise failure(f"task {task_id} is {tables.status(task.status).text}")
 
 
 def purge(
     context: typer.Context,
-    status: Annotated[int, typer.Option(metavar="S", parser=values.status, help="Tasks of this status.")],
+    status: Annotated[
+        int, typer.Option(metavar="STATUS", parser=values.status, help="Status of the tasks to delete.")
+    ],
     older_than: Annotated[
         int,
         typer.Option(
-            metavar="D", parser=values.duration_ms, help="Not changed for so long: 7d, 12h; 0 is all."
+            metavar="DURATION",
+            parser=values.duration_ms,
+            help="Minimum time since the last change, such as 7d; 0 matches all.",
         ),
     ],
-    queue: Annotated[str, typer.Option(metavar="Q", help="Only of this queue.")] = "",
+    queue: Annotated[str, typer.Option(metavar="QUEUE", help="Filter by queue.")] = "",
     task_type: Annotated[
-        str, typer.Option("--task-type", "--type", metavar="T", help="Only of this type.")
+        str, typer.Option("--task-type", "--type", metavar="TYPE", help="Filter by task type.")
     ] = "",
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
 ) -> None:
     """Permanently delete tasks.
 
@@ -295,26 +321,32 @@ def purge(
     document = {"status": STATUS_OF_STATE[status], "purged": purged}
     show(
         Result(
-            document, [KeyValues([("status", STATUS_OF_STATE[status]), ("purged", humanize.number(purged))])]
+            document,
+            [
+                KeyValues(
+                    [("status", tables.status(STATUS_OF_STATE[status])), ("purged", humanize.number(purged))]
+                )
+            ],
         ),
         options,
     )
 
 
 def _question(request: messages.Purge, count: int) -> str:
-    tasks = f"{humanize.number(count)} {STATUS_OF_STATE[request.state]} task{'s' if count != 1 else ''}"
-    where = f" of queue {request.queue!r}" if request.queue else ""
+    label = tables.status(STATUS_OF_STATE[request.state]).text
+    tasks = f"{humanize.number(count)} {label} task{'s' if count != 1 else ''}"
+    where = f" in queue {request.queue!r}" if request.queue else ""
     kind = f" of type {request.task_type!r}" if request.task_type else ""
     if not request.older_than_ms:
-        return f"This forgets {tasks}{where}{kind}, for good. Go on?"
+        return f"Permanently delete {tasks}{where}{kind}?"
     since = humanize.duration(request.older_than_ms)
-    return f"Of {tasks}{where}{kind}, this forgets those not changed for {since}, for good. Go on?"
+    return f"Of {tasks}{where}{kind}, permanently delete those unchanged for {since}?"
 
 
 def _confirm(question: str) -> None:
     if not sys.stdin.isatty():
         print_message(question)
-        raise typer.BadParameter("nobody is there to ask; add --yes")
+        raise typer.BadParameter("cannot confirm without a terminal; add --yes")
     if not typer.confirm(question, err=True):
         raise failure("nothing was purged")
 
@@ -327,7 +359,7 @@ def _purge(client: Client, request: messages.Purge, count: int) -> int:
             try:
                 step = call(client, request, messages.Purged)
             except (TqError, KeyboardInterrupt):
-                print_message(f"tq-admin: {humanize.number(purged)} tasks were purged before this")
+                print_message(f"tq-admin: {humanize.number(purged)} tasks were purged before the failure")
                 raise
             purged += step.purged
             advance(step.purged)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+from tq.payloads import Readable
+
 BYTES_SHOWN_MAX = 4096
 """Tables truncate payloads and results here; `--format json` prints them in full."""
 BAR_CELLS = 40
@@ -68,6 +70,14 @@ def data(content: bytes) -> str:
     if any(not (letter.isprintable() or letter in "\n\r\t") for letter in text):
         return _hexadecimal(shown) + tail
     return escape_lines(text if tail else _indent_json(text)) + tail
+
+
+def decoded(content: bytes, readable: Readable | None) -> str:
+    """Like `data`, but shows serialized arguments and return values as JSON."""
+    if readable is not None and readable.format in ("call", "msgpack"):
+        text = escape_lines(json.dumps(readable.value, indent=2, ensure_ascii=False))
+        return text if len(text) <= BYTES_SHOWN_MAX else f"{text[:BYTES_SHOWN_MAX]}\n... truncated"
+    return data(content)
 
 
 def bar(part: int, whole: int) -> str:

@@ -70,7 +70,9 @@ def _write(text: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if isinstance(error, BrokenPipeError):  # the reader closed the pipe, as `head` does
             raise typer.Exit(EXIT_DONE) from error
-        print_message(f"tq-admin: it was done, but the answer could not be written: {error.strerror}")
+        print_message(
+            f"tq-admin: the request succeeded, but the output could not be written: {error.strerror}"
+        )
         # Exit code 0 would let a script continue without the output.
         raise typer.Exit(EXIT_UNKNOWN) from error
 
@@ -112,7 +114,7 @@ def _watch_terminal(client: Client, query: Callable[[Client], Result], interval_
                     result = query(client)
                     screen.update(_render(result), refresh=True)
                 except BrokerUnavailable as error:
-                    screen.update(Text(f"{error.text}\nwaiting for it ...", style="red"), refresh=True)
+                    screen.update(Text(f"{error.text}\nreconnecting ...", style="red"), refresh=True)
     except KeyboardInterrupt:
         _print(result)
     return result
@@ -127,7 +129,7 @@ def _watch_stream(client: Client, query: Callable[[Client], Result], options: Op
             try:
                 result = query(client)
             except BrokerUnavailable as error:
-                print_message(f"tq-admin: {error.text}; waiting for it")
+                print_message(f"tq-admin: {error.text}; reconnecting")
                 continue
             _append(result, options)
     except KeyboardInterrupt:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from tq import ids
-from tq.admin.output.humanize import age, bar, data, duration, number, size
+from tq.admin.output.humanize import age, bar, decoded, duration, number, size
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, View
 from tq.json_views import cause_name, iso_timestamp
 from tq.messages import BackedUp, Cluster, Health, QueueStats, Stats, TaskPage, Workers
+from tq.payloads import readable_payload, readable_result
 from tq.task import Attempt, TaskView
 
 STYLES = {
@@ -38,9 +39,13 @@ def of_task(task: TaskView, now_ms: int) -> View:
         parts.append(_attempts(task.attempts, now_ms))
     if task.error:
         parts.append(TextBlock(task.error, "error"))
-    for name, content in (("payload", task.payload), ("result", task.result)):
+    arguments = readable_payload(task.payload or b"")
+    value = readable_result(
+        task.result or b"", is_call=arguments is not None and arguments.format in ("call", "json")
+    )
+    for name, content, readable in (("payload", task.payload, arguments), ("result", task.result, value)):
         if content is not None:
-            parts.append(TextBlock(data(content), f"{name}, {size(len(content))}"))
+            parts.append(TextBlock(decoded(content, readable), f"{name}, {size(len(content))}"))
     return parts
 
 
@@ -59,7 +64,7 @@ def of_page(page: TaskPage, now_ms: int) -> View:
         for task in page.tasks
     ]
     headers = ("TASK", "TYPE", "QUEUE", "STATUS", ">PRIO", ">AGE", ">RETRIES", "WORKER OR REASON")
-    more = f"; the next page: --cursor {page.next_cursor}" if page.next_cursor else ""
+    more = f"; next page: --cursor {page.next_cursor}" if page.next_cursor else ""
     summary = Styled(f"{len(rows)} of {number(page.total)} tasks{more}", "dim")
     return [Grid(headers, rows), summary] if rows else [summary]
 
@@ -89,7 +94,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
         "QUEUES",
         ">CPU",
         ">MEMORY",
-        ">LAST BEAT",
+        ">HEARTBEAT",
         ">CONNECTED",
     )
     return [Grid(headers, rows)] if rows else [Styled("no worker is connected")]
@@ -99,16 +104,12 @@ def of_stats(stats: Stats) -> View:
     facts = KeyValues(
         [
             ("pending", number(stats.pending_count)),
-            ("in progress", number(stats.in_progress_count)),
+            ("running", number(stats.in_progress_count)),
             ("scheduled", number(stats.scheduled_count)),
             ("blocked", number(stats.blocked_count)),
-            ("retry due", number(stats.retrying_count)),
-            (
-                "completed",
-                f"{number(stats.completed_count)} kept, {number(stats.completed_last_hour)} in the last hour",
-            ),
-            ("failed", f"{number(stats.failed_last_hour)} in the last hour"),
-            ("dead letter", number(stats.dead_letter_count)),
+            ("retrying", number(stats.retrying_count)),
+            ("completed", _retained(stats.completed_count, stats.completed_last_hour)),
+            ("dead-lettered", _retained(stats.dead_letter_count, stats.failed_last_hour)),
             ("cancelled", number(stats.cancelled_count)),
             ("expired", number(stats.expired_count)),
             ("oldest pending", duration(stats.oldest_pending_age_ms) if stats.pending_count else "-"),
@@ -141,17 +142,29 @@ def of_cluster(cluster: Cluster) -> View:
             number(member.commit_index),
             number(member.applied_index),
             number(member.lag),
+            member.version or "-",
+            f"{member.cluster_version} (max {member.max_cluster_version})" if member.cluster_version else "-",
         )
         for member in cluster.members
     ]
-    headers = ("NODE", "ADDRESS", "ROLE", ">TERM", ">COMMITTED", ">APPLIED", ">LAG")
-    return [Grid(headers, rows), Styled("* the node that answered", "dim")]
+    headers = (
+        "NODE",
+        "ADDRESS",
+        "ROLE",
+        ">TERM",
+        ">COMMITTED",
+        ">APPLIED",
+        ">LAG",
+        "RELEASE",
+        "CLUSTER VERSION",
+    )
+    return [Grid(headers, rows), Styled("* the node that replied", "dim")]
 
 
 def of_health(health: Health) -> View:
     facts: list[tuple[str, Cell]] = [
         ("status", status(health.status)),
-        ("leads", "yes" if health.is_leader else "no"),
+        ("is leader", "yes" if health.is_leader else "no"),
         ("leader", health.leader),
         ("workers", number(health.connected_workers)),
         ("pending", number(health.pending_tasks)),
@@ -188,6 +201,10 @@ def refused_jobs(reasons: Mapping[str, str]) -> list[Part]:
     return [TextBlock(text, "refused")] if text else []
 
 
+def _retained(count: int, last_hour: int) -> str:
+    return f"{number(count)} retained, {number(last_hour)} in the last hour"
+
+
 def _identity(task: TaskView) -> list[tuple[str, Cell]]:
     return [
         ("task", ids.to_text(task.task_id)),
@@ -203,7 +220,7 @@ def _timeline(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
     ran_ms = task.ended_ms - task.started_ms if task.started_ms and task.ended_ms else 0
     return [
         ("created", _when(task.created_ms, now_ms)),
-        ("not before", _when(task.schedule_at_ms, now_ms)),
+        ("scheduled for", _when(task.schedule_at_ms, now_ms)),
         ("expires", _when(task.expires_at_ms, now_ms)),
         ("started", _when(task.started_ms, now_ms)),
         ("ended", _when(task.ended_ms, now_ms)),
@@ -215,10 +232,10 @@ def _timeline(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
 
 def _policy(task: TaskView) -> list[tuple[str, Cell]]:
     return [
-        ("time limit", duration(task.timeout_ms)),
+        ("timeout", duration(task.timeout_ms)),
         ("retries", f"{task.retry_count} of {task.max_retries}"),
         ("unique key", task.unique_key),
-        ("after", ", ".join(ids.to_text(task_id) for task_id in task.dependencies)),
+        ("depends on", ", ".join(ids.to_text(task_id) for task_id in task.dependencies)),
         ("metadata", ", ".join(f"{key}={value}" for key, value in sorted(task.metadata.items()))),
     ]
 
@@ -230,12 +247,12 @@ def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:
             attempt.worker_id,
             iso_timestamp(attempt.started_ms) or "-",
             duration((attempt.ended_ms or now_ms) - attempt.started_ms),
-            cause_name(attempt.cause) if attempt.ended_ms else "runs",
+            cause_name(attempt.cause) if attempt.ended_ms else "running",
             attempt.error.strip().splitlines()[-1] if attempt.error.strip() else "",
         )
         for attempt in attempts
     ]
-    return Grid((">ATTEMPT", "WORKER", "STARTED", ">TOOK", "OUTCOME", "ERROR"), rows)
+    return Grid((">ATTEMPT", "WORKER", "STARTED", ">DURATION", "OUTCOME", "ERROR"), rows)
 
 
 def _queues(queues: Sequence[QueueStats]) -> Grid:
@@ -253,7 +270,7 @@ def _queues(queues: Sequence[QueueStats]) -> Grid:
         )
         for queue in queues
     ]
-    counts = (">PENDING", ">RUNNING", ">SCHEDULED", ">BLOCKED", ">RETRY DUE", ">DEAD", ">OLDEST")
+    counts = (">PENDING", ">RUNNING", ">SCHEDULED", ">BLOCKED", ">RETRYING", ">DEAD-LETTERED", ">OLDEST")
     return Grid(("QUEUE", *counts, "NOTE"), rows)
 
 
