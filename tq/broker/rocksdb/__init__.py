@@ -1,1 +1,1 @@
-"""RocksDB, opened so that it never holds less than was synced without saying so; shared by store and journal."""
+"""RocksDB wrapper for the store and the journal. It detects the loss of any synced write."""

@@ -1,12 +1,16 @@
-"""Names of RocksDB's files, and the two things a file system must be told."""
+"""RocksDB's file names, and durable file operations."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 from pathlib import Path
 
 from tq.errors import StoreDamaged
+
+FULL_FSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+"""Set on macOS, where `fsync` does not flush the drive's write cache."""
 
 CURRENT = "CURRENT"
 _CURRENT_CONTENT = re.compile(rb"MANIFEST-(\d+)\n")
@@ -27,7 +31,7 @@ def manifest_number(directory: str) -> int:
     path = Path(directory, CURRENT)
     match = _CURRENT_CONTENT.fullmatch(path.read_bytes())
     if match is None:
-        raise StoreDamaged(f"{path} is damaged: it does not name a manifest")
+        raise StoreDamaged(f"{path} is corrupt: it does not name a manifest")
     return int(match[1])
 
 
@@ -36,25 +40,35 @@ def manifest_path(directory: str, number: int) -> Path:
 
 
 def has_database(directory: str) -> bool:
-    """Whether RocksDB finished making a database here, once."""
+    """Whether RocksDB ever finished creating a database here."""
     return Path(directory, CURRENT).exists()
 
 
+def sync_file(descriptor: int, *, data_only: bool = False) -> None:
+    """Make a file durable. `data_only` may skip metadata such as timestamps."""
+    if FULL_FSYNC is not None:
+        fcntl.fcntl(descriptor, FULL_FSYNC)
+    elif data_only and hasattr(os, "fdatasync"):
+        os.fdatasync(descriptor)
+    else:
+        os.fsync(descriptor)
+
+
 def sync_directory(directory: str | Path) -> None:
-    """Make names that were created, renamed or removed in it durable."""
+    """Make the creation, renaming and removal of the directory's entries durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Create or replace a file so that a crash leaves the old one or the new one, whole."""
-    beside = path.with_name(path.name + ".new")
-    with open(beside, "wb") as file:
+    """Create or replace a file atomically and durably."""
+    staging = path.with_name(path.name + ".new")
+    with open(staging, "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
-    os.replace(beside, path)
+        sync_file(file.fileno())
+    os.replace(staging, path)
     sync_directory(path.parent)

@@ -1,9 +1,8 @@
-"""Looking at a database without changing it: does it hold everything that was synced to it?
+"""Read-only checks that a database still has every synced write.
 
-Three things are compared. The manifest must be as long as the witness saw it. The write-ahead logs the manifest still
-needs must be there and follow each other without a hole (`wal`). What a read-only open ends up with must reach as far
-as the witness saw (`witness`): that shows the end of the newest log. And every block of every table is read, because
-RocksDB verifies a block's checksum only then: a table with a flipped bit opens without a word.
+The manifest must be at least as long as the sync marker recorded. The WALs that it needs must exist and be
+contiguous. A read-only open must reach the marker's sequence number, which detects a truncated last WAL.
+Finally every table block is read, because RocksDB verifies a block's checksum only on read.
 """
 
 from __future__ import annotations
@@ -25,25 +24,25 @@ from tq.broker.rocksdb.wal_reader import corruption_at, end_of_records
 from tq.errors import StoreDamaged
 
 OnVerified = Callable[[str, int], None]
-"""Told a family's name and how many of its rows were read and found good, now and then and at its end."""
+"""Progress callback: a column family's name and the number of its rows verified so far."""
 OnCorruption = Callable[[StoreDamaged], None]
 
 
 def ignore_progress(name: str, rows_read: int) -> None:
-    """For those who do not want to know how far it got."""
+    """The default `OnVerified`."""
 
 
 def raise_corruption(error: StoreDamaged) -> NoReturn:
-    """For those who give up at the first damage."""
+    """The default `OnCorruption`, which stops at the first error."""
     raise error
 
 
 def check_integrity(
     path: str, families: Sequence[Family], cache: Cache, *, on_verified: OnVerified = ignore_progress
 ) -> None:
-    """Raise StoreDamaged, naming place and remedy, unless everything synced is there.
+    """Raise StoreDamaged, with the location and a remedy, unless all synced data is intact.
 
-    Reads every row of every family: about two seconds for 1,000,000 tasks of 1 KB that are in the page cache.
+    Reads every row: about two seconds for 1,000,000 tasks of 1 KB in the page cache.
     """
     try:
         with open_verified(path, families, cache, on_verified=on_verified):
@@ -61,22 +60,22 @@ def open_verified(
     on_verified: OnVerified = ignore_progress,
     on_damage: OnCorruption = raise_corruption,
 ) -> Iterator[Rdict]:
-    """The database, open for reading only, after all of it was looked at; closed with the context.
+    """Run all checks and yield the database, opened read-only.
 
-    on_damage: told of each damage found; the search goes on when it returns. What keeps the database from being
-    opened at all is raised, as StoreDamaged.
+    `on_damage` receives each error, and checking continues if it returns. An error that prevents opening is
+    raised as StoreDamaged.
     """
     if not has_database(path):
-        raise StoreDamaged(f"{Path(path, CURRENT)} is missing: there is no database where one was")
-    _, sighting = read_sync_marker(path)
-    _check_framing(path, sighting)
+        raise StoreDamaged(f"{Path(path, CURRENT)} is missing: the database is gone")
+    _, synced = read_sync_marker(path)
+    _check_framing(path, synced)
     try:
         rdict = open_rdict(path, families, cache, is_read_only=True)
     except StoreDamaged as error:
-        raise StoreDamaged(_located(path, error.text)) from error
+        raise StoreDamaged(_with_file_names(path, error.text)) from error
     try:
         try:
-            _compare(path, rdict, sighting)
+            _check_sequence(path, rdict, synced)
         except StoreDamaged as error:
             on_damage(error)
         for family in families:
@@ -89,41 +88,41 @@ def open_verified(
         rdict.close()
 
 
-def _located(path: str, text: str) -> str:
-    """RocksDB names the file that is damaged, except when it is a write-ahead log."""
+def _with_file_names(path: str, text: str) -> str:
+    """Add the candidate WAL files to an error message; RocksDB names every other kind of file itself."""
     if any(name in text for name in os.listdir(path)):
         return text
     logs = [log.name for _, log in wal_files(path) if log.stat().st_size]
     return f"{text} in a write-ahead log ({', '.join(logs)})" if logs else text
 
 
-def _check_framing(path: str, seen: SyncPosition) -> None:
-    """Raise StoreDamaged when a log cannot be walked through, or the manifest is shorter than it was.
+def _check_framing(path: str, synced: SyncPosition) -> None:
+    """Raise StoreDamaged if a log's framing is invalid or the manifest is truncated.
 
-    Before RocksDB sees them: a fragment whose type a flipped bit made that of a recycled log keeps it reading for
-    ever. And it takes a manifest whose end is missing for the whole of it, and deletes the tables it does not name.
+    This must run before RocksDB reads the files. It loops forever on a fragment whose corrupt type marks it
+    as recycled, and it accepts a truncated manifest and then deletes the unlisted tables.
     """
     number = manifest_number(path)
-    if number < seen.manifest:
-        raise StoreDamaged(f"{Path(path, CURRENT)} names manifest {number}, and {seen.manifest} was in use")
+    if number < synced.manifest:
+        raise StoreDamaged(f"{Path(path, CURRENT)} names manifest {number}, but {synced.manifest} was in use")
     manifest = manifest_path(path, number)
     if not manifest.exists():
         raise StoreDamaged(f"{manifest} is missing, and {Path(path, CURRENT)} names it")
-    whole = end_of_records(manifest)
-    if number == seen.manifest and whole < seen.manifest_bytes:
-        raise corruption_at(manifest, whole, f"it ends here, and was {seen.manifest_bytes} bytes long")
+    valid_bytes = end_of_records(manifest)
+    if number == synced.manifest and valid_bytes < synced.manifest_bytes:
+        raise corruption_at(manifest, valid_bytes, f"truncated from {synced.manifest_bytes} bytes")
     for _, log in wal_files(path):
         end_of_records(log)
 
 
-def _compare(path: str, rdict: Rdict, seen: SyncPosition) -> None:
-    """Raise StoreDamaged when something that was synced is not here any more."""
+def _check_sequence(path: str, rdict: Rdict, synced: SyncPosition) -> None:
+    """Raise StoreDamaged if a synced write is missing."""
     needed_from = rdict.property_int_value("rocksdb.min-log-number-to-keep") or 0
     wal_reader.check_wals(path, needed_from=needed_from, manifest=manifest_number(path))
     held = rdict.latest_sequence_number()
-    if held < seen.sequence:
+    if held < synced.sequence:
         raise StoreDamaged(
-            f"{path} is damaged: it holds {held} writes and {seen.sequence} were synced; "
+            f"{path} is corrupt: it holds {held} writes and {synced.sequence} were synced; "
             "the end of its newest write-ahead log (*.log) is lost"
         )
 

@@ -1,7 +1,7 @@
-"""How our databases are tuned: bounded memory, cheap writes, and the one recovery mode that hides nothing.
+"""RocksDB tuning: bounded memory, cheap writes, and a WAL recovery mode that reports corruption.
 
-Memory of one database: its block cache, its write buffers (`WRITE_BUFFERS_BYTES`), and while it is opened the writes
-its logs still hold (`WAL_BYTES_MAX`).
+A database's memory is its block cache, its memtables (`WRITE_BUFFERS_BYTES`) and, while it opens, the
+replayed WAL (`WAL_BYTES_MAX`).
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from typing import NamedTuple
 from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options
 
 WRITE_BUFFERS_BYTES = 32 * 1024**2
-"""All write buffers together; over it the largest is flushed."""
+"""Total memtable size at which the largest memtable is flushed."""
 WAL_BYTES_MAX = 64 * 1024**2
-"""Logs longer than this together make RocksDB flush what they still protect: it bounds replay at start."""
+"""Total WAL size that forces a flush. It bounds replay at start."""
 OPEN_FILES_MAX = 256
-"""Table files kept open. At 64 MiB each this covers 16 GiB before any is closed and opened again."""
+"""Table files kept open. At 64 MiB each, they cover 16 GiB."""
 LOG_FILES_KEPT = 3
 LOG_FILE_BYTES_MAX = 4 * 1024**2
-"""RocksDB's own diary (`LOG`), for people."""
+"""Size of each RocksDB info log (`LOG`)."""
 
 
 class Family(NamedTuple):
-    """How one column family is used.
+    """Tuning of one column family.
 
-    has_point_lookups: keys that do not exist are asked for often; a bloom filter answers without the disk.
-    is_cold: written once and rarely read; compressed harder.
-    buffer_bytes: the family's own write buffer.
+    has_point_lookups: missing keys are often looked up, so it gets a Bloom filter.
+    is_cold: written once and rarely read, so it uses stronger compression.
+    buffer_bytes: its memtable size.
     """
 
     name: str
@@ -39,7 +39,7 @@ def database_options(*, create: bool) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(create)
     options.create_missing_column_families(create)
-    # The default, point-in-time, takes a flipped bit for the end of the log and opens with half of it.
+    # The default mode, point-in-time, silently drops everything after a corrupt record.
     options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
     options.set_paranoid_checks(True)
     options.set_db_write_buffer_size(WRITE_BUFFERS_BYTES)
@@ -67,7 +67,7 @@ def family_options(family: Family, cache: Cache, *, create: bool) -> Options:
     table.set_format_version(5)
     if family.has_point_lookups:
         table.set_bloom_filter(10, block_based=False)
-        # The same for the rows that are still in the write buffer, where most of them are.
+        # Filter the memtable too.
         options.set_memtable_prefix_bloom_ratio(0.1)
         options.set_memtable_whole_key_filtering(True)
     options.set_block_based_table_factory(table)

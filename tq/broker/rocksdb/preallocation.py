@@ -1,12 +1,9 @@
-"""Room ahead in the newest write-ahead log, so that a sync writes the data and nothing else.
+"""Preallocates the active WAL so that a sync does not have to update the file's size.
 
-A file that grows with every write has its new length written down with every sync, by way of the file system's own
-journal: on ext4 a third of what the sync takes. So the log is given its length ahead, filled with zeros, which RocksDB
-skips.
+On ext4, journaling the new size takes a third of each sync. RocksDB skips the preallocated zeros.
 
-The price is due after a crash. A write that was under way does not end where the file ends, which is how RocksDB knows
-one that was torn: pieces of it lie between zeros, and that is damage. `cut_torn_write` makes of it what it would have
-been without the room.
+RocksDB recognizes a torn write only at the end of the file, and reports one that is followed by zeros as
+corruption. After a crash, `truncate_torn_write` therefore removes it before the database is opened.
 """
 
 from __future__ import annotations
@@ -22,38 +19,38 @@ from tq.broker.rocksdb.wal_reader import HEAD_BYTES, has_later_record, is_intact
 from tq.errors import StoreDamaged
 
 PREALLOCATED_BYTES = 16 * 1024**2
-"""About what a log of the journal comes to before the next one is begun."""
+"""Roughly the size at which the journal's WAL is rotated."""
 
 
 def preallocate_wal(directory: str) -> None:
-    """Give the newest log its length ahead, unless it is empty or longer than that.
+    """Extend the active WAL to PREALLOCATED_BYTES, unless it is empty or already larger.
 
-    To be called on the thread that writes, when all that was written is synced, and only where every write is synced
-    before the next one: so what is torn is the last write, and one before it is whole.
+    Call it on the writing thread, with everything synced. Each write must be synced before the next, so that
+    only the last one can be torn. Does nothing without `posix_fallocate` (macOS).
     """
     _, log = wal_files(directory)[-1]
     size = log.stat().st_size
-    if 0 < size < PREALLOCATED_BYTES:
+    if 0 < size < PREALLOCATED_BYTES and hasattr(os, "posix_fallocate"):
         try:
             with open(log, "r+b") as file:
                 os.posix_fallocate(file.fileno(), 0, PREALLOCATED_BYTES)
         except OSError:
-            # The log grows as it is written, then. A full disk gave what it had left, and others need it.
+            # Continue without preallocation, and return any partial allocation to a full disk.
             os.truncate(log, size)
 
 
 class _Write(NamedTuple):
-    """stop: where in the log it ends. change: the number of its last change."""
+    """A write batch: its end offset in the WAL and its last sequence number."""
 
     stop: int
-    change: int
+    last_sequence: int
 
 
 def truncate_torn_write(directory: str) -> None:
-    """Cut a write that a crash tore off the journal's newest log; nobody was told that it is there.
+    """Remove a torn, and therefore unacknowledged, last write from the journal's active WAL.
 
-    To be called before the database is looked at, by who may open it. Nothing is touched where more than the last write
-    is not whole, or something that was synced: that is damage.
+    Call it with the directory locked, before the integrity checks. If a synced write or any but the last
+    write is incomplete, that is corruption, and the file is left unchanged.
     """
     logs = wal_files(directory) if has_database(directory) else []
     if not logs:
@@ -62,26 +59,30 @@ def truncate_torn_write(directory: str) -> None:
     try:
         synced = read_sync_marker(directory)[1].sequence
     except StoreDamaged:
-        return  # `inspection` is about to say so
+        return  # reported by the integrity checks
     before, last = _last_writes(log)
-    if last.change <= synced and not _has_data(log, last.stop):
-        return  # how most starts find it
-    whole = last if is_intact(log, before.stop, last.stop) else before
-    if whole.change >= synced and _has_data(log, whole.stop) and not has_later_record(log, whole.stop):
+    if last.last_sequence <= synced and not _has_data(log, last.stop):
+        return  # the common case
+    intact = last if is_intact(log, before.stop, last.stop) else before
+    if (
+        intact.last_sequence >= synced
+        and _has_data(log, intact.stop)
+        and not has_later_record(log, intact.stop)
+    ):
         with open(log, "r+b") as file:
-            file.truncate(whole.stop)
+            file.truncate(intact.stop)
             os.fsync(file.fileno())
 
 
 def _last_writes(log: Path) -> tuple[_Write, _Write]:
-    """The last two that have the form of a write, each of which goes on where the one before ended."""
+    """Return the last two well-formed writes with consecutive sequence numbers."""
     before = last = _Write(0, 0)
-    with suppress(StoreDamaged):  # what cannot be a record is what a torn one looks like
+    with suppress(StoreDamaged):  # a torn record has invalid framing
         for record in records(log):
             if len(record.head) < HEAD_BYTES:
                 break
             sequence, changes = parse_batch_header(record.head)
-            if last.change and sequence != last.change + 1:
+            if last.last_sequence and sequence != last.last_sequence + 1:
                 break
             before, last = last, _Write(record.stop, sequence + changes - 1)
     return before, last

@@ -1,7 +1,7 @@
-"""Walking through a column family without ever taking damage for the end.
+"""Column family iteration that does not mistake corruption for the end of the data.
 
-rocksdict's `items()` stops at a block it cannot read as if there were nothing more. Its plain iterator does the same
-but says so when asked for its status; so that is used, and asked. It raises what rocksdict raises.
+rocksdict's `items()` stops silently at an unreadable block, so these functions use the raw iterator and check
+its status. rocksdict's exceptions are not translated here.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from rocksdict import Rdict, ReadOptions
 
 from tq.errors import StoreDamaged
 
-_ROWS_PER_LAP = 1_000
-"""Read without a word between: about a millisecond."""
+_ROWS_PER_BATCH = 1_000
+"""Rows between progress reports: about a millisecond."""
 
 
 def ascending(family: Rdict, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
@@ -41,7 +41,7 @@ def descending(family: Rdict, start: bytes = b"", stop: bytes | None = None) -> 
     rows = family.iter(options)
     rows.seek_to_last()
     valid, key, value, step = rows.valid, rows.key, rows.value, rows.prev
-    # rocksdict does not pass a lower bound on, so it is kept here.
+    # rocksdict ignores the lower bound option.
     while valid() and (found := key()) >= start:
         yield found, value()
         step()
@@ -49,10 +49,9 @@ def descending(family: Rdict, start: bytes = b"", stop: bytes | None = None) -> 
 
 
 def count(family: Rdict, on_progress: Callable[[int], None]) -> int:
-    """Read every row, verifying the checksum of every block. Returns how many rows there are.
+    """Count the rows, verifying every block's checksum. There must be no concurrent writes.
 
-    Only keys are fetched, a lap at a time and at C speed; at the end a plain iterator is asked whether it was the end
-    or damage. Nothing may be written meanwhile.
+    Keys are consumed in batches at C speed. A raw iterator then confirms that the end was reached.
     """
     options = ReadOptions()
     options.set_verify_checksums(True)
@@ -60,15 +59,15 @@ def count(family: Rdict, on_progress: Callable[[int], None]) -> int:
     options.fill_cache(False)  # type: ignore[call-arg]  # rocksdict's stubs leave the argument out
     keys = cast("Iterator[bytes]", family.keys(read_opt=options))
     total = 0
-    place = b""
-    while lap := deque(enumerate(islice(keys, _ROWS_PER_LAP), start=1), maxlen=1):
-        rows_read, last = lap[0]
+    next_key = b""
+    while batch := deque(enumerate(islice(keys, _ROWS_PER_BATCH), start=1), maxlen=1):
+        rows_read, last = batch[0]
         total += rows_read
-        place = last + b"\0"
+        next_key = last + b"\0"
         on_progress(total)
     probe = family.iter(options)
-    probe.seek(place)
+    probe.seek(next_key)
     probe.status()
     if probe.valid():
-        raise StoreDamaged(f"rows after key {place.hex()} cannot be walked through")
+        raise StoreDamaged(f"rows after key {next_key.hex()} cannot be read")
     return total

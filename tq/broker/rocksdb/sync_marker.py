@@ -1,12 +1,10 @@
-"""A small file beside a database that remembers how far it was synced.
+"""The `WITNESS` file, which records how far a database has been synced.
 
-RocksDB takes a write-ahead log whose end is missing for one that was torn by a crash, and opens with less. The
-witness is written after every sync, so a database that holds less than its witness has lost something. It is never
-ahead of the database: it is written after the sync it speaks of.
+RocksDB treats a truncated WAL as a torn write and opens with less data. The marker is updated after every
+sync, so it is never ahead of the database, and a database that is behind it has lost writes.
 
-Two slots are written in turn, each with its own checksum, so a torn write leaves the other one. Writing is a plain
-`pwrite` (about 2 microseconds; survives the death of the process); `fsync` is for the owner to call now and then
-(survives the loss of power).
+Two checksummed slots alternate, so a torn update leaves the other intact. An update is one `pwrite` (about 2
+microseconds) and survives a process crash. The owner calls `fsync` periodically for power failures.
 """
 
 from __future__ import annotations
@@ -18,24 +16,24 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple
 
-from tq.broker.rocksdb.files import sync_directory
+from tq.broker.rocksdb.files import sync_directory, sync_file
 from tq.errors import StoreDamaged
 
 FILE_NAME = "WITNESS"
 NOTE_BYTES_MAX = 64
 
 _SLOT_BYTES = 512
-"""One sector, the unit a disk writes whole."""
+"""One sector, which a disk writes atomically."""
 _MAGIC = b"tqwitns1"
 _SLOT = Struct(f">8sQQQQH{NOTE_BYTES_MAX}s")
 _CRC = Struct(">I")
 
 
 class SyncPosition(NamedTuple):
-    """What the witness last saw.
+    """The state at the last sync.
 
-    sequence: RocksDB's number of the last synced write. manifest, manifest_bytes: the number of the manifest and the
-    length it had for certain. note: what the owner wanted to be told at the next start.
+    `sequence` is RocksDB's last synced sequence number, `manifest` and `manifest_bytes` are the manifest's
+    number and known durable length, and `note` is opaque data of the owner.
     """
 
     sequence: int = 0
@@ -45,79 +43,77 @@ class SyncPosition(NamedTuple):
 
 
 class SyncMarker:
-    """The open file. Used by one thread at a time."""
+    """An open marker file. Not thread-safe."""
 
-    def __init__(self, descriptor: int, turn: int, sighting: SyncPosition) -> None:
+    def __init__(self, descriptor: int, generation: int, position: SyncPosition) -> None:
         self._descriptor = descriptor
-        self._turn = turn
-        self.position = sighting
-        """What the file says."""
+        self._generation = generation
+        self.position = position
+        """The last position written."""
 
     @staticmethod
     def create(directory: str) -> None:
-        """Make a witness that has seen nothing. Durable on return; replaces one that is there."""
+        """Durably create an empty marker, replacing any existing one."""
         path = Path(directory, FILE_NAME)
         blank = _pack(1, SyncPosition()).ljust(_SLOT_BYTES, b"\0")
         with open(path, "wb") as file:
             file.write(blank + bytes(_SLOT_BYTES))
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         sync_directory(directory)
 
     @classmethod
     def open(cls, directory: str) -> SyncMarker:
         """Raises StoreDamaged when the file is missing or neither slot can be read."""
-        turn, sighting = read_sync_marker(directory)
-        return cls(os.open(Path(directory, FILE_NAME), os.O_RDWR | os.O_CLOEXEC), turn, sighting)
+        generation, position = read_sync_marker(directory)
+        return cls(os.open(Path(directory, FILE_NAME), os.O_RDWR | os.O_CLOEXEC), generation, position)
 
-    def write(self, sighting: SyncPosition) -> None:
-        """Say that this much is synced. Raises OSError."""
-        self.position = sighting
-        self._turn += 1
-        slot = _pack(self._turn, sighting)
-        written = os.pwrite(self._descriptor, slot, (self._turn & 1) * _SLOT_BYTES)
+    def write(self, position: SyncPosition) -> None:
+        """Record a position that is already synced. Raises OSError."""
+        self.position = position
+        self._generation += 1
+        slot = _pack(self._generation, position)
+        written = os.pwrite(self._descriptor, slot, (self._generation & 1) * _SLOT_BYTES)
         if written != len(slot):
-            raise OSError(errno.ENOSPC, "the witness was not written whole")
+            raise OSError(errno.ENOSPC, "short write to the sync marker")
 
     def fsync(self) -> None:
-        os.fdatasync(self._descriptor)
+        sync_file(self._descriptor, data_only=True)
 
     def close(self) -> None:
-        """Calling it twice is allowed."""
+        """Idempotent."""
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
 
 
 def read_sync_marker(directory: str) -> tuple[int, SyncPosition]:
-    """(turn, what it says) of the newer of the two slots that is whole."""
+    """Return the generation and position of the newest valid slot."""
     path = Path(directory, FILE_NAME)
     try:
         content = path.read_bytes()
     except FileNotFoundError as error:
-        raise StoreDamaged(
-            f"{path} is missing: without it nobody knows how far the database was synced"
-        ) from error
-    slots = [_unpack(content[place : place + _SLOT_BYTES]) for place in (0, _SLOT_BYTES)]
-    whole = [slot for slot in slots if slot is not None]
-    if not whole:
-        raise StoreDamaged(f"{path} is damaged: neither of its two records can be read")
-    return max(whole)
+        raise StoreDamaged(f"{path} is missing, so lost writes cannot be detected") from error
+    slots = [_unpack(content[offset : offset + _SLOT_BYTES]) for offset in (0, _SLOT_BYTES)]
+    valid = [slot for slot in slots if slot is not None]
+    if not valid:
+        raise StoreDamaged(f"{path} is corrupt: neither of its two records can be read")
+    return max(valid)
 
 
-def _pack(turn: int, sighting: SyncPosition) -> bytes:
-    if len(sighting.note) > NOTE_BYTES_MAX:
-        raise ValueError(f"a note of {len(sighting.note)} bytes does not fit into {NOTE_BYTES_MAX}")
-    sequence, manifest, manifest_bytes, note = sighting
-    body = _SLOT.pack(_MAGIC, turn, sequence, manifest, manifest_bytes, len(note), note)
+def _pack(generation: int, position: SyncPosition) -> bytes:
+    if len(position.note) > NOTE_BYTES_MAX:
+        raise ValueError(f"a note of {len(position.note)} bytes does not fit into {NOTE_BYTES_MAX}")
+    sequence, manifest, manifest_bytes, note = position
+    body = _SLOT.pack(_MAGIC, generation, sequence, manifest, manifest_bytes, len(note), note)
     return body + _CRC.pack(zlib.crc32(body))
 
 
 def _unpack(slot: bytes) -> tuple[int, SyncPosition] | None:
     if len(slot) < _SLOT.size + _CRC.size:
         return None
-    magic, turn, sequence, manifest, manifest_bytes, note_bytes, note = _SLOT.unpack_from(slot)
+    magic, generation, sequence, manifest, manifest_bytes, note_bytes, note = _SLOT.unpack_from(slot)
     (crc,) = _CRC.unpack_from(slot, _SLOT.size)
     if magic != _MAGIC or crc != zlib.crc32(slot[: _SLOT.size]):
         return None
-    return turn, SyncPosition(sequence, manifest, manifest_bytes, note[:note_bytes])
+    return generation, SyncPosition(sequence, manifest, manifest_bytes, note[:note_bytes])

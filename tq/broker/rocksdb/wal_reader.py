@@ -1,21 +1,13 @@
-"""How RocksDB frames the records of its logs, the write-ahead logs and the manifest alike.
+"""Reads RocksDB's log format, used by WALs and the manifest, to detect losses that RocksDB accepts.
 
-A file is blocks of 32 KiB. A fragment = checksum 4 | length 2 | type 1 | payload, little-endian; what is left of a
-block under 7 bytes is padding. A record = one full fragment, or first, middle ..., last
-(github.com/facebook/rocksdb/wiki/Write-Ahead-Log-File-Format; unchanged since 2012 but for new record types).
+A file consists of 32 KiB blocks. A fragment is a checksum (4 bytes), a length (2), a type (1) and the
+payload, little-endian; under 7 bytes at the end of a block are padding. A record is one full fragment, or a
+first, middle and last sequence (github.com/facebook/rocksdb/wiki/Write-Ahead-Log-File-Format).
 
-Mostly the framing is read here: the checksums are RocksDB's to verify, and it does. What it does not is to complain
-about a record that seems to go on behind the end of the file, be it that the file was cut or a length changed.
-
-Reading RocksDB's write-ahead logs before RocksDB does, to see whether something between them is missing.
-
-RocksDB checks the checksum of every record it replays, but under the mode that tolerates a torn end it also takes
-the missing end of an *older* log for a crash, and goes on with the next log: a hole, and no word about it. Every
-record begins with the sequence number of its first change (8 bytes) and the number of changes (4), so holes show:
-each must begin where the one before ended. A log without records, or with a torn end, is no hole as long as what
-follows goes on from there: that is what a full disk leaves.
-
-CRC-32C (Castagnoli), as RocksDB's logs have it. In Python, byte by byte: 5 MB/s, for a record now and then.
+RocksDB verifies checksums, but silently ignores a record that extends past the end of the file, even in an
+older WAL. Each WAL record starts with its first sequence number (8 bytes) and its number of changes (4),
+which exposes such gaps. An empty or torn WAL, as left by a full disk, is valid if the next one continues the
+sequence.
 """
 
 from __future__ import annotations
@@ -32,18 +24,18 @@ from tq.broker.rocksdb.files import wal_files
 from tq.errors import StoreDamaged
 
 _POLYNOMIAL = 0x82F63B78
-"""Reversed; RFC 3720, appendix B.4, has test values."""
+"""CRC-32C (Castagnoli), bit-reversed. RFC 3720, appendix B.4, has test vectors."""
 _MASK = 0xA282EAD8
-"""Added to a rotated checksum, so that data with a checksum in it can be given one (RocksDB's `util/crc32c.h`)."""
+"""RocksDB's masking constant for stored checksums (`util/crc32c.h`)."""
 
 
-def _entry(byte: int) -> int:
+def _crc_table_entry(byte: int) -> int:
     for _ in range(8):
         byte = byte >> 1 ^ (_POLYNOMIAL if byte & 1 else 0)
     return byte
 
 
-_TABLE = tuple(map(_entry, range(256)))
+_TABLE = tuple(map(_crc_table_entry, range(256)))
 
 
 def crc32c(data: bytes) -> int:
@@ -54,7 +46,7 @@ def crc32c(data: bytes) -> int:
 
 
 def masked_crc32c(data: bytes) -> int:
-    """As it stands in a log."""
+    """Return the checksum as stored in a log. Pure Python, about 5 MB/s: use it for single records."""
     crc = crc32c(data)
     return ((crc >> 15 | crc << 17) + _MASK) & 0xFFFFFFFF
 
@@ -67,20 +59,20 @@ _TORN = -1
 _PADDING = 0
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 _RECYCLED_TYPES = range(5, 9)
-"""Only written when logs are recycled, which is never asked for."""
+"""Written only with log recycling, which tq never enables."""
 _METADATA_TYPES_MIN = 9
-"""From here on (compression, time stamps, predecessor) a fragment says something about the log, not about data."""
+"""Types from here on (compression, timestamps, predecessor) hold metadata about the log."""
 
 
 class Record(NamedTuple):
-    """head: the first HEAD_BYTES of it, or less if it is shorter. stop: where in the file it ends."""
+    """A record's first HEAD_BYTES (fewer if it is shorter) and its end offset."""
 
     head: bytes
     stop: int
 
 
 def records(path: Path) -> Iterator[Record]:
-    """The whole records of a log. Ends where one begins that is not whole; raises StoreDamaged where none can be."""
+    """Yield the complete records, stopping at a torn one. Raises StoreDamaged for invalid framing."""
     if path.stat().st_size == 0:
         return
     with _mapped(path) as content:
@@ -90,7 +82,7 @@ def records(path: Path) -> Iterator[Record]:
             if kind == _TORN:
                 return
             if is_inside != (kind in (_MIDDLE, _LAST)):
-                raise corruption_at(path, start, "records run into each other")
+                raise corruption_at(path, start, "record fragments are out of order")
             if not is_inside:
                 head = b""
             head += content[start : min(stop, start + HEAD_BYTES - len(head))]
@@ -100,117 +92,118 @@ def records(path: Path) -> Iterator[Record]:
 
 
 def end_of_records(path: Path) -> int:
-    """Where the last whole record of a log ends. Raises StoreDamaged when there is something that cannot be."""
+    """Return the end offset of the last complete record. Raises StoreDamaged for invalid framing."""
     last = deque(records(path), maxlen=1)
     return last[0].stop if last else 0
 
 
 def is_intact(path: Path, start: int, stop: int) -> bool:
-    """Whether the record between these two places is without a gap and its checksums are right.
+    """Whether the record ending at `stop` has no gaps and valid checksums.
 
-    start: where the record before ends. Slow, 5 MB/s: RocksDB looks at all of them when it opens a log.
+    `start` is the end of the previous record.
     """
-    place = start
+    offset = start
     with _mapped(path) as content:
         for _, begin, end in _fragments(content, path, start):
-            if _next_fragment(place) + _FRAGMENT.size != begin or not _is_right(content, begin, end):
+            if _next_fragment(offset) + _FRAGMENT.size != begin or not _has_valid_checksum(
+                content, begin, end
+            ):
                 return False
-            place = end
-            if place >= stop:
+            offset = end
+            if offset >= stop:
                 break
-    return place == stop
+    return offset == stop
 
 
-def has_later_record(path: Path, place: int) -> bool:
-    """Whether a record begins in a block behind that of the fragment that follows `place`."""
-    first = _next_fragment(place) // _BLOCK_BYTES + 1
+def has_later_record(path: Path, offset: int) -> bool:
+    """Whether a record starts in any block after that of the fragment following `offset`."""
+    first = _next_fragment(offset) // _BLOCK_BYTES + 1
     with _mapped(path) as content:
         blocks = range(first * _BLOCK_BYTES, len(content), _BLOCK_BYTES)
         return any(_begins_record(content, path, block) for block in blocks)
 
 
 def _begins_record(content: mmap.mmap, path: Path, block: int) -> bool:
-    """Whether a record begins in this block, whatever surrounds it: every block begins with a fragment."""
+    """Whether a valid record starts in this block. Blocks can be parsed independently."""
     if not content[block : block + _BLOCK_BYTES].strip(b"\0"):
         return False
     with suppress(StoreDamaged):
         for kind, start, stop in _fragments(content, path, block):
             if start > block + _BLOCK_BYTES or kind == _TORN:
                 break
-            if kind in (_FULL, _FIRST) and _is_right(content, start, stop):
+            if kind in (_FULL, _FIRST) and _has_valid_checksum(content, start, stop):
                 return True
     return False
 
 
-def _is_right(content: mmap.mmap, start: int, stop: int) -> bool:
-    """Whether the checksum of the fragment with this payload is."""
+def _has_valid_checksum(content: mmap.mmap, start: int, stop: int) -> bool:
     checksum, _, _ = _FRAGMENT.unpack_from(content, start - _FRAGMENT.size)
     return bool(checksum == masked_crc32c(content[start - 1 : stop]))
 
 
-def corruption_at(path: Path, place: int, what: str) -> StoreDamaged:
-    return StoreDamaged(f"{path} is damaged at byte {place}: {what}")
+def corruption_at(path: Path, offset: int, what: str) -> StoreDamaged:
+    return StoreDamaged(f"{path} is corrupt at byte {offset}: {what}")
 
 
 @contextmanager
 def _mapped(path: Path) -> Iterator[mmap.mmap]:
-    """What is in a file that is not empty."""
+    """Map a non-empty file into memory."""
     with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         yield content
 
 
-def _next_fragment(place: int) -> int:
-    """Where the fragment begins that follows what ends here: what is left of a block may be too short for one."""
-    room = _BLOCK_BYTES - place % _BLOCK_BYTES
-    return place + room if room < _FRAGMENT.size else place
+def _next_fragment(offset: int) -> int:
+    """Return the offset of the next fragment, skipping block padding."""
+    remaining = _BLOCK_BYTES - offset % _BLOCK_BYTES
+    return offset + remaining if remaining < _FRAGMENT.size else offset
 
 
-def _fragments(content: mmap.mmap, path: Path, place: int = 0) -> Iterator[tuple[int, int, int]]:
-    """(type, start, stop) of each fragment's payload. One that is cut off is the last, with type _TORN."""
+def _fragments(content: mmap.mmap, path: Path, offset: int = 0) -> Iterator[tuple[int, int, int]]:
+    """Yield (type, start, stop) of each fragment's payload. A truncated one comes last, as _TORN."""
     size = len(content)
-    while (place := _next_fragment(place)) < size:
-        room = _BLOCK_BYTES - place % _BLOCK_BYTES
-        start = place + _FRAGMENT.size
+    while (offset := _next_fragment(offset)) < size:
+        remaining = _BLOCK_BYTES - offset % _BLOCK_BYTES
+        start = offset + _FRAGMENT.size
         if start > size:
-            yield _TORN, place, size
+            yield _TORN, offset, size
             return
-        _, length, kind = _FRAGMENT.unpack_from(content, place)
+        _, length, kind = _FRAGMENT.unpack_from(content, offset)
         stop = start + length
-        if kind in _RECYCLED_TYPES or (kind == _PADDING and length) or stop > place + room:
-            raise corruption_at(path, place, f"a fragment of type {kind} and {length} bytes cannot be")
+        if kind in _RECYCLED_TYPES or (kind == _PADDING and length) or stop > offset + remaining:
+            raise corruption_at(path, offset, f"invalid fragment (type {kind}, {length} bytes)")
         if stop > size:
             yield _TORN, start, size
             return
         if kind == _PADDING:
-            stop = place + room
+            stop = offset + remaining
         elif kind < _METADATA_TYPES_MIN:
             yield kind, start, stop
-        place = stop
+        offset = stop
 
 
 _HEAD = Struct("<QI")
 
 
 def parse_batch_header(head: bytes) -> tuple[int, int]:
-    """(sequence number of the first change, how many there are) of a write, from the HEAD_BYTES of its record."""
+    """Return a write batch's first sequence number and its number of changes."""
     sequence, changes = _HEAD.unpack(head)
     return sequence, changes
 
 
 def check_wals(directory: str, *, needed_from: int, manifest: int) -> None:
-    """Raise StoreDamaged naming the log that is missing or does not go on where the one before ended.
+    """Raise StoreDamaged if a WAL is missing or the sequence numbers have a gap.
 
-    needed_from: the lowest log number the manifest still needs. manifest: the number of the manifest itself.
+    `needed_from` is the lowest WAL number that the manifest needs, and `manifest` its own file number.
     """
     wals = [(number, path) for number, path in wal_files(directory) if number >= needed_from]
-    # While a database is open the manifest names the oldest log there is. When it is opened it names the number
-    # after the last log replayed, and the log made then is older than the manifest made then. A first log that is
-    # neither shows that the manifest's end, which dropped the logs before it, is cut off.
+    # Normally the manifest names the oldest existing WAL. Just after an open it names the number following
+    # the last replayed WAL, and the new WAL precedes the new manifest. Any other first WAL means that the
+    # manifest lost the records that dropped the earlier ones.
     if not wals or (wals[0][0] != needed_from and wals[0][0] > manifest):
         raise StoreDamaged(
-            f"{directory} is damaged: the manifest MANIFEST-{manifest:06d} needs the write-ahead logs from "
+            f"{directory} is corrupt: the manifest MANIFEST-{manifest:06d} needs the write-ahead logs from "
             f"{needed_from:06d}.log on, and the oldest is {wals[0][1].name if wals else 'missing'}; "
-            "either logs are missing or the end of the manifest is"
+            "either logs are missing or the manifest is truncated"
         )
     expected = 0
     for number, path in wals:
@@ -220,7 +213,7 @@ def check_wals(directory: str, *, needed_from: int, manifest: int) -> None:
             sequence, changes = parse_batch_header(head)
             if sequence != expected and (expected or number != wals[0][0]):
                 raise StoreDamaged(
-                    f"{path} is damaged: write {sequence} follows where {expected or 'an older one'} should, "
-                    "so writes between were lost, here or at the end of the log before"
+                    f"{path} is corrupt: found write {sequence}, expected {expected or 'an older one'}; "
+                    "writes were lost here or at the end of the previous log"
                 )
             expected = sequence + changes

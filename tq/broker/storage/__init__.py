@@ -1,1 +1,1 @@
-"""Ordered keys on disk, and their twin in memory."""
+"""The ordered key-value store (on RocksDB or in memory) and the data directory."""

@@ -1,12 +1,12 @@
-"""The data directory: whose it is, what is in it, and that only one broker uses it.
+"""The data directory: its layout, identity and lock.
 
-    DIR/node.json   marker: format, node id, disk generation, whether it was ever used; with a checksum
-    DIR/LOCK        held by the running broker, with its process id
-    DIR/store/      the machine's tables
+    DIR/node.json   checksummed marker: format, node UUID, disk generation, and whether it is new
+    DIR/LOCK        held by the running broker; contains its process id
+    DIR/store/      the state machine's tables
     DIR/journal/    the log
 
-The marker is written before anything else and says `new` until store and journal exist. So a database is only ever
-*made* in a directory that never held one: a missing database anywhere else is damage, not a fresh start.
+The marker is written first and says `is_new` until the store and the journal exist. Databases are created only
+in that state, so a database that goes missing later is reported instead of being recreated empty.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ JOURNAL_NAME = "journal"
 
 
 class Marker(NamedTuple):
-    """What node.json says. disk_generation: goes up when the node lost its data and was rebuilt."""
+    """The contents of node.json. `disk_generation` increases each time the node is rebuilt from peers."""
 
     format: int
     node_uuid: str
@@ -59,23 +59,23 @@ class DataDir:
 
     @classmethod
     def open(cls, path: str | Path, clock: Clock) -> DataDir:
-        """Lock the directory, making it when it does not exist.
+        """Lock the directory, creating it if necessary.
 
-        Raises BrokerUnavailable when another broker holds it (naming its process id), Unsupported when a newer tq
-        wrote it, StoreDamaged when what must be there is not, OSError when it cannot be made or written.
+        Raises BrokerUnavailable if another process holds the lock, Unsupported for a newer format,
+        StoreDamaged if required files are missing, and OSError if the directory is not writable.
         """
         directory = Path(path).absolute()
         directory.mkdir(parents=True, exist_ok=True)
         lock = _take_lock(directory)
         try:
-            return cls(directory, lock, _settle_marker(directory, clock))
+            return cls(directory, lock, _load_or_create_marker(directory, clock))
         except BaseException:
             os.close(lock)
             raise
 
     @property
     def node_uuid(self) -> str:
-        """The node's identity; made with the directory, and lost with it."""
+        """The node's identity, generated when the directory is created."""
         return self._marker.node_uuid
 
     @property
@@ -84,11 +84,11 @@ class DataDir:
 
     @property
     def is_new(self) -> bool:
-        """Whether store and journal may be missing or half made, and are to be finished. False once `mark_used` was called."""
+        """True until `mark_used`: the store and the journal may be missing or partly created."""
         return self._marker.is_new
 
     def mark_used(self) -> None:
-        """Store and journal exist now: from here on a missing one is damage."""
+        """Record that the store and the journal exist. From now on, a missing one is corruption."""
         if self._marker.is_new:
             self._marker = self._marker._replace(is_new=False)
             write_durably(self.path / MARKER_NAME, pack_marker(self._marker))
@@ -104,14 +104,14 @@ class DataDir:
             self._marker = marker
 
     def close(self) -> None:
-        """Let another broker have it. Calling it twice is allowed."""
+        """Release the lock. Idempotent."""
         if self._lock >= 0:
             lock, self._lock = self._lock, -1
             os.close(lock)
 
 
 def read_marker(directory: Path) -> Marker | None:
-    """None when there is none. Raises StoreDamaged, or Unsupported for a format newer than ours."""
+    """Return None if there is no marker. Raises StoreDamaged, or Unsupported for a newer format."""
     path = directory / MARKER_NAME
     try:
         content = path.read_bytes()
@@ -121,7 +121,7 @@ def read_marker(directory: Path) -> Marker | None:
         document = json.loads(content)
         fields, crc = document["node"], document["crc32"]
         if crc != zlib.crc32(_canonical(fields)):
-            raise StoreDamaged(f"{path} is damaged: it does not match its checksum; restore it from a backup")
+            raise StoreDamaged(f"{path} is corrupt: it does not match its checksum; restore it from a backup")
         if fields["format"] > FORMAT_MAX:
             raise Unsupported(
                 f"{directory} was written by a newer tq (format {fields['format']}; this release reads up "
@@ -129,14 +129,12 @@ def read_marker(directory: Path) -> Marker | None:
             )
         return Marker(**fields)
     except (ValueError, KeyError, TypeError) as error:
-        raise StoreDamaged(
-            f"{path} is damaged: it is not what tq writes; restore it from a backup"
-        ) from error
+        raise StoreDamaged(f"{path} is corrupt: it cannot be parsed; restore it from a backup") from error
 
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Keep brokers out of an existing data directory meanwhile. Raises BrokerUnavailable when one is in."""
+    """Hold the lock of an existing data directory. Raises BrokerUnavailable if it is taken."""
     lock = _take_lock(directory)
     try:
         yield
@@ -153,22 +151,22 @@ def _take_lock(directory: Path) -> int:
         holder = os.pread(lock, 32, 0).decode(errors="replace").strip() or "unknown"
         os.close(lock)
         raise BrokerUnavailable(
-            f"the data directory {directory} is in use by process {holder}; stop it, or name another directory"
+            f"the data directory {directory} is in use by process {holder}; stop it or use another one"
         ) from error
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     return lock
 
 
-def _settle_marker(directory: Path, clock: Clock) -> Marker:
-    """Read the marker, make it in a directory without data, and check that what it promises is there."""
+def _load_or_create_marker(directory: Path, clock: Clock) -> Marker:
+    """Read the marker and check that the databases exist, or create it in a directory without data."""
     marker = read_marker(directory)
     databases = [directory / STORE_NAME, directory / JOURNAL_NAME]
     if marker is None:
         for path in (*databases, directory / "CURRENT"):
             if path.exists():
                 raise StoreDamaged(
-                    f"{directory} holds data ({path.name}) but no {MARKER_NAME} that says whose; nothing was changed. "
+                    f"{directory} holds data ({path.name}) but no {MARKER_NAME}; nothing was changed. "
                     f"Restore {MARKER_NAME} from a backup, or use another directory"
                 )
         marker = Marker(INITIAL_FORMAT, to_text(new_id()), 1, clock.now_ms(), is_new=True)
@@ -176,18 +174,17 @@ def _settle_marker(directory: Path, clock: Clock) -> Marker:
         sync_directory(directory.parent)
         return marker
     if marker.is_new:
-        return marker  # what is there is half made, and finished by whoever opens it
+        return marker  # the caller finishes creating the databases
     missing = [path for path in databases if not has_database(str(path))]
     if missing:
         raise StoreDamaged(
-            f"{missing[0]} is missing or has no CURRENT file, and {directory} was in use; nothing was changed. "
-            "Restore a backup, or, in a cluster, move the data directory away and let the node be rebuilt"
+            f"{missing[0]} is missing or has no CURRENT file, but {directory} has been used; nothing was "
+            "changed. Restore a backup. In a cluster, move the data directory away and the node resyncs"
         )
     return marker
 
 
 def pack_marker(marker: Marker) -> bytes:
-    """As node.json holds it."""
     fields = marker._asdict()
     document = {"node": fields, "crc32": zlib.crc32(_canonical(fields))}
     return json.dumps(document, indent=2).encode() + b"\n"

@@ -1,8 +1,8 @@
-"""One thread for everything that waits for the disk, so that the event loop never does.
+"""A single thread for blocking disk I/O, which keeps it off the event loop.
 
-Jobs run one at a time in the order they were given; that is what makes "written, then synced" an order. A hop to
-the thread and back costs about 30 microseconds, a third of `run_in_executor`, and finished jobs share one wake-up
-of the loop: at thousands of commits a second both count.
+Jobs run in submission order, so a sync covers every earlier write. A round trip costs about 30 microseconds,
+a third of `run_in_executor`, and finished jobs share one wake-up of the loop. Both matter at thousands of
+commits per second.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ Done = Callable[[Any], None]
 """Takes the job's result, or the exception it raised."""
 
 JOBS_MAX = 10_000
-"""Jobs waiting at once. Callers keep one entry in flight and a few syncs: more means a caller runs away."""
+"""Callers keep one entry and a few syncs in flight, so reaching this limit is a bug."""
 
 
 class DiskThread:
-    """A FIFO of jobs on a thread of its own. All methods are called on the event loop."""
+    """Runs jobs in FIFO order on a dedicated thread. Call all methods on the event loop."""
 
     def __init__(self, loop: AbstractEventLoop, on_fatal: Callable[[BaseException], None]) -> None:
-        """on_fatal: called on the loop with whatever a `run` job raised; the process is expected to stop."""
+        """`on_fatal` is called on the loop with any exception from a `run` job, and should stop the process."""
         self._loop = loop
         self._on_fatal = on_fatal
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Done | None] | None] = SimpleQueue()
@@ -39,15 +39,15 @@ class DiskThread:
         self._thread.start()
 
     def run(self, job: Callable[[], object]) -> None:
-        """Do it and forget it; what it raises is fatal."""
+        """Queue a job without a callback. An exception is fatal."""
         self._put(job, None)
 
     def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
-        """Do it and call done on the loop with the result, or with the exception it raised."""
+        """Queue a job; `done` is called on the loop with its result or exception."""
         self._put(job, done)
 
     async def stop(self) -> None:
-        """Return once every job given before has run and its `done` was called. Calling it twice is allowed."""
+        """Wait for all queued jobs and their callbacks, then stop. Idempotent."""
         if self._thread.ident is None:
             return
         if self._stopped is None:
@@ -60,17 +60,16 @@ class DiskThread:
         if self._stopped is not None:
             raise RuntimeError("the disk thread is stopped and takes no more jobs")
         if self._jobs.qsize() >= JOBS_MAX:
-            raise RuntimeError(f"{JOBS_MAX} jobs wait for the disk: a caller does not wait for its own")
+            raise RuntimeError(f"{JOBS_MAX} disk jobs are queued; a caller is missing backpressure")
         self._jobs.put((job, done))
 
     def _work(self) -> None:
-        """The thread."""
         take = self._jobs.get
         while (item := take()) is not None:
             job, done = item
             try:
                 result = job()
-            except Exception as error:  # noqa: BLE001 - handed on: to done, or to on_fatal
+            except Exception as error:  # noqa: BLE001 - passed to done or on_fatal
                 result = error
                 if done is None:
                     done = self._on_fatal
@@ -79,21 +78,21 @@ class DiskThread:
         self._finish(self._announce_stop, None)
 
     def _finish(self, done: Done, result: object) -> None:
-        # The order matters: put first, then look. _deliver does the reverse, so nothing is left lying.
+        # Append before checking the flag. _deliver clears the flag before draining, so no result is missed.
         self._finished.append((done, result))
         if not self._wake_up_is_due:
             self._wake_up_is_due = True
             self._loop.call_soon_threadsafe(self._deliver)
 
     def _deliver(self) -> None:
-        """On the loop: everything that has finished by now."""
+        """Run the callbacks of finished jobs, on the loop."""
         self._wake_up_is_due = False
         finished = self._finished
         for _ in range(len(finished)):
             done, result = finished.popleft()
             try:
                 done(result)
-            except Exception as error:  # noqa: BLE001 - the others must still hear; a done that raises is a bug
+            except Exception as error:  # noqa: BLE001 - a bug, but the remaining callbacks must still run
                 self._on_fatal(error)
 
     def _announce_stop(self, _: None) -> None:

@@ -1,8 +1,7 @@
-"""How keys become bytes: the order of the bytes is the order in which tables are read.
+"""Key encoding. Tables are scanned in byte order.
 
-Numbers are big-endian, so that byte order is number order. Sequences and minutes take 8 bytes, kind numbers and
-attempt numbers 4, state classes 1; ids and names stand as they are. Encoders raise struct.error or OverflowError
-for a number that does not fit: the machine never makes one.
+Integers are big-endian, so byte order is numeric order. Encoders raise struct.error or OverflowError for a
+value that does not fit. A kind is the number of a (queue, task type) pair. Field sizes are in bytes:
 
     LIVE, PAYLOAD, EXTRA, RESULT  seq 8
     ATTEMPT                       seq 8 | number 4
@@ -28,7 +27,7 @@ _INDEX_PREFIX = Struct(">BI")
 _KIND = Struct(">I")
 
 
-# Written for every row: the packing itself, without a call of ours around it.
+# Bound directly, to save a Python call per row.
 seq_key: Callable[[int], bytes] = _SEQ.pack
 """Key of LIVE, PAYLOAD, EXTRA and RESULT."""
 index_key: Callable[[int, int, int], bytes] = _INDEX.pack
@@ -91,7 +90,7 @@ def name_of(key: bytes) -> str:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The lowest key above every key that begins with prefix (not all 0xFF bytes): the stop of a prefix scan."""
+    """Return the exclusive upper bound of a prefix scan. The prefix must not be all 0xFF."""
     body = prefix.rstrip(b"\xff")
     if not body:
         raise ValueError(f"no key is above every key that begins with {prefix!r}")

@@ -1,4 +1,4 @@
-"""The store in memory: the same port, for `tq.testing` and for simulated disks that crash, fail and fill up."""
+"""An in-memory store for `tq.testing` and for simulating crashes, I/O errors and full disks."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _Content: TypeAlias = dict[Table, dict[bytes, bytes]]
 
 
 class MemoryStore:
-    """Serves `storage.store.Store`. Beyond the port: `crash`, `fail_next` and a disk of limited size."""
+    """Implements `Store`, and adds fault injection: `crash`, `fail_next` and a size limit."""
 
     def __init__(self, *, disk_bytes_max: int | None = None) -> None:
-        """disk_bytes_max: a write that would make the store larger fails as on a full disk. None = no limit."""
+        """A write that would exceed `disk_bytes_max` fails with ENOSPC."""
         self._disk_bytes_max = disk_bytes_max
         self._visible: _Content = {table: {} for table in Table}
         self._sorted: dict[Table, list[bytes]] = {}
@@ -79,7 +79,7 @@ class MemoryStore:
         self._checkpoints[directory] = copy.deepcopy(self._visible)
 
     def open_checkpoint(self, directory: str) -> MemoryStore:
-        """A store of its own with what the checkpoint holds. Raises KeyError when there is none."""
+        """Return a new store with a checkpoint's contents. Raises KeyError if it does not exist."""
         store = MemoryStore()
         for table, rows in self._checkpoints[directory].items():
             store.write([(table, key, value) for key, value in rows.items()])
@@ -94,16 +94,16 @@ class MemoryStore:
             self.sync()
 
     def fail_next(self, operation: str, error: OSError | None = None) -> None:
-        """Let the next "write", "sync" or "checkpoint" raise error (default EIO); after it all of them refuse.
+        """Make the next "write", "sync" or "checkpoint" raise `error` (default EIO), and all later ones fail.
 
-        The failed write is torn: a crash leaves nothing of it.
+        The failed write does not survive a crash.
         """
         self._failures[operation] = error or OSError(errno.EIO, f"simulated failure of {operation}")
 
     def crash(self, rng: Random | None = None) -> int:
-        """Lose power and come back: what was synced, and of the batches after it a prefix of random length.
+        """Simulate a power failure: keep the synced batches and a random prefix of the rest.
 
-        rng None keeps only what was synced, the worst a disk may do. Returns how many unsynced batches survived.
+        Without `rng`, all unsynced batches are lost. Returns how many of them survived.
         """
         kept = rng.randint(0, len(self._unsynced)) if rng is not None else 0
         for batch in self._unsynced[:kept]:
@@ -127,7 +127,7 @@ class MemoryStore:
             self._is_failed = True
             raise error
         if self._is_failed:
-            raise OSError(errno.EIO, "nothing is written after a failure")
+            raise OSError(errno.EIO, "writes are disabled after a failure")
 
 
 def _apply(content: _Content, batch: Batch) -> None:
@@ -139,7 +139,7 @@ def _apply(content: _Content, batch: Batch) -> None:
 
 
 def _growth(content: _Content, batch: Batch) -> int:
-    """By how many bytes the batch makes the content larger; a key changed twice in it counts twice."""
+    """Return the change in size in bytes. A key written twice in the batch counts twice."""
     growth = 0
     for table, key, value in batch:
         old = content[table].get(key)

@@ -1,7 +1,7 @@
-"""The store on RocksDB: one column family per table, one write batch per entry.
+"""The store on RocksDB: one column family per table, one write batch per log entry.
 
-Writes go to the write-ahead log at once and to the disk at `sync`. Nothing is acknowledged on the strength of a
-`write`: the journal has the entry, and a store that lost its unsynced end after a crash is brought up from it.
+Writes become durable at `sync`. Acknowledgements depend on the journal, from which any unsynced writes are
+replayed after a crash.
 """
 
 from __future__ import annotations
@@ -19,28 +19,24 @@ CACHE_BYTES = 48 * 1024**2
 """Block cache shared by all tables, indexes and filters included."""
 
 _POINT_LOOKUPS = {Table.ENDED, Table.UNIQUE}
-"""Every submit asks whether its id has ended already, and nearly always it has not."""
+"""Every submit checks whether its id belongs to a finished task, and nearly always misses."""
 _COLD = {Table.ENDED, Table.RESULT, Table.ATTEMPT}
 
 FAMILIES = tuple(Family(t.value, has_point_lookups=t in _POINT_LOOKUPS, is_cold=t in _COLD) for t in Table)
 
 
 class RocksStore:
-    """Serves `storage.store.Store`."""
+    """Implements `Store`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        # By the name each member carries: hashing an Enum member calls Python code, hashing its name does not.
+        # Keyed by name, because hashing an Enum member runs Python code.
         self._families = database.families
         self._handles = database.handles
 
     @classmethod
     def open(cls, path: str, *, create: bool, on_verified: OnVerified = ignore_progress) -> RocksStore:
-        """create: nothing was ever acknowledged from here, so a missing or half-made database is made.
-
-        on_verified: every row is read first, about 2 s per 1,000,000 rows of 1 KB; this is told how far it got.
-        Raises StoreDamaged naming what is damaged and what to do; nothing was changed then.
-        """
+        """Verify and open the store. See `Database.open` for the arguments and errors."""
         return cls(
             Database.open(path, FAMILIES, create=create, cache_bytes=CACHE_BYTES, on_verified=on_verified)
         )

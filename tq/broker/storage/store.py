@@ -1,11 +1,11 @@
-"""The port under the engine: ordered byte keys in named tables, written in atomic batches.
+"""The storage interface: ordered byte keys in named tables, written in atomic batches.
 
-Rules of the port, kept by every driver and checked by `tests/integration/conformance`:
-- `write` is atomic over all tables and visible to the next read; it is *not* durable until `sync` returns.
-- Batches become durable in the order they were written: after a crash the store holds a prefix of them.
-- `write`, `sync` and `checkpoint` are called from one thread (the disk thread); reads from any.
-- Damage raises StoreDamaged naming the place; it is never "not found". A failed write or sync raises OSError,
-  after which the driver refuses everything: the process is expected to stop.
+The contract, checked by `tests/integration/conformance`:
+- `write` is atomic across tables and visible to the next read, but not durable until `sync` returns.
+- Batches become durable in order: after a crash the store holds a prefix of them.
+- Only the disk thread calls `write`, `sync` and `checkpoint`. Any thread may read.
+- Corruption raises StoreDamaged with its location, and is never reported as a missing key.
+- A failed write or sync raises OSError, as does every later one. The process is expected to stop.
 """
 
 from __future__ import annotations
@@ -34,35 +34,35 @@ class Store(Protocol):
     def scan(
         self, table: Table, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with start <= key < stop, ascending, or descending with reverse. stop None = to the end.
+        """Lazily yield the rows with start <= key < stop. A `stop` of None means the end of the table.
 
-        What is written while a scan is open may or may not be seen; lazily read, so take what you need and drop it.
+        Concurrent writes may or may not be visible. Do not keep the iterator longer than needed.
         """
         ...
 
     def write(self, batch: Sequence[Write | tuple[Table, bytes, bytes | None]]) -> None:
-        """Apply all of the batch or nothing; within it the last change of a key counts."""
+        """Apply the batch atomically. The last write to a key wins."""
         ...
 
     def prepare(self, batch: Sequence[Write | tuple[Table, bytes, bytes | None]]) -> Callable[[], None]:
-        """Get `write` ready: a job that writes this batch, to be called once.
+        """Return a job, to be called once, that writes the batch.
 
-        What takes the interpreter's time is done here, on any thread; what the job does leaves it to others.
+        The CPU-bound encoding happens here, on any thread, so the job holds the GIL only briefly.
         """
         ...
 
     def sync(self) -> None:
-        """Return once everything written before is on the disk."""
+        """Make all earlier writes durable."""
         ...
 
     def checkpoint(self, directory: str) -> None:
-        """Make a consistent copy, openable as a store of its own, in a directory that does not exist yet."""
+        """Write a consistent copy, which can be opened as a store, to a new directory."""
         ...
 
     def size_bytes(self) -> int:
-        """About how much disk the store takes."""
+        """Approximate disk usage."""
         ...
 
     def close(self) -> None:
-        """Sync and let go. Calling it twice is allowed."""
+        """Sync and close. Idempotent."""
         ...
