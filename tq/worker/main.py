@@ -11,26 +11,18 @@ from typing import TYPE_CHECKING
 from tq.version import VERSION
 
 if TYPE_CHECKING:
-    import asyncio
-
-    from tq.app.app import App
-    from tq.config import WorkerConfig
-    from tq.worker.runtime import Worker
+    from tq.config import WorkerSection
 
 BUILTIN_APP = "tq.worker.builtin:make_app"
-EXIT_USAGE = 2
-EXIT_UNREACHABLE = 1
-EXIT_WAIT_S = 5.0
-"""How long leftover threads and the application's exit handlers may delay the exit."""
-
-SWITCH_INTERVAL_S = 0.0005
-"""The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much."""
+DEV_DEFAULTS = {"TQ_LOG_FORMAT": "text", "TQ_LOG_ERROR_TEXT": "true", "TQ_GRACEFUL_SHUTDOWN_TIMEOUT": "2"}
 
 EXAMPLES = """\
 examples:
   tq-worker                                      the built-in handlers echo, sleep, compute, fail
   tq-worker shop.tasks:app --concurrency 100     the tasks of `app` in the module shop.tasks
   tq-worker shop.tasks:app --broker-addr b1:6379,b2:6379 --queues mail,default
+  tq-worker shop.tasks:app --dev                 also start a local broker, and reload on save
+  tq-worker shop.tasks:app --processes 4         use four cores
   tq-worker shop.tasks:app --burst               stop when the queues are empty
   tq-worker shop.tasks:app --check               check that the App loads and a broker accepts it
 
@@ -51,30 +43,38 @@ exit codes:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a worker until it is told to stop. Returns the exit code."""
+    """Run the command and return its exit code."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    flags = vars(_parser().parse_args(arguments))
+
     from tq.config import ConfigProblems, load_worker
     from tq.telemetry.logs import configure
+    from tq.worker.runtime import EXIT_USAGE
+    from tq.worker.serve import serve
+    from tq.worker.supervised import inherited_link
 
-    flags = vars(_parser().parse_args(arguments))
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")
-    file, only_check, brokers = flags.pop("config"), flags.pop("check"), flags.pop("broker")
+    file, check, dev, brokers = (flags.pop(name) for name in ("config", "check", "dev", "broker"))
     if brokers:
-        flags["broker_addr"] = ",".join([*([flags["broker_addr"]] if flags["broker_addr"] else []), *brokers])
+        flags["broker_addr"] = ",".join(filter(None, [flags["broker_addr"], *brokers]))
+    env = {**DEV_DEFAULTS, **os.environ} if dev else os.environ
     try:
-        config = load_worker(
-            file, os.environ, {name.replace("_", "-"): value for name, value in flags.items()}
-        )
+        config = load_worker(file, env, {name.replace("_", "-"): value for name, value in flags.items()})
     except ConfigProblems as problems:
         sys.stderr.write(f"{problems}\n")
         return EXIT_USAGE
     configure(config.monitoring.log_level, config.monitoring.log_format)
-    sys.path.insert(0, os.getcwd())
-    return _load_and_run(app_path or config.worker.app, config, only_check)
+    section, link = config.worker, inherited_link()
+    needs_supervisor = dev or section.processes > 1 or section.max_tasks or section.max_memory
+    if needs_supervisor and link is None and not check:
+        return _supervise(section, arguments, dev=dev)
+    return serve(app_path or section.app or BUILTIN_APP, config, link, check=check, dev=dev)
 
 
 def _parser() -> argparse.ArgumentParser:
     """Build the parser from the settings. Values are validated later, when the configuration is loaded."""
-    from tq.config import WorkerConfig, flags_of
+    from tq.config import WorkerConfig
+    from tq.config.flags import add_flags
 
     parser = argparse.ArgumentParser(
         prog="tq-worker",
@@ -90,123 +90,31 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--broker", action="append", metavar="HOST:PORT", help="Add a broker address. Repeatable."
     )
-    for flag in flags_of(WorkerConfig).values():
-        # argparse takes % for a placeholder.
-        meaning = flag.setting.doc.replace("%", "%%")
-        if flag.setting.switch:
-            parser.add_argument(f"--{flag.name}", action="store_const", const="true", help=meaning)
-        else:
-            parser.add_argument(f"--{flag.name}", help=meaning, metavar="VALUE")
+    add_flags(parser, WorkerConfig, repeatable=("queues",))
     parser.add_argument(
         "--check",
         action="store_true",
         help="Load the App and connect to a broker, then exit with 0 on success or 1 on failure.",
     )
+    parser.add_argument(
+        "--dev",
+        action="store_true",
+        help="Also start a broker and dashboard on 127.0.0.1, log as text and reload when code changes.",
+    )
     parser.add_argument("--version", action="version", version=f"tq-worker {VERSION}")
     return parser
 
 
-def _load_and_run(app_path: str, config: WorkerConfig, only_check: bool) -> int:
+def _supervise(section: WorkerSection, arguments: Sequence[str], *, dev: bool) -> int:
     import asyncio
 
-    import uvloop
+    if dev:
+        from tq.worker.dev import run_dev
 
-    from tq.errors import TqError
-    from tq.telemetry.logs import get_logger
-    from tq.worker.loading import load_app
-    from tq.worker.runtime import EXIT_FAILED
+        return asyncio.run(run_dev(section, arguments))
+    from tq.worker.supervisor import Supervisor
 
-    log = get_logger("worker")
-    app_path = app_path or BUILTIN_APP
-    try:
-        app = load_app(app_path)
-    except TqError as error:
-        log.critical("cannot_load", error.text, app=app_path)
-        return EXIT_UNREACHABLE if only_check else EXIT_USAGE
-    except Exception as error:  # noqa: BLE001  the user's module may raise anything
-        log.critical("cannot_load", f"{app_path} cannot be imported: {error!r}", exc_info=error)
-        return EXIT_UNREACHABLE if only_check else EXIT_FAILED
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        if only_check:
-            return runner.run(_check(app, config))
-        return runner.run(_serve(app, app_path, config))
-
-
-async def _check(app: App, config: WorkerConfig) -> int:
-    from tq.client.transport.aio_connection import ClientConnection
-    from tq.errors import TqError
-    from tq.messages import Ping
-    from tq.telemetry.logs import get_logger
-    from tq.worker.settings import connect_options
-
-    try:
-        connect = connect_options(config.worker, app)
-    except TqError as error:
-        get_logger("worker").error("check_failed", error.text)
-        return EXIT_UNREACHABLE
-    problems: list[str] = []
-    for address in connect.addresses:
-        try:
-            connection = await ClientConnection.open(
-                address, role="worker", token=connect.api_key, name="check", tls=connect.tls
-            )
-            await connection.request(Ping())
-            connection.close()
-            await connection.wait_closed()
-        except TqError as error:
-            problems.append(f"{address}: {error.text}")
-        else:
-            get_logger("worker").info("checked", f"the app loads and {address} answers")
-            return 0
-    get_logger("worker").error("check_failed", "; ".join(problems))
-    return EXIT_UNREACHABLE
-
-
-async def _serve(app: App, app_path: str, config: WorkerConfig) -> int:
-    import asyncio
-    import threading
-
-    from tq.errors import TqError
-    from tq.telemetry.logs import get_logger
-    from tq.worker.runtime import Worker
-    from tq.worker.settings import connect_options, worker_options
-
-    try:
-        worker = Worker(app, worker_options(config.worker, app_path), connect_options(config.worker, app))
-    except TqError as error:
-        get_logger("worker").critical("cannot_start", error.text, app=app_path)
-        return EXIT_USAGE
-    _install_signals(asyncio.get_running_loop(), worker)
-    exit_code = await worker.run()
-    # All results are settled, so a stuck thread must not keep the process alive.
-    sys.stdout.flush()
-    sys.stderr.flush()
-    if worker.counts.abandoned:
-        os._exit(exit_code)
-    # Python would otherwise wait indefinitely for asyncio.to_thread threads.
-    last = threading.Timer(EXIT_WAIT_S, os._exit, (exit_code,))
-    last.daemon = True
-    last.start()
-    return exit_code
-
-
-def _install_signals(loop: asyncio.AbstractEventLoop, worker: Worker) -> None:
-    from tq.worker import signals
-
-    is_second = False
-
-    def on_signal() -> None:
-        nonlocal is_second
-        if is_second:
-            worker.stop_now()
-        else:
-            worker.drain()
-        is_second = True
-
-    for number in signals.STOP_SIGNALS:
-        loop.add_signal_handler(number, on_signal)
-    signals.reset_signals_after_fork()
+    return asyncio.run(Supervisor(section, arguments).run())
 
 
 if __name__ == "__main__":

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import ssl
 from typing import cast
 
-from tq.app.app import App
+from tq.app.app import Dialing
 from tq.app.definition import Kind
 from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
-from tq.config import WorkerSection
+from tq.config import WorkerConfig, WorkerSection
 from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import WorkerOptions
+from tq.worker.startup import StartupSettings
 
 
-def worker_options(section: WorkerSection, app_path: str) -> WorkerOptions:
+def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOptions:
     return WorkerOptions(
         concurrency=section.concurrency,
         kind=cast("Kind", section.kind),
@@ -23,28 +23,34 @@ def worker_options(section: WorkerSection, app_path: str) -> WorkerOptions:
         heartbeat_ms=round(section.heartbeat_interval_secs * 1000),
         grace_s=section.graceful_shutdown_timeout_secs,
         burst=section.burst,
-        app_path=app_path,
+        app_path=startup.app_path,
+        startup=startup,
+        log_error_text=section.log_error_text,
+        max_tasks=section.max_tasks,
+        max_memory=section.max_memory,
+        metrics_host=section.metrics_host,
         metrics_port=section.metrics_port,
     )
 
 
-def connect_options(section: WorkerSection, app: App) -> ConnectOptions:
-    """Use the worker's connection settings, falling back to the App's for any that are unset.
-
-    Raises BadRequest for an invalid address or certificate.
-    """
-    own = app.dialing()
-    tls = _tls(section) or own["tls"]
-    return ConnectOptions(
-        parse_addresses(section.broker_addrs or own["addresses"]),
-        section.api_key or own["api_key"] or "",
-        client_context() if tls is True else tls or None,
+def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
+    section = config.worker
+    return StartupSettings(
+        app_path=app_path,
+        log_level=config.monitoring.log_level,
+        log_format=config.monitoring.log_format,
+        broker_addrs=section.broker_addrs,
+        api_key=section.api_key,
+        tls=section.tls,
+        tls_ca=section.tls_ca,
+        tls_insecure=section.tls_insecure,
+        tls_cert=section.tls_cert,
+        tls_key=section.tls_key,
     )
 
 
-def _tls(section: WorkerSection) -> ssl.SSLContext | None:
-    if not (section.tls or section.tls_ca or section.tls_insecure or section.tls_cert):
-        return None
-    return client_context(
-        section.tls_ca, insecure=section.tls_insecure, cert=section.tls_cert, key=section.tls_key
-    )
+def connect_options(dialing: Dialing) -> ConnectOptions:
+    """Raises BadRequest for an invalid address."""
+    tls = dialing["tls"]
+    context = client_context() if tls is True else tls or None
+    return ConnectOptions(parse_addresses(dialing["addresses"]), dialing["api_key"] or "", context)

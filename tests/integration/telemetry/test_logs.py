@@ -164,7 +164,7 @@ def test_failed_dependency_is_logged() -> None:
 
     lines = kept.lines("task_failed")
     assert [line["task_id"] == second for line in lines] == [False, True]
-    assert "depends on" in lines[1]["message"]
+    assert "dependency" in lines[1]["message"]
 
 
 def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
@@ -206,7 +206,7 @@ def test_ten_thousand_failures_are_a_few_lines() -> None:
         items = tuple(SettleItem(each.task_id, each.token, int(Cause.ERROR)) for each in deliveries)
         await engine.call(Settle(items), worker)
         engine.clock.advance(1_000)
-        engine.backend._chronicle.flush_suppressed()
+        engine.backend._task_log.flush_suppressed()
 
     with logged() as kept:
         with_engine(scenario)

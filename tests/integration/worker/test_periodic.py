@@ -16,7 +16,7 @@ from tq.client.routing import parse_addresses
 from tq.clock import ManualClock
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.connection import ConnectOptions
-from tq.worker.periodic import RETRY_S, PeriodicSubmitter
+from tq.worker.periodic import PeriodicSubmitter
 from tq.worker.runtime import EXIT_OK, Worker, WorkerOptions
 
 MINUTE_MS = 60_000
@@ -116,18 +116,20 @@ def test_stopping_at_a_due_time_leaves_the_next_run_submitted() -> None:
     run(scenario())
 
 
-def test_only_the_last_missed_run_is_submitted_after_an_outage() -> None:
+def test_only_the_last_missed_run_is_submitted_after_an_outage(monkeypatch) -> None:
     async def scenario() -> None:
         with MemoryBroker() as broker:
             start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
             clock, addresses = ManualClock(start_ms + 1), [broker.address]
             table = PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
             await table.submit_due()
-            with socket() as nobody:
-                nobody.bind(("127.0.0.1", 0))
-                addresses[0] = f"127.0.0.1:{nobody.getsockname()[1]}"
+            with socket() as unused, monkeypatch.context() as patch:
+                patch.setattr("tq.worker.periodic.RETRY_S", 0.1)
+                unused.bind(("127.0.0.1", 0))
+                addresses[0] = f"127.0.0.1:{unused.getsockname()[1]}"
                 clock.advance(60 * MINUTE_MS)
-                assert await table.submit_due() == RETRY_S
+                assert await table.submit_due() == 0.1
+                assert table.errors == 1
             addresses[0] = broker.address
             await table.submit_due()
             first, *others = await moments_at(broker)

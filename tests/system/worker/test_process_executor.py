@@ -67,7 +67,7 @@ def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives(
             before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
             for payload, word in ((arguments("x", "y"), "TypeError"), (b"\xc1", "msgpack")):
                 outcome = await it.broker.settlement(it.broker.submit("process.double", payload))
-                assert outcome.cause == Cause.ERROR
+                assert outcome.cause == Cause.FATAL
                 assert word in outcome.error
             for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
                 outcome = await it.broker.settlement(it.broker.submit(handler, arguments()))

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from tests.integration.worker import victim
-from tests.integration.worker.harness import LOOK_S, run, running_worker, seconds_of, until
+from tests.integration.worker.harness import POLL_S, run, running_worker, seconds_of, until
 from tests.support.logged import logged
 from tq.app.app import App
 from tq.app.context import current
@@ -132,7 +132,7 @@ def test_worker_stall_does_not_count_toward_abandonment() -> None:
         def polite() -> None:
             context = current()
             while not context.cancelled:
-                is_told.wait(LOOK_S)
+                is_told.wait(POLL_S)
             is_told.set()
             may_leave.wait()
 
@@ -189,7 +189,7 @@ def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> None:
         def stuck() -> None:
             waiting.recv(1)
             for _ in range(STEPS):  # count steps, so that a stall counts only once
-                never.wait(LOOK_S)
+                never.wait(POLL_S)
             went_on.set()
 
         async with running_worker(app, WorkerOptions(concurrency=1)) as it:

@@ -177,7 +177,7 @@ class ChildProcess:
     def _check_gone(self) -> None:
         code = self._process.get_returncode() if self._process is not None else None
         if code is not None and self._pipe is None:
-            self._gone("was stopped" if self.is_killed else _describe_exit(code))
+            self._gone("was stopped" if self.is_killed else describe_exit(code))
 
     def _gone(self, how: str) -> None:
         if not self.exited.is_set():
@@ -205,7 +205,7 @@ class _Process(asyncio.SubprocessProtocol):
         self._child.on_process_exited()
 
 
-def _describe_exit(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe a process's return code."""
     if code >= 0:
         return f"exited with code {code}"

@@ -7,7 +7,7 @@ import random
 import time
 from typing import Any
 
-from tq.client.routing import Address, Rotation, parse_addresses
+from tq.client.routing import Address, NodeSelector, parse_addresses
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import LeaseLost, NotLeader, TqError
@@ -32,7 +32,7 @@ class SessionTakeover:
         configure(startup.log_level, startup.log_format)
         self._watch = watch
         self._api_key = startup.api_key or ""
-        self._rotation = Rotation(parse_addresses(startup.broker_addrs))
+        self._rotation = NodeSelector(parse_addresses(startup.broker_addrs))
         self._register = Register(**identity, capacity=0)._replace(
             session_id=bytes.fromhex(identity["session_id"]),
             queues=tuple(identity["queues"]),
@@ -90,7 +90,7 @@ class SessionTakeover:
             await connection.wait_closed()
 
     def _on_push(self, push: Push) -> None:
-        """The broker redelivers the session's tasks, because the registration lists none. They are not run."""
+        """The broker redelivers the session's tasks, as the registration lists none. They are not run."""
         if isinstance(push, Deliver):
             self._leases += len(push.tasks)
             for task in push.tasks:

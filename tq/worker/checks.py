@@ -1,0 +1,76 @@
+"""`tq-worker --check`, and startup warnings about likely mistakes."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Sequence
+
+from tq import ids
+from tq.app.app import App
+from tq.client.routing import Address
+from tq.client.transport.aio_connection import ClientConnection
+from tq.errors import PermissionDenied, TqError
+from tq.messages import Heartbeat, Ping, Request, Retry
+from tq.telemetry.logs import get_logger
+from tq.worker.connection import REGISTER_TIMEOUT_S, ConnectOptions
+
+log = get_logger("worker")
+
+
+async def check_broker(connect: ConnectOptions, *, submits: bool) -> bool:
+    """Whether a broker is reachable and grants the permissions that the worker needs. Logs the outcome."""
+    problems: list[str] = []
+    for address in connect.addresses:
+        try:
+            await _probe(address, connect, submits)
+        except TqError as error:
+            problems.append(f"{address}: {error.text}")
+        else:
+            log.info("checked", f"the app loads and {address} accepts this worker")
+            return True
+    log.error("check_failed", "; ".join(problems))
+    return False
+
+
+async def _probe(address: Address, connect: ConnectOptions, submits: bool) -> None:
+    # Permissions are checked first. Past that, these fail harmlessly: there is no such session or task.
+    probes: dict[str, Request] = {"run tasks": Heartbeat()}
+    if submits:
+        probes["submit periodic tasks"] = Retry(ids.new_id())
+    connection = await ClientConnection.open(
+        address, role="worker", token=connect.api_key, name="check", tls=connect.tls
+    )
+    deadline = asyncio.get_running_loop().time() + REGISTER_TIMEOUT_S
+    try:
+        await connection.request(Ping(), deadline)
+        for purpose, request in probes.items():
+            try:
+                await connection.request(request, deadline)
+            except PermissionDenied as error:
+                raise PermissionDenied(f"cannot {purpose}: {error.text}") from error
+            except TqError:
+                continue
+    finally:
+        connection.close()
+        await connection.wait_closed()
+
+
+def has_green_threads() -> bool:
+    """Whether gevent has replaced threads, which the executors depend on."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def warn_about_mistakes(app: App, queues: Sequence[str]) -> None:
+    declared = {each.options.queue for each in app.definitions}
+    for queue in queues:
+        if queue not in declared and any(each in "*;" or each.isspace() for each in queue):
+            text = f"{queue!r} is served as one literal queue name; separate names with commas"
+            log.warning("suspect_queue", f"{text}, or omit --queues to serve all of the App's queues")
+    if bool(app.async_middleware) != bool(app.sync_middleware):
+        skipped = [each.name for each in app.definitions if each.is_coroutine != bool(app.async_middleware)]
+        if skipped:
+            missing = "def" if app.async_middleware else "async def"
+            text = f"no middleware wraps the `{missing}` tasks; they need one declared with `{missing}`"
+            log.warning("middleware_skipped", text, task_types=skipped)

@@ -1,0 +1,159 @@
+"""`tq-worker --dev`: a durable broker and dashboard on loopback, and a worker that reloads on save."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.util import cache_from_source
+from pathlib import Path
+from typing import Any
+
+import watchfiles
+
+from tq.app.app import DEFAULT_BROKER
+from tq.client.routing import parse_addresses
+from tq.config import WorkerSection
+from tq.errors import BadRequest
+from tq.telemetry.logs import get_logger
+from tq.worker.runtime import EXIT_FAILED, EXIT_USAGE
+from tq.worker.supervisor import Supervisor
+
+log = get_logger("dev")
+
+HOST = "127.0.0.1"
+DASHBOARD_PORT = 8080
+DATA_DIR = Path(".tq-dev")
+LOG_LINE_BYTES_MAX = 4 * 1024 * 1024
+_LOGGED_BY_WORKER = ("task_failed", "task_retried", "task_slow")
+_BROKER_PROGRAM = """
+import os, runpy, signal, threading
+threading.Thread(target=lambda: (os.read(0, 1), os.kill(os.getpid(), signal.SIGTERM)), daemon=True).start()
+runpy.run_module("tq.broker", run_name="__main__")
+"""
+"""Runs the broker until its standard input closes, so that it stops even if this process is killed."""
+
+
+async def run_dev(section: WorkerSection, arguments: Sequence[str]) -> int:
+    """Run until stopped by a signal, and return the exit code. `arguments` are passed to the worker."""
+    try:
+        broker = await _start_broker(_broker_port(section))
+    except (BadRequest, OSError) as error:
+        log.critical("cannot_start", error.text if isinstance(error, BadRequest) else str(error))
+        return EXIT_USAGE
+    assert broker.stdin is not None and broker.stdout is not None
+    try:
+        ready = await _relay_log(broker.stdout, until="ready")
+        if ready is None:
+            return EXIT_FAILED
+        addresses = ready["addresses"]
+        text = f"broker at {addresses['tcp']}, dashboard at http://{addresses['rest']}/, data in {DATA_DIR}"
+        log.info("dev_ready", text)
+        supervisor = Supervisor(section, [*arguments, "--broker-addr", addresses["tcp"]], reloads=True)
+        return await _supervise(supervisor, broker.stdout)
+    finally:
+        broker.stdin.close()
+        await _relay_log(broker.stdout)
+        await broker.wait()
+
+
+async def _supervise(supervisor: Supervisor, broker_log: asyncio.StreamReader) -> int:
+    async def follow_broker() -> None:
+        await _relay_log(broker_log)
+        log.critical("broker_exited", "the development broker exited")
+        supervisor.stop(EXIT_FAILED, now=True)
+
+    stopped = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        following = group.create_task(follow_broker())
+        group.create_task(_reload_on_change(supervisor, stopped))
+        exit_code = await supervisor.run()
+        following.cancel()
+        stopped.set()
+    return exit_code
+
+
+async def _reload_on_change(supervisor: Supervisor, stopped: asyncio.Event) -> None:
+    watcher = watchfiles.awatch(
+        ".", watch_filter=watchfiles.PythonFilter(), stop_event=stopped, ignore_permission_denied=True
+    )
+    try:
+        async for changes in watcher:
+            paths = sorted(path for _, path in changes)
+            for path in paths:
+                # Python reuses cached bytecode after an edit within the same second that keeps the size.
+                with suppress(OSError):
+                    os.remove(cache_from_source(path))
+            log.info("reloading", f"{Path(paths[0]).name} changed; restarting the worker")
+            supervisor.drain_children()
+    except OSError as error:
+        log.error("reload_disabled", f"cannot watch for changes: {error}; set WATCHFILES_FORCE_POLLING=true")
+
+
+def _broker_port(section: WorkerSection) -> int:
+    address, *others = parse_addresses(section.broker_addrs or DEFAULT_BROKER)
+    if others or address.host not in (HOST, "localhost"):
+        raise BadRequest(
+            f"--dev starts its own broker, so --broker-addr or TQ_BROKER_ADDR must be {HOST}:PORT"
+        )
+    if not _is_free(address.port):
+        other_port = 6381 if address.port == 6380 else 6380
+        raise BadRequest(
+            f"port {address.port} is in use, perhaps by Redis (which also defaults to 6379) or another tq "
+            f"broker; stop it, or set TQ_BROKER_ADDR={HOST}:{other_port} here and for your application"
+        )
+    return address.port
+
+
+def _is_free(port: int) -> bool:
+    try:
+        socket.create_server((HOST, port)).close()
+    except OSError:
+        return False
+    return True
+
+
+def _create_data_dir() -> Path:
+    DATA_DIR.mkdir(exist_ok=True)
+    (DATA_DIR / ".gitignore").write_text("*\n")
+    return DATA_DIR / "data"
+
+
+async def _start_broker(port: int) -> asyncio.subprocess.Process:
+    settings = {
+        "host": HOST,
+        "port": port,
+        "rest-port": os.environ.get("TQ_REST_PORT") or (DASHBOARD_PORT if _is_free(DASHBOARD_PORT) else 0),
+        "grpc-port": os.environ.get("TQ_GRPC_PORT") or "null",
+        "data-dir": _create_data_dir(),
+    }
+    command = [sys.executable, "-P", "-c", _BROKER_PROGRAM, *(f"--{k}={v}" for k, v in settings.items())]
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        limit=LOG_LINE_BYTES_MAX,
+        # Variables such as TQ_CONFIG may describe a real deployment.
+        env={name: value for name, value in os.environ.items() if not name.startswith("TQ_")},
+        # Ctrl-C must not reach the broker before the worker has settled its results.
+        start_new_session=True,
+    )
+
+
+async def _relay_log(stream: asyncio.StreamReader, until: str | None = None) -> dict[str, Any] | None:
+    """Log the broker's warnings and errors. Return the event named `until`, or None when the broker exits."""
+    async for text in stream:
+        try:
+            line: dict[str, Any] = json.loads(text)
+        except ValueError:
+            sys.stderr.write(text.decode(errors="replace"))
+            continue
+        if line["event"] == until:
+            return line
+        if line["level"] != "info" and line["event"] not in _LOGGED_BY_WORKER:
+            get_logger(line["component"]).emit(line["level"], line["event"], line["message"], line)
+    return None

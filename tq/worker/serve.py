@@ -1,0 +1,111 @@
+"""Runs one worker in this process: load the App, handle signals and exit."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+import threading
+from dataclasses import replace
+
+import uvloop
+
+from tq.app.app import DEFAULT_BROKER, App
+from tq.client.routing import parse_addresses
+from tq.config import WorkerConfig
+from tq.errors import TqError
+from tq.telemetry.logs import get_logger
+from tq.worker import checks, signals
+from tq.worker.connection import ConnectOptions
+from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
+from tq.worker.settings import connect_options, startup_settings, worker_options
+from tq.worker.supervised import SupervisedWorker
+
+log = get_logger("worker")
+
+EXIT_WAIT_S = 5.0
+"""How long leftover threads and the application's exit handlers may delay the exit."""
+SWITCH_INTERVAL_S = 0.0005
+"""The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much."""
+
+
+def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, check: bool, dev: bool) -> int:
+    """Return the exit code. `link` is the connection to the supervisor, if there is one."""
+    startup = startup_settings(config, app_path)
+    try:
+        app = startup.load_app()
+    except TqError as error:
+        log.critical("cannot_load", error.text, app=app_path)
+        return EXIT_CHECK_FAILED if check else EXIT_USAGE
+    except Exception as error:  # noqa: BLE001  the user's module may raise anything
+        log.critical("cannot_load", f"{app_path} cannot be imported: {error!r}", exc_info=error)
+        return EXIT_CHECK_FAILED if check else EXIT_FAILED
+    if checks.has_green_threads():
+        log.critical("cannot_start", "tq-worker needs real threads; do not call gevent's patch_all() in it")
+        return EXIT_CHECK_FAILED if check else EXIT_FAILED
+    checks.warn_about_mistakes(app, config.worker.queues)
+    options = worker_options(config.worker, startup)
+    if link is not None:
+        options = replace(options, metrics_port=None)  # the supervisor serves them
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    try:
+        if dev:
+            _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
+        connect = connect_options(startup.share_connection(app))
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            return runner.run(_check(app, options, connect) if check else _run(app, options, connect, link))
+    except TqError as error:
+        if check:
+            log.error("check_failed", error.text)
+            return EXIT_CHECK_FAILED
+        log.critical("cannot_start", error.text, app=app_path)
+        return EXIT_USAGE
+
+
+def _warn_about_other_broker(app: App, address: str) -> None:
+    own = str(parse_addresses(app.dialing()["addresses"])[0])
+    if own.replace("localhost:", "127.0.0.1:") != address:
+        remedy = f"set TQ_BROKER_ADDR={address} for it and leave the address out of App(...)"
+        log.warning("other_broker", f"your application sends to {own}, not to this broker; {remedy}")
+
+
+async def _check(app: App, options: WorkerOptions, connect: ConnectOptions) -> int:
+    Worker(app, options, connect)  # validates the App as a real start does
+    submits = not options.burst and any(each.cron for each in app.definitions)
+    return EXIT_OK if await checks.check_broker(connect, submits=submits) else EXIT_CHECK_FAILED
+
+
+async def _run(app: App, options: WorkerOptions, connect: ConnectOptions, link: socket.socket | None) -> int:
+    worker = Worker(app, options, connect)
+    runner = _StandaloneWorker(worker) if link is None else SupervisedWorker(worker, link)
+    for number in signals.STOP_SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(number, runner.on_signal)
+    signals.reset_signals_after_fork()
+    exit_code = await runner.run()
+    # All results are settled, so a stuck thread must not keep the process alive.
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if worker.counts.abandoned:
+        os._exit(exit_code)
+    # Python would otherwise wait indefinitely for asyncio.to_thread threads.
+    timer = threading.Timer(EXIT_WAIT_S, os._exit, (exit_code,))
+    timer.daemon = True
+    timer.start()
+    return exit_code
+
+
+class _StandaloneWorker:
+    """Drains on the first signal and requeues running tasks on the second."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.run = worker.run
+        self._worker = worker
+        self._was_signalled = False
+
+    def on_signal(self) -> None:
+        if self._was_signalled:
+            self._worker.stop_now()
+        else:
+            self._worker.drain()
+        self._was_signalled = True

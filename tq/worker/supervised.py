@@ -1,0 +1,81 @@
+"""A supervised worker's link to its supervisor: status reports out, stop requests in."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from tq.worker.executors.pipe import pack
+from tq.worker.runtime import Worker
+
+LINK_VARIABLE = "_TQ_SUPERVISOR_FD"
+REPORT_INTERVAL_S = 1.0
+STOP_NOW = b"!"
+
+
+class StatusReport(NamedTuple):
+    """A worker's totals since it started. `counts` holds the fields of WorkerCounts."""
+
+    counts: Sequence[int]
+    ended: Sequence[tuple[str, int, int]]
+    run_ms: dict[str, int]
+    wants_replacement: bool
+    is_final: bool
+    """Distinguishes a clean exit from a task that called `os._exit(0)`."""
+
+
+def inherited_link() -> socket.socket | None:
+    """Return the link to the supervisor, if there is one, and hide it from processes that tasks start."""
+    descriptor = os.environ.pop(LINK_VARIABLE, None)
+    if descriptor is None:
+        return None
+    link = socket.socket(fileno=int(descriptor))
+    link.set_inheritable(False)
+    return link
+
+
+class SupervisedWorker:
+    def __init__(self, worker: Worker, link: socket.socket) -> None:
+        self._worker = worker
+        self._link = link
+        self._was_signalled = False
+
+    def on_signal(self) -> None:
+        """Drain. A repeated signal does not escalate: one sent to the process group is also forwarded."""
+        self._was_signalled = True
+        self._worker.drain()
+
+    async def run(self) -> int:
+        """Run the worker and return its exit code."""
+        reader, writer = await asyncio.open_connection(sock=self._link)
+        listening = asyncio.create_task(self._listen(reader))
+        running = asyncio.create_task(self._worker.run())
+        while not running.done():
+            await asyncio.wait([running], timeout=REPORT_INTERVAL_S)
+            if not writer.is_closing() and (running.done() or not writer.transport.get_write_buffer_size()):
+                writer.write(pack(self._report(is_final=running.done())))
+        listening.cancel()
+        writer.close()
+        with suppress(OSError):
+            await asyncio.wait_for(writer.wait_closed(), REPORT_INTERVAL_S)
+        return running.result()
+
+    async def _listen(self, reader: asyncio.StreamReader) -> None:
+        with suppress(OSError):
+            while await reader.read(1) == STOP_NOW:
+                self._worker.stop_now()
+        self._worker.drain()  # the supervisor died
+
+    def _report(self, *, is_final: bool) -> StatusReport:
+        worker = self._worker
+        return StatusReport(
+            counts=worker.counts,
+            ended=[(*key, count) for key, count in worker.totals.ended.items()],
+            run_ms=dict(worker.totals.run_ms),
+            wants_replacement=worker.is_recycling or self._was_signalled,
+            is_final=is_final,
+        )

@@ -1,0 +1,212 @@
+"""Runs worker processes for --processes, --max-tasks, --max-memory and --dev.
+
+The supervisor never imports the application. Each child is a complete `tq-worker` with its own broker
+session, so tasks do not pass through the supervisor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+
+from tq.config import WorkerSection
+from tq.telemetry.logs import get_logger
+from tq.worker.counts import WorkerCounts
+from tq.worker.executors.child_process import describe_exit
+from tq.worker.executors.pipe import MessageBuffer
+from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
+from tq.worker.signals import STOP_SIGNALS
+from tq.worker.supervised import LINK_VARIABLE, STOP_NOW, StatusReport
+
+log = get_logger("worker")
+
+RESTART_DELAY_S_MIN, RESTART_DELAY_S_MAX = 0.25, 30.0
+STABLE_S = 10.0
+"""A child that ran for this long resets its restart backoff."""
+EXIT_TIMEOUT_S = 30.0
+"""Time after the grace period for a child to settle results and run hooks. It is then killed."""
+LAST_REPORT_TIMEOUT_S = 1.0
+"""A process that the child forked may keep its link open after it exits."""
+STARTUP_FAILURES = (EXIT_USAGE, EXIT_FAILED, EXIT_REFUSED)
+_GAUGES = ("slots", "running", "abandoned", "unsettled", "connected")
+
+
+class CombinedTotals:
+    """Sums the children's reports. Counters include children that have exited."""
+
+    def __init__(self) -> None:
+        self.ended: Counter[tuple[str, int]] = Counter()
+        self.run_ms: Counter[str] = Counter()
+        self.has_connected = False
+        self._counts: Counter[str] = Counter()
+
+    def counts(self) -> WorkerCounts:
+        counts = WorkerCounts._make(self._counts[name] for name in WorkerCounts._fields)
+        return counts._replace(connected=min(counts.connected, 1))
+
+    def add(self, report: StatusReport, sign: int = 1) -> None:
+        for name, value in zip(WorkerCounts._fields, report.counts, strict=True):
+            self._counts[name] += sign * value
+        self.has_connected |= bool(self._counts["connected"] or report.ended)
+        for task_type, cause, count in report.ended:
+            self.ended[task_type, cause] += sign * count
+        for task_type, ms in report.run_ms.items():
+            self.run_ms[task_type] += sign * ms
+
+    def remove_gauges(self, report: StatusReport) -> None:
+        counts = WorkerCounts(*report.counts)
+        self._counts.subtract({name: getattr(counts, name) for name in _GAUGES})
+
+
+class WorkerProcess:
+    """One child, from spawn to exit."""
+
+    def __init__(self, totals: CombinedTotals) -> None:
+        self.report = StatusReport(
+            [0] * len(WorkerCounts._fields), [], {}, wants_replacement=False, is_final=False
+        )
+        self.is_stopping = False
+        self._totals = totals
+        self._process: asyncio.subprocess.Process | None = None
+        self._writer: asyncio.StreamWriter | None = None
+
+    async def run(self, arguments: Sequence[str]) -> int:
+        """Return the child's return code. Raises OSError if it cannot be spawned."""
+        ours, theirs = socket.socketpair()
+        reader, self._writer = await asyncio.open_connection(sock=ours)
+        reading = asyncio.create_task(self._read_reports(reader))
+        try:
+            with theirs:
+                command = [sys.executable, "-P", "-m", "tq.worker.main", *arguments]
+                env = os.environ | {LINK_VARIABLE: str(theirs.fileno())}
+                self._process = await asyncio.create_subprocess_exec(
+                    *command, env=env, pass_fds=[theirs.fileno()]
+                )
+            if self.is_stopping:
+                self.stop(EXIT_TIMEOUT_S)
+            code = await self._process.wait()
+            await asyncio.wait([reading], timeout=LAST_REPORT_TIMEOUT_S)
+            return code
+        finally:
+            reading.cancel()
+            self._writer.close()
+            self._totals.remove_gauges(self.report)
+
+    def stop(self, kill_after_s: float, *, now: bool = False) -> None:
+        """Make the child drain, or with `now` requeue its running tasks."""
+        self.is_stopping = True
+        if self._process is None or self._writer is None:
+            return
+        if now and not self._writer.is_closing():
+            self._writer.write(STOP_NOW)
+        with suppress(ProcessLookupError):
+            self._process.terminate()
+        asyncio.get_running_loop().call_later(kill_after_s, self._kill)
+
+    def _kill(self) -> None:
+        if self._process is not None and self._process.returncode is None:
+            log.error("process_killed", "a worker process did not exit in time", pid=self._process.pid)
+            with suppress(ProcessLookupError):
+                self._process.kill()
+
+    async def _read_reports(self, reader: asyncio.StreamReader) -> None:
+        buffer = MessageBuffer()
+        with suppress(OSError):
+            while data := await reader.read(65_536):
+                for fields in buffer.feed(data):
+                    self._totals.add(self.report, sign=-1)
+                    self.report = StatusReport._make(fields)
+                    self._totals.add(self.report)
+
+
+class Supervisor:
+    def __init__(self, section: WorkerSection, arguments: Sequence[str], *, reloads: bool = False) -> None:
+        """`arguments` are passed to each child. With `reloads`, an App that fails to start is not fatal."""
+        self._section = section
+        self._arguments = arguments
+        self._reloads = reloads
+        self._totals = CombinedTotals()
+        self._children: set[WorkerProcess] = set()
+        self._wakeup = asyncio.Event()
+        self._is_stopping = False
+        self._exit_code = EXIT_OK
+
+    async def run(self) -> int:
+        """Supervise until every child has finished, and return the exit code."""
+        section, metrics = self._section, None
+        for number in STOP_SIGNALS:
+            asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
+        if section.metrics_port is not None:
+            from tq.worker.metrics import WorkerMetrics  # deferred: prometheus_client is slow to import
+
+            try:
+                collector = WorkerMetrics(self._totals.counts, self._totals)
+                metrics = await collector.serve(section.metrics_host, section.metrics_port)
+            except OSError as error:
+                log.error("cannot_work", f"cannot open the metrics port: {error}")
+                return EXIT_FAILED
+        await asyncio.gather(*(self._keep_running(number + 1) for number in range(section.processes)))
+        if metrics is not None:
+            metrics.close()
+        return self._exit_code
+
+    def stop(self, exit_code: int = EXIT_OK, *, now: bool = False) -> None:
+        """Drain the children and make `run` return."""
+        self._is_stopping = True
+        self._exit_code = self._exit_code or exit_code
+        self.drain_children(now=now)
+
+    def drain_children(self, *, now: bool = False) -> None:
+        """Drain every child. Each is replaced unless the supervisor is stopping."""
+        self._wakeup.set()
+        self._wakeup = asyncio.Event()
+        grace_s = 0 if now else self._section.graceful_shutdown_timeout_secs
+        for child in self._children:
+            child.stop(grace_s + EXIT_TIMEOUT_S, now=now)
+
+    def _on_signal(self) -> None:
+        self.stop(now=self._is_stopping)
+
+    async def _keep_running(self, number: int) -> None:
+        loop, delay_s = asyncio.get_running_loop(), 0.0
+        while not self._is_stopping:
+            child, started, wakeup = WorkerProcess(self._totals), loop.time(), self._wakeup
+            code = await self._run_child(child, number)
+            if child.is_stopping:
+                # The signal ends a child directly if it has not installed its handlers yet.
+                if self._is_stopping and code != EXIT_OK and -code not in STOP_SIGNALS:
+                    self._exit_code = self._exit_code or EXIT_RESTART
+            elif code == EXIT_OK and child.report.is_final:
+                if not child.report.wants_replacement:
+                    return  # drained by an operator, or its queues are empty in burst mode
+            elif code in STARTUP_FAILURES and self._reloads:
+                log.error("process_died", "the worker failed to start; fix the error and save to try again")
+                await wakeup.wait()
+            elif code in STARTUP_FAILURES and not self._totals.has_connected:
+                self.stop(code)
+            else:
+                delay_s = 0.0 if loop.time() - started > STABLE_S else delay_s * 2
+                delay_s = min(max(delay_s, RESTART_DELAY_S_MIN), RESTART_DELAY_S_MAX)
+                log.error(
+                    "process_died", f"worker process {number} {describe_exit(code)}", restart_in_s=delay_s
+                )
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(wakeup.wait(), delay_s)
+
+    async def _run_child(self, child: WorkerProcess, number: int) -> int:
+        arguments = list(self._arguments)
+        if self._section.worker_id and self._section.processes > 1:
+            arguments.append(f"--worker-id={self._section.worker_id}-{number}")
+        self._children.add(child)
+        try:
+            return await child.run(arguments)
+        except OSError as error:
+            log.error("cannot_start", f"cannot start a worker process: {error}")
+            return EXIT_FAILED
+        finally:
+            self._children.discard(child)
