@@ -1,13 +1,10 @@
-"""Configuration: a YAML file, the environment and flags become one frozen, typed value.
+"""Loads a YAML file, environment variables and flags into one frozen, typed configuration.
 
     config = load_broker("tq.yaml", os.environ, {"port": "7000"})
     config.broker.port
 
-A flag beats the environment (`TQ_` and the flag's name), the environment beats the file, the file beats the
-defaults. Everything that is wrong anywhere is raised at once as `ConfigProblems`.
-
-Why not pydantic-settings: it checks values that were already built, so it can name neither line nor column, and
-duplicate keys, aliases and tags are gone by then. The walk here reads YAML's own nodes.
+Flags override the environment (`TQ_` plus the flag's name), which overrides the file. All errors are raised
+together as `ConfigProblems`, each with its line and column.
 """
 
 from tq.config.load import load_broker, load_worker

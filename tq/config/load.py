@@ -1,4 +1,4 @@
-"""From file, environment and flags to a configuration, with every problem on the way collected."""
+"""Merges the file, the environment and the flags, collecting all errors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from tq.config import validation
 from tq.config.models import BrokerConfig, File, RaftSection, WorkerConfig
-from tq.config.parser import Found, Path, Walk, read_document
+from tq.config.parser import Collected, Path, read_settings
 from tq.config.problems import ConfigProblems, Place, Problem, problem_at
 from tq.config.settings import Flag, flags_of
 from tq.config.values import InvalidSetting
@@ -22,12 +22,11 @@ _NO_FLAGS: Mapping[str, object] = {}
 def load_broker(
     file: str | None = None, env: Mapping[str, str] | None = None, flags: Mapping[str, object] = _NO_FLAGS
 ) -> BrokerConfig:
-    """The broker's configuration.
+    """Load the broker's configuration. Raises ConfigProblems with every error.
 
-    file: None = the one TQ_CONFIG names, or none at all. env: usually os.environ.
-    flags: flag name without dashes -> its value as text or typed; None, or False for a switch, = not given.
-    Raises ConfigProblems with everything that is wrong. A section that is not the broker's (`worker`) is checked
-    too, save that its variables need not be set here.
+    `file` defaults to TQ_CONFIG in `env`. `flags` maps names without dashes to strings or typed values; None,
+    or False for a switch, means not given. A `worker` section is validated too, but the variables that it
+    references need not be set.
     """
     config = _load(BrokerConfig, file, env or {}, flags, validation.for_broker)
     return dataclasses.replace(config, raft=_without_itself(config.raft))
@@ -36,7 +35,7 @@ def load_broker(
 def load_worker(
     file: str | None = None, env: Mapping[str, str] | None = None, flags: Mapping[str, object] = _NO_FLAGS
 ) -> WorkerConfig:
-    """The worker's configuration; as `load_broker`, from a file of its own or the broker's."""
+    """Load the worker's configuration, like `load_broker`."""
     return _load(WorkerConfig, file, env or {}, flags, validation.for_worker)
 
 
@@ -49,30 +48,32 @@ def _load(
 ) -> _Config:
     file = file or env.get(FILE_VARIABLE) or None
     own = frozenset(field.name for field in dataclasses.fields(model))
-    found = Walk(file, env, own).document(File, read_document(file)) if file else Found()
+    found = read_settings(file, File, env, own) if file else Collected()
     _overlay(found, flags_of(model), env, flags)
     _imply(found)
     config = _build(model, (), found.values)
-    for finding in check(config, found.places):
-        # What could not be read has been reported; what follows from its default would only mislead.
-        if not found.bad.intersection(finding.paths):
-            written = [found.places[path] for path in finding.paths if path in found.places]
+    for violation in check(config, found.places):
+        # Skip errors that follow only from the default of a value already reported as invalid.
+        if not found.bad.intersection(violation.paths):
+            written = [found.places[path] for path in violation.paths if path in found.places]
             place = written[0] if written else Place(file or "defaults")
-            found.problems.append(problem_at(place, ".".join(finding.paths[0]), finding.text, finding.remedy))
+            found.problems.append(
+                problem_at(place, ".".join(violation.paths[0]), violation.text, violation.remedy)
+            )
     if found.problems:
         raise ConfigProblems(found.problems)
     return config
 
 
 def _overlay(
-    found: Found, known: Mapping[str, Flag], env: Mapping[str, str], flags: Mapping[str, object]
+    found: Collected, known: Mapping[str, Flag], env: Mapping[str, str], flags: Mapping[str, object]
 ) -> None:
-    """Put the environment over the file, and the flags over both."""
+    """Apply the environment, then the flags."""
     unknown = flags.keys() - known.keys()
     if unknown:
         raise ValueError(f"no setting has the flag {', '.join(sorted(unknown))}")
     for flag in known.values():
-        # An empty variable is how compose files and shells say "not set".
+        # Compose files and shells often pass an unset variable as empty."not set".
         if env.get(flag.variable):
             _put(found, flag, env[flag.variable], Place("environment"), flag.variable)
         given = flags.get(flag.name)
@@ -80,36 +81,36 @@ def _overlay(
             _put(found, flag, _as_text(given), Place("command line"), f"--{flag.name}")
 
 
-def _put(found: Found, flag: Flag, text: str, place: Place, name: str) -> None:
+def _put(found: Collected, flag: Flag, text: str, place: Place, name: str) -> None:
     try:
         found.values[flag.path] = flag.setting.kind.read(text)
-    except InvalidSetting as wrong:
+    except InvalidSetting as error:
         found.bad.add(flag.path)
-        found.problems.append(_flag_problem(wrong, text, place, name))
+        found.problems.append(_flag_problem(error, text, place, name))
         return
     found.places[flag.path] = place
 
 
-def _imply(found: Found) -> None:
-    """Values that follow from others that were given."""
+def _imply(found: Collected) -> None:
+    """Set the values that other settings imply."""
     certificate = found.places.get(("api", "tls_cert_path"))
     if certificate is not None and certificate.line == 0:
-        # Somebody who names a certificate beside the file means to use it.
+        # A certificate given by flag or environment variable enables TLS.
         found.values["api", "enable_tls"] = True
     stores = (("backend", "stackduck"), ("backend", "redis_url"), ("backend", "database_url"))
     if any(path in found.places for path in stores):
         found.values.setdefault(("backend", "kind"), "stackduck")
 
 
-def _flag_problem(wrong: InvalidSetting, text: str, place: Place, name: str) -> Problem:
+def _flag_problem(error: InvalidSetting, text: str, place: Place, name: str) -> Problem:
     if name == "TQ_PORT" and text.startswith(("tcp://", "udp://")):
-        remedy = "Kubernetes sets this for a Service called tq: set enableServiceLinks: false, or rename the Service"
-        return problem_at(place, name, wrong.text, remedy)
-    return problem_at(place, name, wrong.text, wrong.remedy)
+        remedy = "Kubernetes sets this for a Service named tq; rename it or set enableServiceLinks: false"
+        return problem_at(place, name, error.text, remedy)
+    return problem_at(place, name, error.text, error.remedy)
 
 
 def _without_itself(raft: RaftSection) -> RaftSection:
-    """One file may serve every node: each finds itself among the peers, and is not its own peer."""
+    """Remove this node from its peers, so that all nodes can share one file."""
     own = raft.advertise or raft.bind
     return dataclasses.replace(raft, peers=tuple(peer for peer in raft.peers if peer.address != own))
 
@@ -119,7 +120,7 @@ def _as_text(given: object) -> str:
 
 
 def _build(model: type[_Config], path: Path, values: Mapping[Path, object]) -> _Config:
-    """A model with what was found, and its defaults for the rest."""
+    """Build a model from the given values and its defaults."""
     given: dict[str, Any] = {}
     for field in dataclasses.fields(model):
         here = (*path, field.name)

@@ -16,6 +16,7 @@ from tq.config.values import (
     Boolean,
     BrokerAddress,
     Choice,
+    Duration,
     Host,
     Integer,
     Listed,
@@ -30,6 +31,7 @@ from tq.config.values import (
 from tq.telemetry.logs import FORMATS, LEVELS
 
 PERMISSIONS = ("submit_tasks", "read_tasks", "cancel_tasks", "work_tasks", "admin")
+SECOND_MS, DAY_MS = 1000, 86_400_000
 DAYS_MAX = 3650
 SECRET_CHARS_MIN = 16
 
@@ -61,15 +63,17 @@ class BrokerSection:
     )
     session_grace_seconds: float = setting(
         5.0,
-        Number(0, 3600),
+        Duration(Number(0, 3600), SECOND_MS),
         "Seconds that a disconnected worker keeps its tasks while it reconnects.",
     )
     handshake_timeout_seconds: float = setting(
-        10.0, Number(0.1, 600), "Seconds that a new connection has to complete the handshake."
+        10.0,
+        Duration(Number(0.1, 600), SECOND_MS),
+        "Seconds that a new connection has to complete the handshake.",
     )
     idle_timeout_seconds: float = setting(
         300.0,
-        Number(1, 86_400),
+        Duration(Number(1, 86_400), SECOND_MS),
         "Seconds before a connection with no traffic and no pending request is closed.",
     )
     bytes_in_flight_per_connection: int = setting(
@@ -99,16 +103,16 @@ class PersistenceSection:
     )
     wal_sync_interval_ms: int = setting(
         0,
-        Integer(0, 1000),
+        Duration(Integer(0, 1000), 1),
         "Milliseconds that a commit may wait to share an fsync; 0 syncs as soon as the disk is free.",
     )
     completed_task_retention_days: float = setting(
         7.0,
-        Number(0, DAYS_MAX),
+        Duration(Number(0, DAYS_MAX), DAY_MS),
         "Days to keep completed, cancelled and expired tasks; 0 keeps them forever.",
     )
     dead_letter_retention_days: float = setting(
-        30.0, Number(0, DAYS_MAX), "Days to keep dead-lettered tasks; 0 keeps them forever."
+        30.0, Duration(Number(0, DAYS_MAX), DAY_MS), "Days to keep dead-lettered tasks; 0 keeps them forever."
     )
 
 
@@ -133,9 +137,13 @@ class RaftSection:
         "Start as an observer and wait for `tq-admin add-node`. Ignored once the node has joined.",
     )
     election_timeout_ms: int = setting(
-        1000, Integer(50, 60_000), "Milliseconds without a leader heartbeat before an election starts."
+        1000,
+        Duration(Integer(50, 60_000), 1),
+        "Milliseconds without a leader heartbeat before an election starts.",
     )
-    heartbeat_interval_ms: int = setting(100, Integer(10, 10_000), "Milliseconds between leader heartbeats.")
+    heartbeat_interval_ms: int = setting(
+        100, Duration(Integer(10, 10_000), 1), "Milliseconds between leader heartbeats."
+    )
     secret: str | None = setting(
         None,
         Optional(
@@ -305,13 +313,13 @@ class WorkerSection:
     )
     heartbeat_interval_secs: float = setting(
         15.0,
-        Number(0.1, 3600),
+        Duration(Number(0.1, 3600), SECOND_MS),
         "Seconds between heartbeats. After two are missed, the worker's tasks are requeued.",
         flag="heartbeat-interval SECONDS",
     )
     graceful_shutdown_timeout_secs: float = setting(
         60.0,
-        Number(0, 86_400),
+        Duration(Number(0, 86_400), SECOND_MS),
         "Seconds that running tasks get to finish at shutdown before they are requeued.",
         flag="graceful-shutdown-timeout SECONDS",
     )

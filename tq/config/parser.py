@@ -1,12 +1,10 @@
-"""A configuration file as YAML nodes, which know their lines; bounded in every direction.
+"""Parses a configuration file against the declared sections, keeping line and column numbers.
 
-Nothing is constructed from the YAML: `yaml.load` is not used, tags mean nothing, so a file can neither make
-objects nor, by aliases, grow in memory.
+The file is composed into YAML nodes and never constructed, so it cannot create objects or grow through
+aliases.
 
-In `{port: ${PORT}}` YAML would take the braces of the reference for a map. References are therefore hidden while
-YAML reads, character for character, so that lines and columns stay right, and shown again by `text_of`.
-
-The walk over a file's nodes along the declared sections: values where they fit, problems where not.
+In `{port: ${PORT}}`, YAML would read the reference's braces as a map. References are therefore masked during
+parsing, character for character to preserve positions, and unmasked by `text_of`.
 """
 
 from __future__ import annotations
@@ -14,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import re
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeAlias
 
@@ -32,31 +31,46 @@ from tq.config.values import (
     expand_variables,
     quoted,
 )
+from tq.telemetry.logs import get_logger
+
+Path: TypeAlias = tuple[str, ...]
 
 FILE_BYTES_MAX = 256 * 1024
-"""A thousand keys fit ten times over; more is not a configuration, and PyYAML takes seconds for it."""
+"""Enough for over a thousand API keys. PyYAML takes seconds for larger files."""
 ALIASES_MAX = 100
 DEPTH_MAX = 20
 TABS_SHOWN_MAX = 20
+KEYS_SHOWN_MAX = 12
 
-_MEANT_FOR_YAML = '{}[],:# &*?|>%@`"'
-_HIDDEN = "".join(chr(0xE000 + position) for position in range(len(_MEANT_FOR_YAML)))
-_HIDE = str.maketrans(_MEANT_FOR_YAML, _HIDDEN)
-_SHOW = str.maketrans(_HIDDEN, _MEANT_FOR_YAML)
+_YAML_SYNTAX = '{}[],:# &*?|>%@`"'
+_HIDDEN = "".join(chr(0xE000 + position) for position in range(len(_YAML_SYNTAX)))
+_HIDE = str.maketrans(_YAML_SYNTAX, _HIDDEN)
+_SHOW = str.maketrans(_HIDDEN, _YAML_SYNTAX)
 _REFERENCE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*(?::-[^}\n\"']*)?\}")
+_UNICODE_SPACE = re.compile(r"(?:^ *-?|^[^#\n]*?:) *([\u00a0\u2000-\u200b\u202f\u3000])", re.MULTILINE)
 
 
-def read_document(file: str) -> yaml.Node | None:
-    """The file's top node, None for an empty file. Raises ConfigProblems."""
-    return parse_document(_read(file), file)
+def read_settings(file: str, model: type[Any], env: Mapping[str, str], own: frozenset[str]) -> Collected:
+    """Read a file's values and errors. Raises ConfigProblems if it is not readable YAML."""
+    text = _read(file)
+    try:
+        node = parse_document(text, file)
+    except ConfigProblems as error:
+        raise ConfigProblems([*error.problems, *_space_problems(text, file)]) from error
+    if node is None or is_null(node):
+        get_logger("config").warning("config_empty", f"{file} is empty, so the defaults apply", file=file)
+    found = SettingsReader(file, env, own).document(model, node)
+    if found.problems:
+        found.problems += _space_problems(text, file)
+    return found
 
 
 def parse_document(text: str, file: str) -> yaml.Node | None:
-    """The same from text. Raises ConfigProblems."""
+    """Return the root node, or None for an empty document. Raises ConfigProblems."""
     stray = re.search(f"[{_HIDDEN}]", text) or yaml.reader.Reader.NON_PRINTABLE.search(text)
     if stray:
         place = _place_at(text, stray.start(), file)
-        raise _refusal(place, f"the character U+{ord(stray[0]):04X} is not allowed", "take it out")
+        raise _file_error(place, f"the character U+{ord(stray[0]):04X} is not allowed", "remove it")
     loader = _Loader(_REFERENCE.sub(lambda match: match[0].translate(_HIDE), text))
     try:
         return loader.get_single_node()
@@ -67,7 +81,7 @@ def parse_document(text: str, file: str) -> yaml.Node | None:
 
 
 def text_of(node: yaml.ScalarNode) -> str:
-    """What was written, references included."""
+    """Return a scalar's text with its references unmasked."""
     return str(node.value).translate(_SHOW)
 
 
@@ -76,7 +90,7 @@ def place_of(node: yaml.Node, file: str) -> Place:
 
 
 def is_null(node: yaml.Node) -> bool:
-    """`key:` with nothing, `null` or `~`; a quoted "null" is a text."""
+    """`key:` with nothing, `null` or `~`; a quoted "null" is a string."""
     return isinstance(node, yaml.ScalarNode) and node.tag == "tag:yaml.org,2002:null" and not node.style
 
 
@@ -93,14 +107,16 @@ class _Loader(yaml.SafeLoader):
         if isinstance(event, yaml.AliasEvent):
             self._aliases += 1
         if self._aliases > ALIASES_MAX:
-            raise _Bound(f"more than {ALIASES_MAX} aliases", event.start_mark, "write the values out")
+            raise _UnsupportedYaml(
+                f"more than {ALIASES_MAX} aliases", event.start_mark, "write the values out"
+            )
         if self._depth >= DEPTH_MAX:
-            raise _Bound(
-                f"nested deeper than {DEPTH_MAX}", event.start_mark, "two or three levels are all there is"
+            raise _UnsupportedYaml(
+                f"nested deeper than {DEPTH_MAX}", event.start_mark, "settings need only a few levels"
             )
         if getattr(event, "tag", None) not in (None, "!"):
-            raise _Bound(
-                f"the tag {event.tag}", event.start_mark, "take the tag out; the type follows from the key"
+            raise _UnsupportedYaml(
+                f"the tag {event.tag}", event.start_mark, "remove the tag; the type follows from the key"
             )
         self._depth += 1
         try:
@@ -109,11 +125,11 @@ class _Loader(yaml.SafeLoader):
             self._depth -= 1
 
 
-class _Bound(yaml.MarkedYAMLError):
-    """Something that YAML allows and this reader does not."""
+class _UnsupportedYaml(yaml.MarkedYAMLError):
+    """Valid YAML that exceeds a limit or uses a tag."""
 
     def __init__(self, text: str, mark: yaml.Mark, remedy: str) -> None:
-        super().__init__(problem=f"it has {text}", problem_mark=mark)
+        super().__init__(problem=f"unsupported YAML: {text}", problem_mark=mark)
         self.remedy = remedy
 
 
@@ -123,19 +139,19 @@ def _read(file: str) -> str:
             content = stream.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         text = f"cannot be read: {error.strerror or error}"
-        raise _refusal(Place(file), text, "name a file that this user may read") from error
+        raise _file_error(Place(file), text, "check the path and its permissions") from error
     if len(content) > FILE_BYTES_MAX:
-        raise _refusal(
-            Place(file), f"is larger than {FILE_BYTES_MAX} bytes", "a configuration is a few kilobytes"
+        raise _file_error(
+            Place(file), f"is larger than {FILE_BYTES_MAX} bytes", "check that this is the right file"
         )
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise _refusal(Place(file, line, 1), "is not UTF-8 text", "save the file as UTF-8") from error
+        raise _file_error(Place(file, line, 1), "is not UTF-8 text", "save the file as UTF-8") from error
 
 
-def _refusal(place: Place, text: str, remedy: str) -> ConfigProblems:
+def _file_error(place: Place, text: str, remedy: str) -> ConfigProblems:
     return ConfigProblems([problem_at(place, "", text, remedy)])
 
 
@@ -146,13 +162,22 @@ def _place_at(text: str, position: int, file: str) -> Place:
 def _syntax_problems(error: yaml.MarkedYAMLError, text: str, file: str) -> list[Problem]:
     mark = error.problem_mark or error.context_mark
     place = Place(file, mark.line + 1, mark.column + 1) if mark else Place(file)
-    said = (error.problem or "cannot be read").translate(_SHOW)
-    if "'\\t'" in said:
+    message = (error.problem or "cannot be read").translate(_SHOW)
+    if "'\\t'" in message:
         return _tab_problems(text, file) or [problem_at(place, "", "a tab", "indent with spaces")]
-    if isinstance(error, _Bound):
-        return [problem_at(place, "", said, error.remedy)]
+    if isinstance(error, _UnsupportedYaml):
+        return [problem_at(place, "", message, error.remedy)]
     context = f" ({error.context.translate(_SHOW)})" if error.context else ""
-    return [problem_at(place, "", f"this is not YAML: {said}{context}", _syntax_remedy(said + context))]
+    return [problem_at(place, "", f"invalid YAML: {message}{context}", _syntax_remedy(message + context))]
+
+
+def _space_problems(text: str, file: str) -> list[Problem]:
+    """Point out the first Unicode space in an invalid file. Text copied from web pages often has them."""
+    match = _UNICODE_SPACE.search(text)
+    if match is None:
+        return []
+    what = f"U+{ord(match[1]):04X} ({unicodedata.name(match[1]).lower()}) is not whitespace in YAML"
+    return [problem_at(_place_at(text, match.start(1), file), "", what, "replace it with a plain space")]
 
 
 def _tab_problems(text: str, file: str) -> list[Problem]:
@@ -163,25 +188,17 @@ def _tab_problems(text: str, file: str) -> list[Problem]:
     ]
 
 
-def _syntax_remedy(said: str) -> str:
-    if "a single document" in said:
+def _syntax_remedy(message: str) -> str:
+    if "a single document" in message:
         return "keep one document in the file, without a second ---"
-    if "mapping values are not allowed" in said:
-        return "check the indentation, and put quotes round a value that holds a colon"
+    if "mapping values are not allowed" in message:
+        return "check the indentation, and put quotes around a value that contains a colon"
     return "check the indentation, colons, quotes and brackets at this line and the one above"
 
 
-Path: TypeAlias = tuple[str, ...]
-
-KEYS_SHOWN_MAX = 12
-
-
 @dataclasses.dataclass
-class Found:
-    """What a file, and later environment and flags, gave.
-
-    values, places: by path, of what was given and read. bad: paths given, but wrong.
-    """
+class Collected:
+    """Settings collected from the file, the environment and the flags. `bad` lists the invalid paths."""
 
     values: dict[Path, object] = dataclasses.field(default_factory=dict)
     places: dict[Path, Place] = dataclasses.field(default_factory=dict)
@@ -189,19 +206,19 @@ class Found:
     problems: list[Problem] = dataclasses.field(default_factory=list)
 
 
-class Walk:
-    """One walk over one file. own: the top sections whose variables must be set."""
+class SettingsReader:
+    """Validates one file. Referenced variables must be set only in the top-level sections in `own`."""
 
     def __init__(self, file: str, env: Mapping[str, str], own: frozenset[str]) -> None:
         self._file = file
         self._env = env
         self._own = own
-        self._found = Found()
-        self._home_of: dict[str, Path] = {}
+        self._found = Collected()
+        self._section_of: dict[str, Path] = {}
 
-    def document(self, model: type[Any], node: yaml.Node | None) -> Found:
+    def document(self, model: type[Any], node: yaml.Node | None) -> Collected:
         if node is not None and not is_null(node):
-            self._home_of = _home_of(model)
+            self._section_of = _section_of(model)
             self._section(model, node, ())
         return self._found
 
@@ -222,23 +239,23 @@ class Walk:
     def _entries(
         self, node: yaml.Node, path: Path, fields: Mapping[str, object]
     ) -> Iterator[tuple[str, yaml.Node, yaml.Node]]:
-        """(name, key node, value node) of the keys that are known, each once."""
+        """Yield (name, key node, value node) for each key, and report unknown and duplicate keys."""
         if not isinstance(node, yaml.MappingNode):
-            self._report(node, path, f"this is {_described(node)}", f"give a map with {_some(fields)}")
+            self._report(node, path, f"found {_described(node)}", f"expected a map with {_list_keys(fields)}")
             return
         seen: dict[str, int] = {}
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                self._report(key, path, f"{_described(key)} is not a key", f"give one of {_some(fields)}")
+                self._report(
+                    key, path, f"{_described(key)} is not a key", f"expected one of {_list_keys(fields)}"
+                )
                 continue
             name = text_of(key)
             if name in seen:
                 first = seen[name]
-                self._report(
-                    key, (*path, name), f"this key stands in line {first} already", "keep one of them"
-                )
+                self._report(key, (*path, name), f"duplicate of the key on line {first}", "keep one of them")
             elif name not in fields:
-                self._report(key, (*path, name), "this key is not known", self._remedy(name, path, fields))
+                self._report(key, (*path, name), "unknown key", self._remedy(name, path, fields))
             else:
                 yield name, key, value
             seen.setdefault(name, key.start_mark.line + 1)
@@ -250,18 +267,18 @@ class Walk:
         near = difflib.get_close_matches(plain, fields, n=1, cutoff=0.6)
         if near:
             return f"did you mean {near[0]}?"
-        home = self._home_of.get(plain)
+        home = self._section_of.get(plain)
         if home is not None and home != path:
             return f"it belongs under {'.'.join(home)}" if home else "it belongs at the top, not indented"
-        return f"the nearest is {_nearest(plain, fields)}; known here: {_some(fields)}"
+        return f"the nearest is {_nearest(plain, fields)}; valid keys: {_list_keys(fields)}"
 
     def _sections(self, model: type[Any], node: yaml.Node, path: Path) -> None:
-        """A list of sections: those without a problem become the value."""
+        """Read a list of sections. It becomes a value only if every entry is complete."""
         if is_null(node):
             return
         if not isinstance(node, yaml.SequenceNode):
             self._report(
-                node, path, f"this is {_described(node)}", "give a list: one entry a line, each after a dash"
+                node, path, f"found {_described(node)}", "expected a list, with a dash before each entry"
             )
             return
         made = [
@@ -272,7 +289,7 @@ class Walk:
             self._found.values[path] = tuple(made)
 
     def _entry(self, model: type[Any], node: yaml.Node, path: Path) -> object | None:
-        """One section of a list; None when it is not whole."""
+        """Read one entry of a list; None if a required field is missing or invalid."""
         self._section(model, node, path)
         values = {
             key[-1]: self._found.values.pop(key) for key in list(self._found.values) if key[:-1] == path
@@ -281,7 +298,9 @@ class Walk:
         for field in needed:
             if isinstance(node, yaml.MappingNode) and (*path, field.name) not in self._found.places:
                 known: Setting = field.metadata["setting"]
-                self._report(node, (*path, field.name), "this is missing", f"give {known.kind.expected}")
+                self._report(
+                    node, (*path, field.name), "required key is missing", f"expected {known.kind.expected}"
+                )
         return model(**values) if all(field.name in values for field in needed) else None
 
     def _setting(self, setting: Setting, node: yaml.Node, path: Path) -> None:
@@ -290,12 +309,12 @@ class Walk:
             if isinstance(kind, Optional):
                 self._found.values[path] = None
             else:
-                self._report(node, path, "it has no value", f"give {kind.expected}, or leave the line out")
+                self._report(node, path, "no value", f"set {kind.expected}, or remove the line")
             return
         inner = kind.kind if isinstance(kind, Optional) else kind
         before = len(self._found.problems)
         value = self._read(inner, node, path)
-        if value is not _NOTHING and len(self._found.problems) == before:
+        if value is not _INVALID and len(self._found.problems) == before:
             self._found.values[path] = value
 
     def _read(self, kind: Kind, node: yaml.Node, path: Path) -> object:
@@ -304,41 +323,41 @@ class Walk:
         if isinstance(kind, Listed) and isinstance(node, yaml.SequenceNode):
             return self._list(kind, node, path)
         if not isinstance(node, yaml.ScalarNode):
-            self._report(node, path, f"this is {_described(node)}", f"give {kind.expected}")
-            return _NOTHING
+            self._report(node, path, f"found {_described(node)}", f"expected {kind.expected}")
+            return _INVALID
         return self._scalar(kind.read, node, path)
 
     def _list(self, kind: Listed, node: yaml.SequenceNode, path: Path) -> object:
         if len(node.value) > kind.count_max:
-            self._report(node, path, f"it has {len(node.value)} entries", f"give at most {kind.count_max}")
-            return _NOTHING
+            self._report(node, path, f"found {len(node.value)} entries", f"expected at most {kind.count_max}")
+            return _INVALID
         read = [
             self._read(kind.item, item, (*path[:-1], f"{path[-1]}[{position}]"))
             for position, item in enumerate(node.value)
         ]
-        return _NOTHING if _NOTHING in read else tuple(read)
+        return _INVALID if _INVALID in read else tuple(read)
 
     def _peers(self, kind: Peers, node: yaml.Node, path: Path) -> object:
         if len(node.value) > kind.count_max:
-            self._report(node, path, f"it has {len(node.value)} entries", f"give at most {kind.count_max}")
-            return _NOTHING
+            self._report(node, path, f"found {len(node.value)} entries", f"expected at most {kind.count_max}")
+            return _INVALID
         peers = []
         seen: set[object] = set()
         for entry in node.value:
             name, address_node = entry if isinstance(node, yaml.MappingNode) else (None, entry)
             address = self._read(kind.address, address_node, path)
             node_id = self._read(kind.node_id, name, path) if name else address
-            if node_id in seen and node_id is not _NOTHING:
+            if node_id in seen and node_id is not _INVALID:
                 self._report(
                     name or address_node,
                     path,
-                    f"{quoted(str(node_id))} stands here twice",
+                    f"{quoted(str(node_id))} is listed twice",
                     "keep one of them",
                 )
             seen.add(node_id)
             peers.append((node_id, address))
-        if any(_NOTHING in peer for peer in peers):
-            return _NOTHING
+        if any(_INVALID in peer for peer in peers):
+            return _INVALID
         return tuple(Peer(str(node_id), str(address)) for node_id, address in peers)
 
     def _scalar(self, read: Callable[[str], object], node: yaml.ScalarNode, path: Path) -> object:
@@ -347,10 +366,10 @@ class Walk:
         except UnsetVariable as unset:
             if path[0] in self._own:
                 self._report(node, path, unset.text, unset.remedy)
-            return _NOTHING
-        except InvalidSetting as wrong:
-            self._report(node, path, wrong.text, wrong.remedy)
-            return _NOTHING
+            return _INVALID
+        except InvalidSetting as error:
+            self._report(node, path, error.text, error.remedy)
+            return _INVALID
 
     def _report(self, node: yaml.Node, path: Path, text: str, remedy: str) -> None:
         plain = tuple(part.partition("[")[0] for part in path)
@@ -358,12 +377,12 @@ class Walk:
         self._found.problems.append(problem_at(place_of(node, self._file), ".".join(path), text, remedy))
 
 
-_NOTHING = object()
-"""Stands for a value that could not be read; None is a value."""
+_INVALID = object()
+"""Marks an invalid value, since None is a valid one."""
 
 
-def _home_of(model: type[Any]) -> dict[str, Path]:
-    """setting name -> the section it belongs to; names that stand in several sections are left out."""
+def _section_of(model: type[Any]) -> dict[str, Path]:
+    """Map each unambiguous setting name to its section, for suggestions."""
     homes: dict[str, Path] = {}
     twice: set[str] = set()
     for path, _ in settings_of(model):
@@ -378,13 +397,13 @@ def _home_of(model: type[Any]) -> dict[str, Path]:
 def _described(node: yaml.Node) -> str:
     if isinstance(node, yaml.MappingNode):
         return "a map"
-    return "a list" if isinstance(node, yaml.SequenceNode) else "one value"
+    return "a list" if isinstance(node, yaml.SequenceNode) else "a scalar"
 
 
 def _nearest(name: str, fields: Mapping[str, object]) -> str:
     return max(fields, key=lambda known: difflib.SequenceMatcher(None, name, known).ratio())
 
 
-def _some(fields: Mapping[str, object]) -> str:
+def _list_keys(fields: Mapping[str, object]) -> str:
     names = list(fields)
     return ", ".join(names[:KEYS_SHOWN_MAX]) + (", ..." if len(names) > KEYS_SHOWN_MAX else "")

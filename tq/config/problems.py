@@ -1,4 +1,4 @@
-"""What is wrong with a configuration, said so that it can be put right without looking anything up."""
+"""Configuration errors, each with its location and a remedy."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 class Place(NamedTuple):
     """Where a value was written.
 
-    file: a file's name, `environment` or `command line`. line, column: from 1; 0 = the whole source.
+    file: a file's name, `environment` or `command line`. line, column: from 1; 0 if unknown.
     """
 
     file: str
@@ -21,7 +21,7 @@ class Place(NamedTuple):
 
 
 class Problem(NamedTuple):
-    """One thing that is wrong. path: `broker.port`, `--port`, `TQ_PORT`, or empty for the file as a whole."""
+    """One error. `path` is `broker.port`, `--port`, `TQ_PORT`, or empty for the whole file."""
 
     file: str
     line: int
@@ -41,7 +41,7 @@ def problem_at(place: Place, path: str, text: str, remedy: str) -> Problem:
 
 
 class ConfigProblems(Exception):
-    """Everything that is wrong, in the order of the file. A program that gets it prints it and exits with 2."""
+    """All errors, in file order. The commands print it and exit with 2."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = sorted(problems, key=lambda problem: (problem.file, problem.line, problem.column))

@@ -1,4 +1,4 @@
-"""The reference tables of `docs/configuration.md`, made from the declarations so that they cannot disagree."""
+"""Generates the reference tables of `docs/configuration.md` from the setting declarations."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from tq.config.values import Optional
 
 
 def reference() -> str:
-    """Markdown: one table a section, one row a setting, in the order of the file."""
+    """Return Markdown with one table per section."""
     return "\n".join(_section(field.name, field.metadata["section"]) for field in dataclasses.fields(File))
 
 
 def _section(name: str, model: type[Any]) -> str:
     rows = [_row(".".join(path[1:]), field) for path, field in settings_of(model, (name,))]
-    head = "| setting | default | value | meaning | flag, variable |\n|---|---|---|---|---|"
+    head = "| Setting | Default | Value | Description | Flag, variable |\n|---|---|---|---|---|"
     return f"### `{name}`\n\n{(model.__doc__ or '').strip()}\n\n{head}\n" + "\n".join(rows) + "\n"
 
 
 def _row(name: str, field: dataclasses.Field[Any]) -> str:
-    known: Setting = field.metadata["setting"]
-    twin = f"`--{known.flag}`, `{variable_of(known.flag)}`" if known.flag else ""
-    cells = (f"`{name}`", _default(field, known), known.kind.expected, known.doc, twin)
+    setting: Setting = field.metadata["setting"]
+    flag = f"`--{setting.flag}`, `{variable_of(setting.flag)}`" if setting.flag else ""
+    cells = (f"`{name}`", _default(field, setting), setting.kind.expected, setting.doc, flag)
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
-def _default(field: dataclasses.Field[Any], known: Setting) -> str:
+def _default(field: dataclasses.Field[Any], setting: Setting) -> str:
     value = field.default
     if value is dataclasses.MISSING:
         return "required"
     if value is None:
-        return f"null ({known.kind.absent})" if isinstance(known.kind, Optional) else "null"
+        return f"null ({setting.kind.absent})" if isinstance(setting.kind, Optional) else "null"
     if isinstance(value, tuple):
         return f"`[{', '.join(str(each) for each in value)}]`"
     if isinstance(value, bool):
         return f"`{str(value).lower()}`"
-    return f"`{value:g}`" if isinstance(value, float) else f"`{value or repr(value)}`"
+    return f"`{value:g}`" if isinstance(value, float) else f"`{repr(value) if value == '' else value}`"

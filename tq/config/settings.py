@@ -1,4 +1,4 @@
-"""How a setting is declared: one line of a section says its kind, default, meaning and flag."""
+"""Declares settings as dataclass fields, and inspects the declarations."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ ENVIRONMENT_PREFIX = "TQ_"
 
 @dataclasses.dataclass(frozen=True)
 class Setting:
-    """What is known of a value beside its name and default.
+    """Metadata of a setting.
 
-    doc: one sentence with its unit, for the reference table. flag: without dashes, empty = none.
-    switch: the flag takes no value. secret: never shown in messages and reprs.
+    doc: description, with the unit, for --help and the reference. flag: name without dashes, or empty.
+    switch: the flag takes no value. secret: hidden from messages and reprs.
     """
 
     kind: Kind
@@ -30,27 +30,27 @@ class Setting:
 def setting(default: Any, kind: Kind, doc: str, *, flag: str = "", secret: bool = False) -> Any:
     """Declare a field of a section. `flag` is `name METAVAR`, or `name` alone for a switch."""
     name, _, metavar = flag.partition(" ")
-    known = Setting(kind, doc, name, bool(name) and not metavar, secret, metavar)
-    return dataclasses.field(default=default, repr=not secret, metadata={"setting": known})
+    declared = Setting(kind, doc, name, bool(name) and not metavar, secret, metavar)
+    return dataclasses.field(default=default, repr=not secret, metadata={"setting": declared})
 
 
 def required(kind: Kind, doc: str, *, secret: bool = False) -> Any:
-    """A field that has no default: an entry of a list is nothing without it."""
+    """Declare a field without a default."""
     return dataclasses.field(repr=not secret, metadata={"setting": Setting(kind, doc, secret=secret)})
 
 
 def section(kind: type[Any]) -> Any:
-    """A field that is a section of its own, all defaults unless given."""
+    """Declare a nested section."""
     return dataclasses.field(default_factory=kind, metadata={"section": kind})
 
 
 def sections(kind: type[Any], doc: str) -> Any:
-    """A field that is a list of sections."""
+    """Declare a list of sections."""
     return dataclasses.field(default=(), metadata={"sections": kind, "doc": doc})
 
 
 class Flag(NamedTuple):
-    """A command line flag that sets a value. name: without dashes; variable: its twin in the environment."""
+    """A command-line flag (`name`, without dashes) and its environment variable."""
 
     name: str
     variable: str
@@ -61,7 +61,7 @@ class Flag(NamedTuple):
 def settings_of(
     model: type[Any], path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], dataclasses.Field[Any]]]:
-    """Every setting below a model with its path, in the order of the file; a list's entries under `[]`."""
+    """Yield every setting with its path, in declaration order. List entries appear under `name[]`."""
     for field in dataclasses.fields(model):
         here = (*path, field.name)
         if "section" in field.metadata:
@@ -73,7 +73,7 @@ def settings_of(
 
 
 def differences(one: Any, other: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
-    """The dotted names of the settings that differ between two values of one section; a list of sections is one."""
+    """Yield the dotted names of the settings that differ. A list of sections counts as one setting."""
     for field in dataclasses.fields(one):
         here = (*path, field.name)
         left, right = getattr(one, field.name), getattr(other, field.name)
@@ -84,12 +84,12 @@ def differences(one: Any, other: Any, path: tuple[str, ...] = ()) -> Iterator[st
 
 
 def flags_of(model: type[Any]) -> dict[str, Flag]:
-    """flag name -> Flag, for every setting of a model that has a flag; a parser can be built from it."""
+    """Return the flags of a model's settings, by name."""
     found = {}
     for path, field in settings_of(model):
-        known: Setting = field.metadata["setting"]
-        if known.flag:
-            found[known.flag] = Flag(known.flag, variable_of(known.flag), path, known)
+        declared: Setting = field.metadata["setting"]
+        if declared.flag:
+            found[declared.flag] = Flag(declared.flag, variable_of(declared.flag), path, declared)
     return found
 
 

@@ -1,4 +1,4 @@
-"""What settings mean together: one rule a function, each yielding what is wrong and what would be right."""
+"""Rules that involve several settings. Each function yields the violations of one rule."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _EVERY_ADDRESS = ("0.0.0.0", "[::]", "*")
 
 
 SAMPLE_SECRET = "replace-me-with-24-random-bytes"
-"""That of deploy/systemd/broker.env, which everybody can read."""
+"""The placeholder in deploy/systemd/broker.env."""
 
 
 class Violation(NamedTuple):
-    """reads: the settings it follows from, the one to blame first."""
+    """A broken rule. `paths` are the settings involved; the error is reported under the first."""
 
     paths: tuple[Path, ...]
     text: str
@@ -27,7 +27,7 @@ class Violation(NamedTuple):
 
 
 def for_broker(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
-    """Everything a broker cannot start with. given: where each value that is not a default was written."""
+    """Check a broker's settings. `given` locates the values that were set explicitly."""
     yield from _broker_tls(config)
     yield from _ports(config)
     yield from _raft_timing(config)
@@ -40,7 +40,6 @@ def for_broker(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Vi
 
 
 def for_worker(config: WorkerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
-    """Everything a worker cannot start with."""
     worker = config.worker
     yield from _pair(("worker", "tls_cert"), worker.tls_cert, ("worker", "tls_key"), worker.tls_key)
     for name in ("tls_ca", "tls_cert", "tls_key"):
@@ -48,8 +47,8 @@ def for_worker(config: WorkerConfig, given: Mapping[Path, Place]) -> Iterator[Vi
     if worker.tls_insecure and worker.tls_ca:
         yield Violation(
             (("worker", "tls_insecure"), ("worker", "tls_ca")),
-            "an authority is named and not to be checked",
-            "leave out tls_insecure, or tls_ca",
+            "a CA is set but certificate verification is disabled",
+            "remove tls_insecure or tls_ca",
         )
 
 
@@ -59,8 +58,8 @@ def _broker_tls(config: BrokerConfig) -> Iterator[Violation]:
     if api.enable_tls and not (api.tls_cert_path or api.tls_key_path):
         yield Violation(
             (("api", "enable_tls"), ("api", "tls_cert_path"), ("api", "tls_key_path")),
-            "TLS is on and no certificate is named",
-            "give api.tls_cert_path and api.tls_key_path, or turn it off",
+            "TLS is enabled but no certificate is set",
+            "set api.tls_cert_path and api.tls_key_path, or turn it off",
         )
     if api.enable_tls:
         yield from _readable(("api", "tls_cert_path"), api.tls_cert_path)
@@ -69,8 +68,8 @@ def _broker_tls(config: BrokerConfig) -> Iterator[Violation]:
     elif api.tls_client_ca_path:
         yield Violation(
             (("api", "tls_client_ca_path"), ("api", "enable_tls")),
-            "clients are to show certificates and TLS is off",
-            "set api.enable_tls: true, or take the authorities out",
+            "client certificates are required but TLS is off",
+            "set api.enable_tls: true, or remove this setting",
         )
 
 
@@ -80,26 +79,26 @@ def _raft_tls(config: BrokerConfig) -> Iterator[Violation]:
     if not (raft.secret or raft.tls_ca or raft.tls_cert or raft.tls_key):
         yield Violation(
             (("raft", "secret"), ("raft", "enabled")),
-            "nodes could not tell each other from strangers",
-            "give raft.secret (the same on all), or raft.tls_ca, tls_cert and tls_key",
+            "peer connections would be unauthenticated",
+            "set raft.secret (the same on all nodes), or raft.tls_ca, tls_cert and tls_key",
         )
     if raft.secret == SAMPLE_SECRET:
         yield Violation(
             (("raft", "secret"), ("raft", "enabled")),
-            "this is the sample's secret, which everybody knows",
-            "make one of your own: openssl rand -hex 24",
+            "this is the sample's secret, which is public",
+            "generate one: openssl rand -hex 24",
         )
     if raft.tls_ca and not (raft.tls_cert or raft.tls_key):
         yield Violation(
             (("raft", "tls_ca"), ("raft", "tls_cert")),
-            "an authority without a certificate of this node's own: nothing would be encrypted",
-            "give raft.tls_cert and raft.tls_key too, or take the authority out",
+            "a CA without a node certificate: nothing would be encrypted",
+            "set raft.tls_cert and raft.tls_key too, or remove raft.tls_ca",
         )
     if raft.tls_cert and not raft.tls_ca:
         yield Violation(
             (("raft", "tls_cert"), ("raft", "tls_ca")),
-            "a certificate without the authority that signed the others'",
-            "give raft.tls_ca too",
+            "a certificate without a CA to verify peers",
+            "set raft.tls_ca too",
         )
     for name in ("tls_ca", "tls_cert", "tls_key"):
         yield from _readable(("raft", name), getattr(raft, name))
@@ -108,11 +107,11 @@ def _raft_tls(config: BrokerConfig) -> Iterator[Violation]:
 def _pair(cert_path: Path, cert: str | None, key_path: Path, key: str | None) -> Iterator[Violation]:
     if cert and not key:
         yield Violation(
-            (cert_path, key_path), "a certificate without its key", f"give {'.'.join(key_path)} too"
+            (cert_path, key_path), "a certificate without its key", f"set {'.'.join(key_path)} too"
         )
     if key and not cert:
         yield Violation(
-            (key_path, cert_path), "a key without its certificate", f"give {'.'.join(cert_path)} too"
+            (key_path, cert_path), "a key without its certificate", f"set {'.'.join(cert_path)} too"
         )
 
 
@@ -124,12 +123,12 @@ def _readable(path: Path, file: str | None) -> Iterator[Violation]:
             stream.read(1)
     except OSError as error:
         text = f"{file!r} cannot be read: {error.strerror or error}"
-        yield Violation((path,), text, "name a PEM file that this user may read")
+        yield Violation((path,), text, "check the path and its permissions")
 
 
 def _ports(config: BrokerConfig) -> Iterator[Violation]:
     raft_port = int(config.raft.bind.rpartition(":")[2]) if config.raft.enabled else None
-    doors = [
+    listeners = [
         (("broker", "port"), config.broker.port),
         (("api", "rest_port"), config.api.rest_port),
         (("api", "grpc_port"), config.api.grpc_port),
@@ -138,13 +137,15 @@ def _ports(config: BrokerConfig) -> Iterator[Violation]:
         (("raft", "bind"), raft_port),
     ]
     owner: dict[int, Path] = {}
-    for path, port in doors:
+    for path, port in listeners:
         if not port:
             continue
         if port in owner:
             other = ".".join(owner[port])
             yield Violation(
-                (path, owner[port]), f"port {port} is {other}'s already", "give each door its own port"
+                (path, owner[port]),
+                f"port {port} is already used by {other}",
+                "give each listener its own port",
             )
         owner.setdefault(port, path)
 
@@ -155,17 +156,17 @@ def _raft_timing(config: BrokerConfig) -> Iterator[Violation]:
     if raft.election_timeout_ms < least:
         yield Violation(
             (("raft", "election_timeout_ms"), ("raft", "heartbeat_interval_ms")),
-            f"{raft.election_timeout_ms} ms is too near to the heartbeat's {raft.heartbeat_interval_ms} ms",
-            f"give at least {least}, better ten heartbeats",
+            f"{raft.election_timeout_ms} ms is too short for a heartbeat interval of {raft.heartbeat_interval_ms} ms",
+            f"use at least {least}, preferably ten heartbeats",
         )
 
 
 def _raft_limits(config: BrokerConfig) -> Iterator[Violation]:
-    """What a cluster cannot be."""
+    """Reject the features that a cluster does not support."""
     if config.persistence.durability == "relaxed":
         yield Violation(
             (("persistence", "durability"), ("raft", "enabled")),
-            "a cluster syncs before it acknowledges: a vote or an entry that was lost would break its promises",
+            "Raft is safe only if a node syncs votes and entries before it acknowledges them",
             "set it to strict, or raft.enabled to false",
         )
     if config.backend.kind == "stackduck":
@@ -178,33 +179,33 @@ def _raft_limits(config: BrokerConfig) -> Iterator[Violation]:
 
 def _raft_members(config: BrokerConfig) -> Iterator[Violation]:
     raft = config.raft
-    reads: tuple[Path, ...] = (("raft", "peers"), ("raft", "enabled"))
+    paths: tuple[Path, ...] = (("raft", "peers"), ("raft", "enabled"))
     own_address = raft.advertise or raft.bind
     others = [peer for peer in raft.peers if peer.address != own_address]
     if not others:
-        yield Violation(reads, "a cluster without peers", "name the other nodes, or set raft.enabled: false")
+        yield Violation(paths, "a cluster without peers", "list the other nodes, or set raft.enabled: false")
     addresses = [peer.address for peer in raft.peers]
     for address in sorted({each for each in addresses if addresses.count(each) > 1}):
-        yield Violation(reads, f"the address {address} stands here twice", "give each node its own")
+        yield Violation(paths, f"the address {address} is listed twice", "give each node its own")
     for peer in raft.peers:
-        # In a plain list nodes are called by their addresses.
+        # In a plain list, a node's id is its address.
         if peer.address == own_address and peer.node_id not in (raft.node_id, peer.address):
             yield Violation(
-                (("raft", "node_id"), *reads),
-                f"{own_address} is this node's address, and belongs to {peer.node_id} among the peers, not to {raft.node_id}",
-                "give the node one name",
+                (("raft", "node_id"), *paths),
+                f"{own_address} is this node's address, but is listed for {peer.node_id}, not {raft.node_id}",
+                "use the same id in raft.node_id and raft.peers",
             )
     for peer in others:
         if peer.node_id == raft.node_id:
-            text = f"{raft.node_id} is this node, and its address here is not {own_address}"
+            text = f"{raft.node_id} is this node, but its listed address is not {own_address}"
             yield Violation(
-                (*reads, ("raft", "node_id")), text, "leave this node out, or make the addresses agree"
+                (*paths, ("raft", "node_id")), text, "leave this node out, or make the addresses agree"
             )
     if own_address.rpartition(":")[0] in _EVERY_ADDRESS:
         yield Violation(
             (("raft", "advertise"), ("raft", "bind"), ("raft", "enabled")),
             f"peers cannot reach {own_address}",
-            "give raft.advertise: host:port, as the other nodes see this one",
+            "set raft.advertise: host:port, as the other nodes see this one",
         )
 
 
@@ -214,7 +215,7 @@ def _auth(config: BrokerConfig) -> Iterator[Violation]:
     if config.auth.enabled and not keys:
         yield Violation(
             (("auth", "enabled"), path),
-            "keys are asked for and none is known",
+            "authentication is enabled but there are no API keys",
             "add one under auth.api_keys (tq-admin hash-key makes the hash), or turn it off",
         )
     names = [key.name for key in keys]
@@ -223,12 +224,12 @@ def _auth(config: BrokerConfig) -> Iterator[Violation]:
     for key in keys:
         if not key.permissions:
             yield Violation(
-                (path,), f"the key {key.name!r} permits nothing", "give it permissions, or take it out"
+                (path,), f"the key {key.name!r} has no permissions", "add permissions or remove the key"
             )
 
 
 _STORES = (("backend",), ("backend", "stackduck"))
-"""Where StackDuck's stores may be named."""
+"""The sections that may hold StackDuck's store URLs."""
 
 
 def _backend(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
@@ -237,12 +238,12 @@ def _backend(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Viol
         urls = [(*section, name) for section in _STORES for name in ("redis_url", "database_url")]
         yield Violation(
             (("backend", "stackduck"), ("backend", "kind"), *urls),
-            "StackDuck's stores are not both named",
-            "give backend.redis_url and backend.database_url",
+            "a StackDuck store URL is missing",
+            "set backend.redis_url and backend.database_url",
         )
     if backend.kind == "native" and any(backend.stores) and ("backend", "kind") in given:
         yield Violation(
             (("backend", "kind"), ("backend", "stackduck")),
-            "kind is native, and StackDuck's stores are named",
-            "say kind: stackduck, or take the stackduck section out",
+            "kind is native, but StackDuck store URLs are set",
+            "set kind: stackduck, or remove the URLs",
         )

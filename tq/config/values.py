@@ -1,7 +1,7 @@
-"""The kinds of value a setting can have: how each is read from text, and what to say when it cannot be.
+"""The types of setting, each with its parser and error messages.
 
-A kind reads text, whether it stood in YAML, in a variable or on the command line: so `${PORT}` and "6379" are
-as good as 6379, and `node_id: no` stays the text that was written.
+Every value is parsed from a string, whether it comes from YAML, the environment or a flag. So `${PORT}` and
+"6379" work like 6379, and `node_id: no` stays a string.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ import difflib
 import math
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from tq.errors import BadRequest
+from tq.parsing import SCHEME, duration_ms, parse_bool
 from tq.urls import ESCAPING_HINT, url_problem
 
 ADDRESSES_MAX = 100
@@ -20,12 +23,11 @@ TEXT_CHARS_MAX = 4096
 
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?"
 _HOST = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*{_LABEL}|\[[0-9A-Fa-f:.]+\]")
-_TRUE, _FALSE = frozenset({"true", "yes", "on", "1"}), frozenset({"false", "no", "off", "0"})
-_NOTHING = frozenset({"", "null", "none", "~"})
+_NULL_WORDS = frozenset({"", "null", "none", "~"})
 
 
 class InvalidSetting(Exception):
-    """A value that does not fit: what is wrong, and what would be right."""
+    """An invalid value, with a description and a remedy."""
 
     def __init__(self, text: str, remedy: str) -> None:
         super().__init__(text)
@@ -45,11 +47,11 @@ class Kind(Protocol):
 
     @property
     def expected(self) -> str:
-        """What would be right, for people: `a whole number from 0 to 65535`."""
+        """A description of the valid values: `an integer from 0 to 65535`."""
         ...
 
     def read(self, text: str) -> object:
-        """Raises Wrong."""
+        """Raises InvalidSetting."""
         ...
 
 
@@ -60,17 +62,17 @@ class Integer:
 
     @property
     def expected(self) -> str:
-        return f"a whole number from {self.minimum} to {self.maximum}"
+        return f"an integer from {self.minimum} to {self.maximum}"
 
     def read(self, text: str) -> int:
-        # Python alone would also take digits of other scripts, and texts of any length.
+        # int() would also accept non-ASCII digits and strings of any length.
         if not re.fullmatch(r"[+-]?[0-9][0-9_]{0,18}", text):
-            raise InvalidSetting(f"{quoted(text)} is not a whole number", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not an integer", f"expected {self.expected}")
         number = int(text.replace("_", ""))
         if not self.minimum <= number <= self.maximum:
             side = "smaller" if number < self.minimum else "larger"
             bound = self.minimum if number < self.minimum else self.maximum
-            raise InvalidSetting(f"{number} is {side} than {bound}", f"give {self.expected}")
+            raise InvalidSetting(f"{number} is {side} than {bound}", f"expected {self.expected}")
         return number
 
 
@@ -90,8 +92,26 @@ class Number:
             number = math.nan
         if not self.minimum <= number <= self.maximum:
             what = "is not a number" if math.isnan(number) else "is out of range"
-            raise InvalidSetting(f"{quoted(text)} {what}", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} {what}", f"expected {self.expected}")
         return number
+
+
+@dataclass(frozen=True)
+class Duration:
+    """A number in the setting's own unit, or a duration with a unit, such as `15s` or `12h`."""
+
+    number: Integer | Number
+    unit_ms: int
+
+    @property
+    def expected(self) -> str:
+        return f"{self.number.expected}, or a duration"
+
+    def read(self, text: str) -> float:
+        if text[-1:].isalpha():
+            with suppress(BadRequest):  # reported below as not a number
+                text = str(duration_ms(text, "the value") / self.unit_ms).removesuffix(".0")
+        return self.number.read(text)
 
 
 @dataclass(frozen=True)
@@ -99,12 +119,10 @@ class Boolean:
     expected: str = "true or false"
 
     def read(self, text: str) -> bool:
-        word = text.lower()
-        if word in _TRUE:
-            return True
-        if word in _FALSE:
-            return False
-        raise InvalidSetting(f"{quoted(text)} is neither true nor false", f"give {self.expected}")
+        try:
+            return parse_bool(text, "the value")
+        except BadRequest as error:
+            raise InvalidSetting(f"{quoted(text)} is not a boolean", f"expected {self.expected}") from error
 
 
 @dataclass(frozen=True)
@@ -120,24 +138,24 @@ class Choice:
             return text.lower()
         near = difflib.get_close_matches(text.lower(), self.words, n=1)
         hint = f"did you mean {near[0]}? " if near else ""
-        raise InvalidSetting(f"{quoted(text)} is not a choice", f"{hint}give {self.expected}")
+        raise InvalidSetting(f"{quoted(text)} is not a valid choice", f"{hint}expected {self.expected}")
 
 
 @dataclass(frozen=True)
 class Text:
-    """pattern: what the whole text must match; expected says it in words. secret: never shown."""
+    """A string that matches `pattern`. A `secret` value never appears in messages."""
 
-    expected: str = "a text"
+    expected: str = "a string"
     pattern: str = r"[^\x00-\x1f\x7f]+"
     secret: bool = False
     chars_max: int = TEXT_CHARS_MAX
 
     def read(self, text: str) -> str:
         if len(text) > self.chars_max:
-            raise InvalidSetting(f"it has {len(text)} characters", f"give at most {self.chars_max}")
+            raise InvalidSetting(f"found {len(text)} characters", f"expected at most {self.chars_max}")
         if not re.fullmatch(self.pattern, text):
             what = "the value" if self.secret else quoted(text)
-            raise InvalidSetting(f"{what} does not fit", f"give {self.expected}")
+            raise InvalidSetting(f"{what} is invalid", f"expected {self.expected}")
         return text
 
 
@@ -165,7 +183,7 @@ class Host:
     def read(self, text: str) -> str:
         bare = f"[{text}]" if text.count(":") > 1 and not text.startswith("[") else text
         if not _HOST.fullmatch(bare):
-            raise InvalidSetting(f"{quoted(text)} is not a host", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not a host", f"expected {self.expected}")
         return text.strip("[]")
 
 
@@ -176,22 +194,26 @@ class Address:
     def read(self, text: str) -> str:
         host, colon, port = text.rpartition(":")
         if not colon or not _HOST.fullmatch(host):
-            raise InvalidSetting(f"{quoted(text)} is not an address", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not an address", f"expected {self.expected}")
         Integer(0, 65535).read(port)
         return text
 
 
 @dataclass(frozen=True)
 class BrokerAddress:
+    """An address as clients accept it: the scheme and the port are optional."""
+
     expected: str = "host:port or tq://host:port"
 
     def read(self, text: str) -> str:
-        address = text.removeprefix("tq://")
+        address = text.removeprefix(SCHEME)
         return address if _HOST.fullmatch(address) else Address().read(address)
 
 
 @dataclass(frozen=True)
 class Size:
+    """A number of bytes. K, M, G and T are powers of 1024, with or without `B` or `iB`."""
+
     minimum: int
     maximum: int
     expected: str = "a size such as 512MB or 2GiB"
@@ -199,14 +221,14 @@ class Size:
     def read(self, text: str) -> int:
         match = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?) ?(?:([kmgt])i?)?b?", text.lower())
         if not match:
-            raise InvalidSetting(f"{quoted(text)} is not a size", f"give {self.expected}")
+            raise InvalidSetting(f"{quoted(text)} is not a size", f"expected {self.expected}")
         size = int(float(match[1]) * 1024 ** " kmgt".index(match[2] or " "))
         return Integer(self.minimum, self.maximum).read(str(size))
 
 
 @dataclass(frozen=True)
 class Listed:
-    """Several values of one kind: a YAML list, or one text with commas between them."""
+    """A YAML list, or a comma-separated string."""
 
     item: Kind
     count_max: int = ADDRESSES_MAX
@@ -222,7 +244,7 @@ class Listed:
 
 NODE_ID = Text("letters, digits, dot, dash and underscore, at most 64", r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 PORT = Integer(0, 65535)
-"""0 = the system chooses a free one."""
+"""0 picks a free port."""
 PATH = Text("a path")
 ADDRESS = Address()
 
@@ -237,7 +259,7 @@ class Peers:
     expected: str = "a map such as {node2: host2:7379, node3: host3:7379}, or a list of host:port"
 
     def read(self, text: str) -> tuple[Peer, ...]:
-        raise InvalidSetting(f"{quoted(text)} is one value", f"give {self.expected}")
+        raise InvalidSetting(f"{quoted(text)} is a scalar", f"expected {self.expected}")
 
 
 @dataclass(frozen=True)
@@ -252,11 +274,11 @@ class Optional:
         return f"{self.kind.expected}, or null"
 
     def read(self, text: str) -> object:
-        return None if text.lower() in _NOTHING else self.kind.read(text)
+        return None if text.lower() in _NULL_WORDS else self.kind.read(text)
 
 
 def quoted(text: str) -> str:
-    """A value in a message: quoted, and cut when it is long."""
+    """Quote a value for a message, truncating it if long."""
     return repr(text) if len(text) <= 60 else f"{text[:57]!r}..."
 
 
@@ -269,7 +291,7 @@ def expand_variables(text: str, env: Mapping[str, str]) -> str:
     """The text with every `${NAME}` and `${NAME:-default}` replaced; `$${` stands for a plain `${`.
 
     An empty variable counts as set, except where a default is given, as in a shell.
-    Raises Wrong for a variable that is not set and for a reference that cannot be read.
+    Raises InvalidSetting for a variable that is not set and for a reference that cannot be read.
     """
 
     def value_of(match: re.Match[str]) -> str:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tq.config import ConfigProblems, Problem, load_broker, load_worker
 from tq.config.models import File
-from tq.config.parser import ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, Walk, parse_document
+from tq.config.parser import ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, SettingsReader, parse_document
 
 HASH = "$2b$12$" + "a" * 53
 
@@ -25,63 +25,159 @@ def problems_of(text: str | bytes, tmp_path: Path, **env: str) -> list[Problem]:
 
 
 BAD = {
-    "a port too large": ("broker:\n  port: 70000", "broker.port", 2, 9, "larger than 65535", "from 0 to 65535"),
-    "a port below nothing": ("broker: {port: -1}", "broker.port", 1, 16, "smaller than 0", "from 0 to 65535"),
-    "a word for a number": ("broker: {port: many}", "broker.port", 1, 16, "not a whole number", "from 0"),
-    "a fraction for a whole number": ("broker: {port: 1.5}", "broker.port", 1, 16, "not a whole number", "from 0"),
-    "a list for a number": ("broker: {port: [1]}", "broker.port", 1, 16, "a list", "a whole number"),
-    "nothing for a number": ("broker:\n  port:", "broker.port", 2, 8, "no value", "leave the line out"),
-    "not a number": ("broker: {session_grace_seconds: .nan}", "broker.session_grace_seconds", 1, 33, "not a number", "3600"),
-    "endless seconds": ("broker: {session_grace_seconds: inf}", "broker.session_grace_seconds", 1, 33, "range", "3600"),
-    "a misspelt key": ("broker:\n  prot: 1", "broker.prot", 2, 3, "not known", "did you mean port?"),
-    "a dash for an underscore": ("broker: {max-connections: 1}", "broker.max-connections", 1, 10, "not known", "max_connections"),
-    "a misspelt section": ("persistance: {}", "persistance", 1, 1, "not known", "did you mean persistence?"),
-    "a key unlike any": ("broker: {zzz: 1}", "broker.zzz", 1, 10, "not known", "the nearest is"),
-    "a key of another section": ("broker: {durability: strict}", "broker.durability", 1, 10, "not known", "under persistence"),
-    "a section inside another": ("broker:\n  raft: {}", "broker.raft", 2, 3, "not known", "at the top"),
-    "a key twice": ("broker:\n  port: 1\n  port: 2", "broker.port", 3, 3, "line 2 already", "keep one"),
-    "a section twice": ("broker: {}\nbroker: {}", "broker", 2, 1, "line 1 already", "keep one"),
-    "a merge": ("x: &x {}\nbroker:\n  <<: *x", "broker.<<", 3, 3, "not known", "write the values out"),
+    "a port too large": (
+        "broker:\n  port: 70000",
+        "broker.port",
+        2,
+        9,
+        "larger than 65535",
+        "from 0 to 65535",
+    ),
+    "a port below zero": ("broker: {port: -1}", "broker.port", 1, 16, "smaller than 0", "from 0 to 65535"),
+    "a word for a number": ("broker: {port: many}", "broker.port", 1, 16, "not an integer", "from 0"),
+    "a fraction for an integer": ("broker: {port: 1.5}", "broker.port", 1, 16, "not an integer", "from 0"),
+    "a list for a number": ("broker: {port: [1]}", "broker.port", 1, 16, "a list", "an integer"),
+    "nothing for a number": ("broker:\n  port:", "broker.port", 2, 8, "no value", "remove the line"),
+    "not a number": (
+        "broker: {session_grace_seconds: .nan}",
+        "broker.session_grace_seconds",
+        1,
+        33,
+        "not a number",
+        "3600",
+    ),
+    "endless seconds": (
+        "broker: {session_grace_seconds: inf}",
+        "broker.session_grace_seconds",
+        1,
+        33,
+        "range",
+        "3600",
+    ),
+    "a misspelt key": ("broker:\n  prot: 1", "broker.prot", 2, 3, "unknown key", "did you mean port?"),
+    "a dash for an underscore": (
+        "broker: {max-connections: 1}",
+        "broker.max-connections",
+        1,
+        10,
+        "unknown key",
+        "max_connections",
+    ),
+    "a misspelt section": (
+        "persistance: {}",
+        "persistance",
+        1,
+        1,
+        "unknown key",
+        "did you mean persistence?",
+    ),
+    "a key unlike any": ("broker: {zzz: 1}", "broker.zzz", 1, 10, "unknown key", "the nearest is"),
+    "a key of another section": (
+        "broker: {durability: strict}",
+        "broker.durability",
+        1,
+        10,
+        "unknown key",
+        "under persistence",
+    ),
+    "a section inside another": ("broker:\n  raft: {}", "broker.raft", 2, 3, "unknown key", "at the top"),
+    "a key twice": ("broker:\n  port: 1\n  port: 2", "broker.port", 3, 3, "on line 2", "keep one"),
+    "a section twice": ("broker: {}\nbroker: {}", "broker", 2, 1, "on line 1", "keep one"),
+    "a merge": ("x: &x {}\nbroker:\n  <<: *x", "broker.<<", 3, 3, "unknown key", "write the values out"),
     "a map for a key": ("broker:\n  {a: 1}: 2", "broker", 2, 3, "not a key", "host, port"),
-    "a list for a section": ("broker: [1]", "broker", 1, 9, "this is a list", "a map with host"),
-    "a text for a file": ("hello", "", 1, 1, "this is one value", "a map with broker"),
-    "a list for a file": ("- broker", "", 1, 1, "this is a list", "a map with broker"),
-    "a wrong choice": ("persistence: {durability: strikt}", "persistence.durability", 1, 27, "not a choice", "did you mean strict?"),
-    "a wrong switch": ("raft: {enabled: maybe}", "raft.enabled", 1, 17, "neither true nor false", "true or false"),
+    "a list for a section": ("broker: [1]", "broker", 1, 9, "found a list", "a map with host"),
+    "a text for a file": ("hello", "", 1, 1, "found a scalar", "a map with broker"),
+    "a list for a file": ("- broker", "", 1, 1, "found a list", "a map with broker"),
+    "a wrong choice": (
+        "persistence: {durability: strikt}",
+        "persistence.durability",
+        1,
+        27,
+        "not a valid choice",
+        "did you mean strict?",
+    ),
+    "a wrong switch": ("raft: {enabled: maybe}", "raft.enabled", 1, 17, "not a boolean", "true or false"),
     "a wrong host": ("broker: {host: 'a b'}", "broker.host", 1, 16, "not a host", "0.0.0.0"),
     "an address without a port": ("raft: {bind: host1}", "raft.bind", 1, 14, "not an address", "host:port"),
-    "a host with an empty part": ("raft: {bind: 'a..b:1'}", "raft.bind", 1, 14, "not an address", "host:port"),
-    "an address with a wrong port": ("raft: {bind: 'host1:x'}", "raft.bind", 1, 14, "not a whole number", "65535"),
+    "a host with an empty part": (
+        "raft: {bind: 'a..b:1'}",
+        "raft.bind",
+        1,
+        14,
+        "not an address",
+        "host:port",
+    ),
+    "an address with a wrong port": (
+        "raft: {bind: 'host1:x'}",
+        "raft.bind",
+        1,
+        14,
+        "not an integer",
+        "65535",
+    ),
     "a wrong peer": ("raft: {peers: [a:1, b]}", "raft.peers", 1, 21, "not an address", "host:port"),
-    "one text for peers": ("raft: {peers: a}", "raft.peers", 1, 15, "is one value", "a list of host:port"),
+    "one text for peers": ("raft: {peers: a}", "raft.peers", 1, 15, "is a scalar", "a list of host:port"),
     "a peer twice": ("raft: {peers: {a: 'h:1', a: 'h:2'}}", "raft.peers", 1, 26, "twice", "keep one"),
-    "a variable not set": ("broker: {host: '${NOPE}'}", "broker.host", 1, 16, "NOPE is not set", "${NOPE:-default}"),
+    "a variable not set": (
+        "broker: {host: '${NOPE}'}",
+        "broker.host",
+        1,
+        16,
+        "NOPE is not set",
+        "${NOPE:-default}",
+    ),
     "a broken reference": ("broker: {host: '${NO PE}'}", "broker.host", 1, 16, "not a reference", "${NAME}"),
-    "a key without a hash": ("auth:\n  api_keys:\n  - {name: a, permissions: [admin]}", "auth.api_keys[0].key_hash", 3, 5, "missing", "bcrypt"),
+    "a key without a hash": (
+        "auth:\n  api_keys:\n  - {name: a, permissions: [admin]}",
+        "auth.api_keys[0].key_hash",
+        3,
+        5,
+        "missing",
+        "bcrypt",
+    ),
     "a hash that takes hours to check": (
         f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH.replace('$12$', '$30$')}', permissions: [admin]}}",
-        "auth.api_keys[0].key_hash", 3, 25, "does not fit", "a cost from 4 to 16",
+        "auth.api_keys[0].key_hash",
+        3,
+        25,
+        "is invalid",
+        "a cost from 4 to 16",
     ),
-    "a limit of nothing": (
+    "a limit of zero": (
         f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH}', permissions: [admin], rate_limit_per_second: 0}}",
-        "auth.api_keys[0].rate_limit_per_second", 3, 134, "out of range", "0.001",
+        "auth.api_keys[0].rate_limit_per_second",
+        3,
+        134,
+        "out of range",
+        "0.001",
     ),
-    "keys that are a map": ("auth: {api_keys: {a: b}}", "auth.api_keys", 1, 18, "this is a map", "a list"),
+    "keys that are a map": ("auth: {api_keys: {a: b}}", "auth.api_keys", 1, 18, "found a map", "a list"),
     "an unknown permission": (
         f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH}', permissions: [admn]}}",
-        "auth.api_keys[0].permissions[0]", 3, 103, "not a choice", "did you mean admin?",
+        "auth.api_keys[0].permissions[0]",
+        3,
+        103,
+        "not a valid choice",
+        "did you mean admin?",
     ),
     "a tab": ("broker:\n\tport: 1", "", 2, 1, "tab", "spaces"),
-    "broken YAML": ("broker: {port: 1", "", 1, 17, "not YAML", "brackets"),
-    "a colon too many": ("broker: port: 1", "", 1, 13, "not YAML", "quotes"),
-    "two documents": ("broker: {}\n---\nraft: {}", "", 2, 1, "not YAML", "second ---"),
-    "a tag": ("broker: !!python/object:os.system {}", "", 1, 9, "tag", "take the tag out"),
-    "a control character": ("broker: {host: \x07}", "", 1, 16, "U+0007", "take it out"),
-    "a private character": ("broker: {host: \ue000}", "", 1, 16, "U+E000", "take it out"),
-    "too many aliases": ("a: &a 1\nb: [" + "*a, " * (ALIASES_MAX + 1) + "]", "", 2, 405, "aliases", "write the values out"),
+    "broken YAML": ("broker: {port: 1", "", 1, 17, "invalid YAML", "brackets"),
+    "a colon too many": ("broker: port: 1", "", 1, 13, "invalid YAML", "quotes"),
+    "two documents": ("broker: {}\n---\nraft: {}", "", 2, 1, "invalid YAML", "second ---"),
+    "a tag": ("broker: !!python/object:os.system {}", "", 1, 9, "tag", "remove the tag"),
+    "a control character": ("broker: {host: \x07}", "", 1, 16, "U+0007", "remove it"),
+    "a private character": ("broker: {host: \ue000}", "", 1, 16, "U+E000", "remove it"),
+    "too many aliases": (
+        "a: &a 1\nb: [" + "*a, " * (ALIASES_MAX + 1) + "]",
+        "",
+        2,
+        405,
+        "aliases",
+        "write the values out",
+    ),
     "too deep": ("a: " + "[" * (DEPTH_MAX + 1), "", 1, 23, "deeper", "levels"),
     "a Latin-1 byte": (b"broker: {}\n# \xe9", "", 2, 1, "UTF-8", "UTF-8"),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("text", "path", "line", "column", "fault", "remedy"), BAD.values(), ids=BAD.keys())
@@ -97,65 +193,147 @@ def test_a_fault_is_told_with_its_place_and_what_would_be_right(
 
 
 TOGETHER = {
-    "a certificate without its key": ("api: {tls_cert_path: /x}", "api.tls_cert_path", "without its key", "tls_key_path"),
-    "a key without its certificate": ("api: {tls_key_path: /x}", "api.tls_key_path", "without its cert", "tls_cert_path"),
-    "TLS without a certificate": ("api: {enable_tls: true}", "api.enable_tls", "no certificate", "turn it off"),
+    "a certificate without its key": (
+        "api: {tls_cert_path: /x}",
+        "api.tls_cert_path",
+        "without its key",
+        "tls_key_path",
+    ),
+    "a key without its certificate": (
+        "api: {tls_key_path: /x}",
+        "api.tls_key_path",
+        "without its cert",
+        "tls_cert_path",
+    ),
+    "TLS without a certificate": (
+        "api: {enable_tls: true}",
+        "api.enable_tls",
+        "no certificate",
+        "turn it off",
+    ),
     "a certificate that is not there": (
         "api: {enable_tls: true, tls_cert_path: /no/cert, tls_key_path: /no/key}",
-        "api.tls_cert_path", "No such file", "may read",
+        "api.tls_cert_path",
+        "No such file",
+        "permissions",
     ),
     "client authorities without TLS": (
-        "api: {tls_client_ca_path: /x}", "api.tls_client_ca_path", "TLS is off", "enable_tls: true",
+        "api: {tls_client_ca_path: /x}",
+        "api.tls_client_ca_path",
+        "TLS is off",
+        "enable_tls: true",
     ),
-    "a cluster without peers": ("raft: {enabled: true, bind: 'h:1'}", "raft.peers", "without peers", "name the other nodes"),
-    "a cluster of itself": ("raft: {enabled: true, bind: 'h:1', peers: ['h:1']}", "raft.peers", "without peers", "name"),
+    "a cluster without peers": (
+        "raft: {enabled: true, bind: 'h:1'}",
+        "raft.peers",
+        "without peers",
+        "list the other nodes",
+    ),
+    "a cluster of itself": (
+        "raft: {enabled: true, bind: 'h:1', peers: ['h:1']}",
+        "raft.peers",
+        "without peers",
+        "list",
+    ),
     "one address for two peers": (
-        "raft: {enabled: true, bind: 'h:1', peers: {a: 'g:1', b: 'g:1'}}", "raft.peers", "g:1 stands here twice", "its own",
+        "raft: {enabled: true, bind: 'h:1', peers: {a: 'g:1', b: 'g:1'}}",
+        "raft.peers",
+        "g:1 is listed twice",
+        "its own",
     ),
     "itself at another address": (
-        "raft: {enabled: true, bind: 'h:1', node_id: a, peers: {a: 'g:1'}}", "raft.peers", "a is this node", "leave",
+        "raft: {enabled: true, bind: 'h:1', node_id: a, peers: {a: 'g:1'}}",
+        "raft.peers",
+        "a is this node",
+        "leave",
     ),
     "itself under another name": (
         "raft: {enabled: true, bind: 'h:1', node_id: nod1, peers: {n1: 'h:1', n2: 'g:1'}}",
-        "raft.node_id", "h:1 is this node's address, and belongs to n1", "one name",
+        "raft.node_id",
+        "h:1 is this node's address, but is listed for n1",
+        "same id",
     ),
-    "a cluster that may forget": (
-        "raft: {enabled: true, bind: 'h:1'}\npersistence: {durability: relaxed}", "persistence.durability", "syncs", "strict",
+    "a cluster with relaxed durability": (
+        "raft: {enabled: true, bind: 'h:1'}\npersistence: {durability: relaxed}",
+        "persistence.durability",
+        "syncs",
+        "strict",
     ),
     "a cluster before StackDuck's stores": (
-        "raft: {enabled: true, bind: 'h:1'}\nbackend: {kind: stackduck}", "raft.enabled", "without a cluster", "false",
+        "raft: {enabled: true, bind: 'h:1'}\nbackend: {kind: stackduck}",
+        "raft.enabled",
+        "without a cluster",
+        "false",
     ),
     "the secret of the sample": (
         "raft: {enabled: true, bind: 'h:1', peers: ['g:1'], secret: replace-me-with-24-random-bytes}",
-        "raft.secret", "the sample's", "openssl rand",
+        "raft.secret",
+        "the sample's",
+        "openssl rand",
     ),
-    "nowhere to be reached": ("raft: {enabled: true, peers: ['h:1']}", "raft.advertise", "cannot reach", "host:port"),
-    "an election too soon": ("raft: {election_timeout_ms: 200}", "raft.election_timeout_ms", "too near", "at least 300"),
+    "nowhere to be reached": (
+        "raft: {enabled: true, peers: ['h:1']}",
+        "raft.advertise",
+        "cannot reach",
+        "host:port",
+    ),
+    "an election too soon": (
+        "raft: {election_timeout_ms: 200}",
+        "raft.election_timeout_ms",
+        "too short",
+        "at least 300",
+    ),
     "a node's certificate without an authority": (
-        "raft: {enabled: true, bind: 'h:1', peers: ['g:1'], tls_cert: /x, tls_key: /y}", "raft.tls_cert", "authority", "tls_ca",
+        "raft: {enabled: true, bind: 'h:1', peers: ['g:1'], tls_cert: /x, tls_key: /y}",
+        "raft.tls_cert",
+        "a CA",
+        "tls_ca",
     ),
     "nodes without a secret": (
-        "raft: {enabled: true, bind: 'h:1', peers: ['g:1']}", "raft.secret", "from strangers", "the same on all",
+        "raft: {enabled: true, bind: 'h:1', peers: ['g:1']}",
+        "raft.secret",
+        "unauthenticated",
+        "the same on all",
     ),
     "an authority without a node's certificate": (
         "raft: {enabled: true, bind: 'h:1', peers: ['g:1'], secret: 0123456789abcdef, tls_ca: /x}",
-        "raft.tls_ca", "nothing would be encrypted", "tls_cert",
+        "raft.tls_ca",
+        "nothing would be encrypted",
+        "tls_cert",
     ),
-    "keys asked for and none there": ("auth: {enabled: true}", "auth.enabled", "none is known", "hash-key"),
+    "keys asked for and none there": ("auth: {enabled: true}", "auth.enabled", "no API keys", "hash-key"),
     "two keys of one name": (
         f"auth: {{api_keys: [{{name: a, key_hash: '{HASH}', permissions: [admin]}}, "
         f"{{name: a, key_hash: '{HASH}', permissions: [admin]}}]}}",
-        "auth.api_keys", "two keys", "its own name",
+        "auth.api_keys",
+        "two keys",
+        "its own name",
     ),
     "a key that permits nothing": (
-        f"auth: {{api_keys: [{{name: a, key_hash: '{HASH}', permissions: []}}]}}", "auth.api_keys", "nothing", "permissions",
+        f"auth: {{api_keys: [{{name: a, key_hash: '{HASH}', permissions: []}}]}}",
+        "auth.api_keys",
+        "no permissions",
+        "permissions",
     ),
-    "one port for two doors": ("api: {rest_port: 6379}", "api.rest_port", "broker.port's already", "its own port"),
-    "StackDuck without its stores": ("backend: {kind: stackduck}", "backend.stackduck", "not both named", "redis_url"),
+    "one port for two listeners": (
+        "api: {rest_port: 6379}",
+        "api.rest_port",
+        "used by broker.port",
+        "its own port",
+    ),
+    "StackDuck without its stores": (
+        "backend: {kind: stackduck}",
+        "backend.stackduck",
+        "URL is missing",
+        "redis_url",
+    ),
     "native with StackDuck's stores": (
-        "backend: {kind: native, stackduck: {redis_url: 'redis://r'}}", "backend.kind", "native", "say kind: stackduck",
+        "backend: {kind: native, stackduck: {redis_url: 'redis://r'}}",
+        "backend.kind",
+        "native",
+        "set kind: stackduck",
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("text", "path", "fault", "remedy"), TOGETHER.values(), ids=TOGETHER.keys())
@@ -176,7 +354,7 @@ def test_settings_that_do_not_go_together_are_told(
         ({"tls-cert": __file__}, "worker.tls_cert", "without its key"),
         ({"tls-key": __file__}, "worker.tls_key", "without its certificate"),
         ({"tls-ca": "/no/such"}, "worker.tls_ca", "cannot be read"),
-        ({"tls-insecure": True, "tls-ca": __file__}, "worker.tls_insecure", "not to be checked"),
+        ({"tls-insecure": True, "tls-ca": __file__}, "worker.tls_insecure", "verification is disabled"),
     ],
 )
 def test_a_workers_certificates_go_together_and_can_be_read(
@@ -213,7 +391,7 @@ def test_the_message_names_file_line_and_column(tmp_path: Path) -> None:
 
     assert str(caught.value).splitlines() == [
         "1 problem in the configuration",
-        f"  {tmp_path}/tq.yaml:2:9: broker.port: 'x' is not a whole number; give a whole number from 0 to 65535",
+        f"  {tmp_path}/tq.yaml:2:9: broker.port: 'x' is not an integer; expected an integer from 0 to 65535",
     ]
 
 
@@ -240,7 +418,7 @@ def test_a_redis_database_that_is_no_number_is_refused(database: str, tmp_path: 
     (found,) = problems_of(
         f"backend: {{redis_url: 'redis://r/{database}', database_url: 'postgres://h/d'}}", tmp_path
     )
-    assert (found.path, "database that is no number" in found.text) == ("backend.redis_url", True)
+    assert (found.path, "database must be a number" in found.text) == ("backend.redis_url", True)
 
 
 @pytest.mark.parametrize("name", ["absent.yaml", "."])
@@ -305,7 +483,7 @@ def test_any_document_gives_values_or_problems_and_nothing_else(document: object
     except ConfigProblems as problems:
         assert problems.problems
         return
-    Walk("f", {}, frozenset({"broker"})).document(File, node)
+    SettingsReader("f", {}, frozenset({"broker"})).document(File, node)
 
 
 @given(st.text(max_size=200))
@@ -315,4 +493,4 @@ def test_any_text_gives_values_or_problems_and_nothing_else(text: str) -> None:
     except ConfigProblems as problems:
         assert problems.problems
         return
-    Walk("f", {}, frozenset({"broker"})).document(File, node)
+    SettingsReader("f", {}, frozenset({"broker"})).document(File, node)

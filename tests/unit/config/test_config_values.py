@@ -88,7 +88,7 @@ def test_every_flag_has_a_twin_in_the_environment(model: type[BrokerConfig | Wor
 def test_the_contracts_flags_are_there() -> None:
     assert set(flags_of(BrokerConfig)) == {
         *("host", "port", "data-dir", "node-id", "rest-port", "grpc-port", "max-connections"),
-        *("queue-depth-threshold", "tls-cert", "tls-key", "log-level", "log-format"),
+        *("queue-depth-threshold", "tls-cert", "tls-key", "log-level", "log-format", "max-cluster-version"),
     }
     assert set(flags_of(WorkerConfig)) >= {
         *("broker-addr", "concurrency", "kind", "queues", "worker-id", "heartbeat-interval"),

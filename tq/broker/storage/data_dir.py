@@ -5,8 +5,8 @@
     DIR/store/      the state machine's tables
     DIR/journal/    the log
 
-The marker is written first and says `is_new` until the store and the journal exist. Databases are created only
-in that state, so a database that goes missing later is reported instead of being recreated empty.
+The marker is written first and says `is_new` until the store and the journal exist. Databases are created
+only in that state, so a database that goes missing later is reported instead of being recreated empty.
 """
 
 from __future__ import annotations

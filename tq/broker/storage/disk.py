@@ -26,7 +26,7 @@ class DiskThread:
     """Runs jobs in FIFO order on a dedicated thread. Call all methods on the event loop."""
 
     def __init__(self, loop: AbstractEventLoop, on_fatal: Callable[[BaseException], None]) -> None:
-        """`on_fatal` is called on the loop with any exception from a `run` job, and should stop the process."""
+        """`on_fatal` gets any exception from a `run` job, on the loop, and should stop the process."""
         self._loop = loop
         self._on_fatal = on_fatal
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Done | None] | None] = SimpleQueue()
