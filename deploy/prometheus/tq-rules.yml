@@ -16,19 +16,19 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: No broker leads; nothing can be submitted or settled.
+          summary: There is no leader; no task can be submitted or settled.
       - alert: TqBrokerDown
         expr: up{job="tq-broker"} == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: Broker {{ $labels.instance }} does not answer.
+          summary: Broker {{ $labels.instance }} is down.
       - alert: TqNoWorkers
         expr: sum(tq_workers_connected) == 0 and max(tq_tasks_pending) > 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Tasks wait and no worker is connected.
+          summary: Tasks are pending and no worker is connected.
       - alert: TqTasksWaitTooLong
         expr: max by (queue) (tq_oldest_pending_age_seconds) > 300
         for: 5m
@@ -39,7 +39,7 @@ groups:
         expr: max by (task_type) (increase(tq_tasks_total{status="dead_letter"}[10m])) > 0
         labels: {severity: warn}
         annotations:
-          summary: Tasks of type {{ $labels.task_type }} fail for good.
+          summary: Tasks of type {{ $labels.task_type }} are being dead-lettered.
       - alert: TqFailureRatio
         expr: tq:failure_ratio:rate5m > 0.1
         for: 10m
@@ -57,16 +57,28 @@ groups:
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: One sync in a hundred of {{ $labels.instance }} takes longer than 100 ms.
+          summary: The p99 fsync latency of {{ $labels.instance }} exceeds 100 ms.
       - alert: TqFollowerLags
         expr: max by (node) (tq_raft_follower_lag_entries) > 10000
         for: 5m
         labels: {severity: warn}
         annotations:
           summary: Follower {{ $labels.node }} is far behind its leader.
+      - alert: TqStateDiverged
+        expr: max by (instance) (tq_raft_diverged_peers) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: The state of {{ $labels.instance }} differs from a peer's. See "Diverged state" in docs/cluster.md.
+      - alert: TqPeriodicSubmitsFail
+        expr: sum by (instance) (increase(tq_worker_periodic_errors_total[10m])) > 0
+        for: 10m
+        labels: {severity: warn}
+        annotations:
+          summary: Worker {{ $labels.instance }} cannot submit periodic tasks. Its key may lack submit_tasks.
       - alert: TqWorkerStuckHandlers
         expr: max by (instance) (tq_worker_abandoned) > 0
         for: 15m
         labels: {severity: warn}
         annotations:
-          summary: Worker {{ $labels.instance }} holds handlers that do not stop when told to.
+          summary: Worker {{ $labels.instance }} has handlers that ignore cancellation.

@@ -201,7 +201,7 @@ def _open_cluster_node(
     forwarding = ForwardingBackend(leader_check, member, peers, loop, timeout_s=timeout_s)
     relay = StatsRelay(context.feed, member, peers, loop, now_ms=context.clock.now_ms)
     stack.callback(relay.stop)
-    return BackendStack(native, leader_check, forwarding, member.log, member)
+    return BackendStack(native, leader_check, forwarding, member, member)
 
 
 def _native_backend(

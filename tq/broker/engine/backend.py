@@ -128,9 +128,11 @@ class NativeBackend:
         self._ticker = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
         self._periodic_jobs: list[TimerHandle] = []
         self._is_stopped = self._is_started = self._is_leader = False
-        status = cluster or Standalone(settings.node_id)
-        self.standing = HealthReporter(settings.node_id, log, self._state, status, self._health)
         self.versions = VersionManager(self._state, self._proposer, limit=settings.max_cluster_version)
+        status = cluster or Standalone(settings.node_id)
+        self._health_reporter = HealthReporter(
+            settings.node_id, log, self._state, status, self._health, self.versions.allowed
+        )
         self.checkpoint = self._applier.checkpoint
         self._build_worker_components(feed)
         self._build_query_components()
@@ -200,7 +202,7 @@ class NativeBackend:
             **self._admin.handlers(),
             **self._purger.handlers(),
             **self._backups.handlers(),
-            **self.standing.handlers(),
+            **self._health_reporter.handlers(),
         }
 
     # ------------------------------------------------------------ Backend interface
@@ -245,7 +247,7 @@ class NativeBackend:
         self._every(STATS_SECONDS, self._task_log.flush_suppressed)
         if self._is_clustered:
             self._every(DIGEST_INTERVAL_MS / 1000, self.versions.digest_if_idle)
-        await self.versions.start(is_standalone=not self._is_clustered and self._is_leader)
+        await self.versions.start(is_standalone=not self._is_clustered)
 
     def on_leadership_change(self, is_leader: bool) -> None:
         """Take over or give up the worker sessions when this node is elected or steps down."""

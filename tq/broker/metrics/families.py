@@ -29,6 +29,9 @@ def of_backend(measures: Measures) -> Iterator[Metric]:
     )
     yield _gauge("tq_tasks_in_progress", "Tasks that a worker holds.", measures.stored["in_progress"])
     yield _gauges("tq_tasks_stored", "Tasks the broker keeps, by status.", "status", measures.stored)
+    yield _gauge(
+        "tq_cluster_version", "The cluster version that this node has applied.", measures.cluster_version
+    )
     yield _gauge("tq_workers_connected", "Workers with a connection.", measures.workers)
     yield _gauges(
         "tq_broker_queue_depth",
@@ -72,6 +75,7 @@ def of_log(measures: LogMeasures) -> Iterator[Metric]:
         "node",
         measures.follower_lag,
     )
+    yield _gauge("tq_raft_diverged_peers", "Peers whose state digest differs.", measures.diverged_peers)
     yield _histogram("tq_fsync_seconds", "Syncs of the log, each with its write.", measures.syncs)
 
 

@@ -75,6 +75,7 @@ class Measures(NamedTuple):
     runs: Mapping[str, Histogram]
     waits: Mapping[str, Histogram]
     commits: Histogram
+    cluster_version: int = 0
 
 
 class LogMeasures(NamedTuple):
@@ -85,6 +86,7 @@ class LogMeasures(NamedTuple):
     commit_index: int
     follower_lag: Mapping[str, int]
     syncs: Histogram
+    diverged_peers: int = 0
 
 
 class StoreMeasures(NamedTuple):

@@ -66,7 +66,7 @@ def test_flooding_client_delays_others_by_one_read() -> None:
             it.ask(f"flood {number}", "flood")
         it.ask("other", "other")
         await it.until(3 * READS_MAX + 1)
-        # The first went at once, alone; the second batch begins with the flood's next, and then takes the other's.
+        # The first read runs alone; the second batch takes one from each requester.
         assert it.order.index("other") == 2
         assert [name for name in it.order if name != "other"] == [f"flood {n}" for n in range(3 * READS_MAX)]
 

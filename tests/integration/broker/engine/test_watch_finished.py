@@ -44,7 +44,7 @@ async def received(peer: FakePeer) -> list[bytes]:
     return [view.task_id for view in push.tasks]
 
 
-@pytest.mark.parametrize(("count", "portion", "result"), [(7, 2, LONG), (1_200, CHUNK_TASKS, b"r")])
+@pytest.mark.parametrize(("count", "chunk", "result"), [(7, 2, LONG), (1_200, CHUNK_TASKS, b"r")])
 def test_results_beyond_one_chunk_follow_in_order(count: int, chunk: int, result: bytes) -> None:
     async def run(engine: Engine) -> None:
         peer, unknown = FakePeer(), [new_id(), new_id()]

@@ -137,11 +137,11 @@ def check_rows(node: Node) -> None:
     """Assert that the stored rows match the state exactly."""
     state, tables = node.machine.state, node.rows.tables
     index: dict[bytes, bytes] = {}
-    live: dict[bytes, bytes] = {}
+    live_rows: dict[bytes, bytes] = {}
     for live in state.live_tasks.values():
         kind = live.policy.kind.number
         index[keys.index_key(INDEX_CLASS[live.state], kind, live.seq)] = live.task_id
-        live.update(
+        live_rows.update(
             (key, value) for _, key, value in pack_writes([(Table.LIVE, live.seq, live.record())]) if value
         )
         assert live.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
@@ -153,7 +153,7 @@ def check_rows(node: Node) -> None:
         index[keys.index_key(INDEX_CLASS[record.state], record.kind, record.seq)] = task_id
         counts[record.kind][record.state - COMPLETED] += 1
         seqs.add(record.seq)
-    assert tables[Table.LIVE] == live
+    assert tables[Table.LIVE] == live_rows
     assert tables[Table.INDEX] == index
     for number, one in state.kinds_by_number.items():
         assert one.counts[COMPLETED:] == counts[number]

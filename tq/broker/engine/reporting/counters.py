@@ -143,6 +143,7 @@ class TaskCounters:
             runs=self._runs,
             waits=self._waits,
             commits=commits,
+            cluster_version=self._state.version,
         )
 
     def total(self) -> CounterTotals:

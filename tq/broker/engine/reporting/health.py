@@ -56,10 +56,12 @@ class HealthReporter:
         state: MachineState,
         cluster: ClusterStatus,
         health: Callable[[], Health],
+        max_version: int,
     ) -> None:
         """health: returns the engine's own health, without the cluster's part."""
         self._node_id = node_id
         self._log = log
+        self._max_version = max_version
         self._state = state
         self._cluster = cluster
         self._health = health
@@ -95,6 +97,8 @@ class HealthReporter:
             is_self=True,
             last_index=last,
             version=VERSION,
+            cluster_version=self._state.version,
+            max_cluster_version=self._max_version,
         )
         answer(Cluster((member,), self._node_id))
 

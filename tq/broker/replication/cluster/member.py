@@ -13,6 +13,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import NamedTuple
 
+from tq.broker.metrics.samples import LogMeasures
 from tq.broker.replication.cluster.clock import REPORT_SECONDS, ClusterClock
 from tq.broker.replication.cluster.diagnostics import diagnose_no_leader
 from tq.broker.replication.cluster.peer_disks import PeerDisks, disk_mismatch_error
@@ -282,6 +283,9 @@ class ClusterMember:
         """Clock skew and diverged state, for health reports."""
         return tuple(filter(None, (self.clock.problem, *self.diverged_peers.values())))
 
+    def measures(self) -> LogMeasures:
+        return self.log.measures()._replace(diverged_peers=len(self.diverged_peers))
+
     def not_leader(self) -> NotLeader:
         known, why = self.log.not_leader(), self.no_leader_reasons
         if not why:
@@ -332,6 +336,8 @@ class ClusterMember:
                 last_index=status.last_index,
                 snapshot_age_ms=self.snapshots.age_ms,
                 version=VERSION,
+                cluster_version=self._cluster_version(),
+                max_cluster_version=self._own_versions().allowed,
             )
         held = status.match.get(node, 0)
         commit = min(held, status.commit_index)
@@ -355,7 +361,7 @@ class ClusterMember:
         # Sent first, so that the next leader knows the cluster time.
         self.transport.send(peer, self._wall_time())
         if self._coordinator is not None:
-            self._coordinator.on_connected(peer)
+            self._coordinator.on_connected(peer, disk)
         self.log.connected(peer, epoch, PeerIdentity(disk, self._peer_disks.knows(peer, disk)))
         self._notify_non_members([peer])
 

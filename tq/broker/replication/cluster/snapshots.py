@@ -18,7 +18,6 @@ new.
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import zlib
 from asyncio import AbstractEventLoop
@@ -33,7 +32,7 @@ import msgpack
 from tq.broker.metrics.samples import no_time
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.interfaces import SnapshotInfo
-from tq.broker.rocksdb.files import sync_directory, write_durably
+from tq.broker.rocksdb.files import sync_directory, sync_file, write_durably
 from tq.errors import StoreDamaged
 from tq.telemetry.logs import get_logger
 
@@ -405,7 +404,7 @@ def _cut_off(stream: BinaryIO, start: int, size: int, path: Path) -> None:
             file.write(block)
             stream.truncate(start + offset)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 def _pack_info(info: SnapshotInfo) -> bytes:

@@ -43,10 +43,11 @@ class VersionCoordinator:
         self._loop = loop
         self._timer: TimerHandle | None = None
         self._polls = 0
+        self._disks: dict[str, str] = {}
         self._version = 0
         self._unchecked: dict[str, StateDigest] = {}
         self.diverged: dict[str, str] = {}
-        """Peer -> description of the mismatch. Digests sample the state, so a later match does not clear it."""
+        """Peer -> the mismatch. Digests sample the state, so a later match does not clear it."""
 
     def start(self) -> None:
         self._version = self._state.current
@@ -56,10 +57,12 @@ class VersionCoordinator:
         if self._timer is not None:
             self._timer.cancel()
 
-    def on_connected(self, peer: str) -> None:
-        """Start comparing afresh, since the peer may have been rebuilt."""
-        self._unchecked.pop(peer, None)
-        self.diverged.pop(peer, None)
+    def on_connected(self, peer: str, disk: str) -> None:
+        """Clear a mismatch once the peer returns with a new data directory."""
+        if self._disks.get(peer) != disk:
+            self._disks[peer] = disk
+            self._unchecked.pop(peer, None)
+            self.diverged.pop(peer, None)
 
     def on_digest(self, peer: str, report: StateDigest) -> None:
         """Keep the report for the next polls: this node may not have reached its index yet."""

@@ -238,7 +238,7 @@ class Journal:
             self._change(self._state._replace(is_relaxed=is_relaxed))
 
     def entry(self, index: int) -> Entry:
-        """One entry that is held (first_index to last_index), from memory or by a look-up. Raises StoreDamaged."""
+        """Return a retained entry, from the cache or the disk. Raises StoreDamaged."""
         held = self._tail.get(index)
         if held is not None:
             link, data = held

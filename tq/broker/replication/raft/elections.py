@@ -189,7 +189,7 @@ class Elections:
             self._granted.add(peer)
 
     def on_vote_request(self, peer: str, request: VoteRequest) -> None:
-        """Correct a stale term, and ignore a higher one while a leader is heard, except in a transfer (M6)."""
+        """Correct a stale term. Ignore a higher one while a leader is heard, except in a transfer (M6)."""
         if request.term < self._raft.term:
             self._outbox.hold(peer, TermNotice(self._raft.term))
             return
