@@ -35,7 +35,7 @@ async def invoke_async(
     CURRENT.set(context)
     result: AttemptResult | None = None
     try:
-        with run_span(context.delivery) as ended, sentry.task_scope(context):
+        with sentry.scoped(run_span(context.delivery), context) as ended:
             result = await _run_async(app, definition, context, payload)
             flush_task_output(context)
             ended(result.cause)
@@ -64,7 +64,7 @@ def invoke_sync(app: App, definition: Definition, context: TaskContext, payload:
     CURRENT.set(context)
     result: AttemptResult | None = None
     try:
-        with run_span(context.delivery) as ended, sentry.task_scope(context):
+        with sentry.scoped(run_span(context.delivery), context) as ended:
             result = _run_sync(app, definition, context, payload)
             flush_task_output(context)
             ended(result.cause)

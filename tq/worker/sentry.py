@@ -5,17 +5,17 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 
 from tq.app.context import CURRENT, TaskContext
 
-_NO_SCOPE = nullcontext()
+T = TypeVar("T")
 
 
-def task_scope(context: TaskContext) -> AbstractContextManager[None]:
-    """Give the attempt its own Sentry scope, so that tags and breadcrumbs do not leak between tasks."""
-    sdk = _active_sdk()
-    return _NO_SCOPE if sdk is None else _task_scope(sdk, context)
+def scoped(inner: AbstractContextManager[T], context: TaskContext) -> AbstractContextManager[T]:
+    """Wrap `inner` in the attempt's own Sentry scope, so that tags and breadcrumbs do not leak."""
+    sdk = _active_sdk() if "sentry_sdk" in sys.modules else None
+    return inner if sdk is None else _task_scope(sdk, context, inner)
 
 
 def report_exception(error: BaseException) -> None:
@@ -29,7 +29,7 @@ def report_failure(context: TaskContext, message: str) -> None:
     """Report a timeout or crash, which has no exception. Events are grouped by message."""
     sdk = _active_sdk()
     if sdk is not None:
-        with _task_scope(sdk, context):
+        with _task_scope(sdk, context, nullcontext()):
             sdk.capture_message(message, level="error", fingerprint=[message])
 
 
@@ -40,9 +40,10 @@ def _active_sdk() -> Any:
 
 
 @contextmanager
-def _task_scope(sdk: Any, context: TaskContext) -> Iterator[None]:
+def _task_scope(sdk: Any, context: TaskContext, inner: AbstractContextManager[T]) -> Iterator[T]:
     with sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         for name in ("task_id", "task_type", "queue", "attempt"):
             scope.set_tag(f"tq.{name}", getattr(context, name))
-        yield
+        with inner as value:
+            yield value

@@ -65,9 +65,12 @@ def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives(
     async def scenario() -> None:
         async with running_worker(victim.make_app(), OPTIONS) as it:
             before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
-            for payload, word in ((arguments("x", "y"), "TypeError"), (b"\xc1", "msgpack")):
+            for payload, word, cause in (
+                (arguments("x", "y"), "TypeError", Cause.ERROR),
+                (b"\xc1", "msgpack", Cause.FATAL),
+            ):
                 outcome = await it.broker.settlement(it.broker.submit("process.double", payload))
-                assert outcome.cause == Cause.FATAL
+                assert outcome.cause == cause
                 assert word in outcome.error
             for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
                 outcome = await it.broker.settlement(it.broker.submit(handler, arguments()))
