@@ -1,4 +1,4 @@
-"""Bodies of requests: bounded while they are read, one by one and all together, and only then looked at."""
+"""Reads request bodies within per-request and total size limits."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
-from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, HttpError, unsupported_media, validation_error
-from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge
+from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, unsupported_media, validation_error
+from tq.errors import BrokerUnavailable, PayloadTooLarge
 from tq.limits import FRAME_BYTES_MAX
 
 SUBMIT_BODY_BYTES_MAX = FRAME_BYTES_MAX
-"""16 MiB, as one frame of the TCP protocol: one task with the largest payload, which base64 makes a third larger."""
+"""16 MiB, like a TCP frame: enough for the largest payload in base64."""
 BODY_BYTES_MAX = 64 * 1024
-"""Of every other call: a few names and numbers."""
+"""Limit on every other request body."""
 BODIES_BYTES_MAX = 128 * 1024 * 1024
-"""Of all bodies being read or worked on at one time: what a crowd may make the broker hold. Beyond it: try again."""
+"""Limit on all buffered bodies together. Further requests get 503."""
 JSON_TYPE = "application/json"
 
 M = TypeVar("M", bound=BaseModel)
 
 
 class BodyReader:
-    """All bodies that are held now."""
+    """Accounts for all buffered request bodies."""
 
     def __init__(self, *, total_bytes_max: int = BODIES_BYTES_MAX) -> None:
         self._total_bytes_max = total_bytes_max
@@ -33,13 +33,12 @@ class BodyReader:
 
     @asynccontextmanager
     async def read(self, request: Request, bytes_max: int) -> AsyncIterator[bytes]:
-        """The body of a request; it counts as held until the block ends.
+        """Yield the body, which counts towards the total until the block ends.
 
-        Raises PayloadTooLarge before reading when the length is announced, else as soon as it is passed;
-        BrokerUnavailable when all bodies together take too much; ClientDisconnect.
+        Raises PayloadTooLarge (before reading, if Content-Length is too large), BrokerUnavailable if the
+        total limit is exceeded, or ClientDisconnect.
         """
-        announced = _length_of(request)
-        if announced > bytes_max:
+        if int(request.headers.get("content-length", 0)) > bytes_max:
             raise _too_large(bytes_max)
         chunks: list[bytes] = []
         held = 0
@@ -50,9 +49,7 @@ class BodyReader:
                 if held > bytes_max:
                     raise _too_large(bytes_max)
                 if self.held_bytes > self._total_bytes_max:
-                    raise BrokerUnavailable(
-                        "the broker holds as many unfinished requests as it may; try again"
-                    )
+                    raise BrokerUnavailable("too many request bodies are buffered; try again")
                 chunks.append(chunk)
             body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
             del chunks
@@ -61,9 +58,9 @@ class BodyReader:
             self.held_bytes -= held
 
     async def model(self, request: Request, model: type[M]) -> M:
-        """A small JSON body as a model; no body at all is an empty object, when the model allows that.
+        """Parse a small JSON body. An empty body is treated as `{}`.
 
-        Raises BadRequest naming each wrong field, HttpFault for another media type, and as `read`.
+        Raises BadRequest, HttpError for another media type, or the errors of `read`.
         """
         async with self.read(request, BODY_BYTES_MAX) as body:
             if not body:
@@ -73,7 +70,7 @@ class BodyReader:
 
 
 def check_media_type(request: Request) -> None:
-    """Only JSON, and not compressed: no form a browser could post from elsewhere, and no body that grows when opened."""
+    """Require uncompressed JSON, which rules out cross-site form posts and decompression bombs."""
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != JSON_TYPE:
         raise unsupported_media(f"the body must be {JSON_TYPE}; send the header Content-Type: {JSON_TYPE}")
@@ -81,40 +78,25 @@ def check_media_type(request: Request) -> None:
         raise unsupported_media("the body must not be compressed; leave out Content-Encoding")
 
 
-def parse_body(model: type[M], body: bytes, *, further: Callable[[], Iterable[dict[str, Any]]] = tuple) -> M:
-    """The body as a model. Raises BadRequest that names each wrong field.
+def parse_body(
+    model: type[M], body: bytes, *, more_errors: Callable[[], Iterable[dict[str, Any]]] = tuple
+) -> M:
+    """Validate the body, or raise BadRequest naming each invalid field.
 
-    further: what else is wrong, in the form of pydantic's errors; asked only of a JSON object that the model refuses.
+    `more_errors` yields additional errors in pydantic's format. It is called only for a JSON object that
+    failed validation.
     """
     try:
         return model.model_validate_json(body)
     except ValidationError as error:
-        faults = error.errors(include_url=False, include_context=False, include_input=False)
-        if len(faults) >= FIELD_ERRORS_MAX or not faults[0]["loc"]:
-            raise validation_error(faults) from None
-        named = {fault["loc"] for fault in faults}
+        details = error.errors(include_url=False, include_context=False, include_input=False)
+        if len(details) >= FIELD_ERRORS_MAX or not details[0]["loc"]:
+            raise validation_error(details) from None
+        named = {detail["loc"] for detail in details}
         raise validation_error(
-            [*faults, *(fault for fault in further() if fault["loc"] not in named)]
+            [*details, *(detail for detail in more_errors() if detail["loc"] not in named)]
         ) from None
 
 
-def _length_of(request: Request) -> int:
-    """The announced length, 0 when none is. A body with two ways to end is the classic of request smuggling."""
-    lengths = request.headers.getlist("content-length")
-    if not lengths:
-        return 0
-    if request.headers.get("transfer-encoding"):
-        raise HttpError(
-            400,
-            "BAD_REQUEST",
-            "a body has a Content-Length or a Transfer-Encoding, never both",
-            headers={"Connection": "close"},
-        )
-    try:
-        return int(lengths[0])
-    except ValueError:
-        raise BadRequest("Content-Length: is not a number") from None
-
-
 def _too_large(bytes_max: int) -> PayloadTooLarge:
-    return PayloadTooLarge(f"the body is larger than {bytes_max} bytes, the most this call takes")
+    return PayloadTooLarge(f"the body is larger than {bytes_max} bytes, the limit for this endpoint")

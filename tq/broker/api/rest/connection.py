@@ -1,335 +1,352 @@
-"""One HTTP/1.1 connection: uvicorn's, on h11, held to limits that uvicorn leaves to a proxy in front of it.
+"""uvicorn's httptools protocol, plus the size and time limits that uvicorn leaves to a reverse proxy.
 
-Rules of the file:
-- Limits are enforced by the door's sweep, which looks at all connections in turn: a request pays nothing for them.
-- What phase a connection is in is read off h11 when it is looked at. A phase that lasts too long ends it: with an
-  error while there is still a response to give, else without a word.
-- Nothing may escape a timer's callback: the broker's loop takes that for a defect and stops.
+httptools parses everything it is given, so input is fed to it one request at a time. That bounds the headers,
+and keeps pipelined requests in the socket buffer until their turn.
+
+Timeouts are checked by the server's periodic sweep, so requests need no timers of their own. The sweep must
+not raise: the broker stops on an exception in a timer callback.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import unquote
+from typing import Protocol, cast
 
-import h11
-from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
+from httptools import HttpParserError, HttpParserUpgrade
+from uvicorn.config import Config
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.server import ServerState
 
-from tq.broker.api.rest.errors import HttpError, request_timeout
-from tq.broker.api.rest.lean import LeanCycle, PlainRequest, plain_request
+from tq.broker.admission import Limits
+from tq.broker.api.rest.errors import ErrorResponder, HttpError, request_timeout
 from tq.errors import BadRequest, TqError
 
-if TYPE_CHECKING:
-    import asyncio
-
-    from tq.broker.admission import Limits
-    from tq.broker.api.rest.server import RestServer
-
-
 HEAD_BYTES_MAX = 16 * 1024
-"""Request line, headers and the empty line. Room for a signed token."""
+"""Limit on the request line and headers. Large enough for a signed token."""
 CHUNKS_MAX, CHUNK_BYTES_MIN = 2_000, 64
-"""A body in more chunks has so many bytes in each, on average."""
+"""Beyond CHUNKS_MAX, chunks must average CHUNK_BYTES_MIN: each one costs a callback on the event loop."""
 _HEAD_END = re.compile(rb"\n\r?\n")
-"""As h11 takes it; empty lines before a request are nothing to it."""
-_BYTES_SHOWN = re.compile(r":? \(?(?:b|bytearray\(b)['\"]")
+_OTHER_UPGRADE = re.compile(rb"\n(?i:upgrade:(?![ \t]*websocket[ \t]*\r))[^\r\n]*\r(?=\n[^ \t])")
 _PROBE = re.compile(rb"(?:GET|HEAD) /(?:livez|readyz|health|api/v1/health) ")
-ASGI = {"version": "3.0", "spec_version": "2.3"}
+_CONTINUE = b"HTTP/1.1 100 "
 
 
 class Phase(Enum):
-    """What a connection is about."""
-
     FRESH = auto()
-    """Nothing of its first request has come."""
+    """Nothing has been received yet."""
     IDLE = auto()
-    """Between requests; uvicorn's keep-alive timer runs."""
+    """Between requests, under uvicorn's keep-alive timer."""
     HEAD = auto()
-    """Part of a request's head has come."""
     BODY = auto()
-    """The body is coming, and is wanted."""
-    UNWANTED = auto()
-    """The request was answered before its body had come: what comes is thrown away."""
-    ANSWERING = auto()
-    """The broker works on it."""
-    REFUSED = auto()
-    """Told to go."""
+    DISCARDING = auto()
+    """The response was sent before the body arrived."""
+    RESPONDING = auto()
+    REJECTED = auto()
+    """A final error was sent, and input is ignored."""
 
 
-class HttpConnection(H11Protocol):
-    """Counted, timed, and with errors in our shape."""
+class ConnectionOwner(Protocol):
+    """The part of `RestServer` that connections use."""
 
-    def __init__(self, door: RestServer) -> None:
-        super().__init__(door.config, door.state, {})
-        self.conn = _Conversation(h11.SERVER, HEAD_BYTES_MAX)
-        self._door = door
-        self._is_refused = False
-        self.refusal: TqError | None = None  # what it is told once it has said that it is no probe
-        self._is_last = False
-        self._marked: tuple[Phase, object] = (Phase.FRESH, None)
-        self._marked_ms = door.now_ms()
-        self._heard_bytes = 0  # since the last whole request
-        self._early = b""
-        self._begun = bytearray()  # a plain request whose body is still coming, and
-        self._begun_whole = 0  # how long it will be
-        self._stuck = SlowReaderDetector()
-
-    # ------------------------------------------------------------ called by the event loop
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
-        super().connection_made(transport)
-        limits = self._door.limits
-        transport.set_write_buffer_limits(limits.out_high_bytes, limits.out_low_bytes)
-        self.refusal = self._door.admit(self)
-        if self.refusal is not None and self._door.is_flooded:
-            self._is_refused = True
-            transport.abort()
-
-    def data_received(self, data: bytes) -> None:
-        if self._is_refused:
-            return
-        if self.refusal is not None and not self._is_last:
-            if not _PROBE.match(data):
-                self._say(self.refusal)
-                return
-            # A full broker is not a dead one: probes are answered, one for each connection.
-            self._is_last = True
-        if isinstance(self.cycle, LeanCycle) and not self.cycle.response_complete:
-            # A client that does not wait for its answer: what it says next is looked at after that.
-            self._early += data
-            self.flow.pause_reading()
-            return
-        self._heard_bytes += len(data)
-        if self._begun:
-            self._begun += data
-            if len(self._begun) < self._begun_whole:
-                return
-            data, self._begun = bytes(self._begun), bytearray()
-        conn = self.conn
-        if conn.their_state is h11.IDLE and conn.our_state is h11.IDLE and not conn.trailing_data[0]:
-            request = plain_request(data)
-            if isinstance(request, PlainRequest):
-                self._serve(request)
-                return
-            if request is not None:
-                self._unset_keepalive_if_required()
-                self._begun, self._begun_whole = bytearray(data), request.bytes
-                return
-        super().data_received(data)
-        if self.phase is Phase.ANSWERING:
-            self._asked()
-
-    def on_response_complete(self) -> None:
-        super().on_response_complete()
-        if self._is_last:
-            self.transport.close()
-        elif self.phase in (Phase.IDLE, Phase.HEAD):
-            self._door.mark_idle(self)
+    config: Config
+    state: ServerState
+    limits: Limits
+    errors: ErrorResponder
 
     @property
-    def is_sending(self) -> bool:
-        """A body is coming, and not slower than it has to."""
-        took_ms = self._door.now_ms() - self._marked_ms
-        pace = self._door.limits.receive_bytes_per_s_min
-        return self.phase is Phase.BODY and self._heard_bytes * 1000 >= took_ms * pace
+    def is_flooded(self) -> bool: ...
 
-    def evict(self) -> None:
-        """Somebody else needs the place. Nothing was asked, so nothing is owed."""
-        self._is_refused = True
-        self._door.mark_busy(self)
-        self.transport.abort()
+    def now_ms(self) -> int: ...
+
+    def admit(self, connection: HttpConnection) -> TqError | None: ...
+
+    def mark_idle(self, connection: HttpConnection) -> None: ...
+
+    def mark_busy(self, connection: HttpConnection) -> None: ...
+
+    def on_closed(self, connection: asyncio.Protocol) -> None: ...
+
+
+class HttpConnection(HttpToolsProtocol):
+    def __init__(self, owner: ConnectionOwner) -> None:
+        super().__init__(owner.config, owner.state, {})
+        self._owner = owner
+        self.refusal: TqError | None = None
+        """Set if the server is full. Sent in response to anything but a health probe."""
+        self._is_rejected = False
+        self._is_last_request = False
+        self._is_in_body = False
+        self._unparsed = b""
+        self._body_bytes_left: int | None = 0  # None for a chunked body
+        self._body_bytes = self._chunks = self._framing_bytes = 0
+        self._last_phase: tuple[Phase, object] = (Phase.FRESH, None)
+        self._phase_since_ms = owner.now_ms()
+        self._slow_reader = SlowReaderDetector()
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._output = _ResponseBuffer(transport)
+        limits = self._owner.limits
+        transport.set_write_buffer_limits(limits.out_high_bytes, limits.out_low_bytes)
+        self.refusal = self._owner.admit(self)
+        if self.refusal is not None and self._owner.is_flooded:
+            self._is_rejected = True
+            transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
-        self._begun, self._early = bytearray(), b""
-        self._door.on_closed(self)
-
-    def handle_websocket_upgrade(self, event: h11.Request) -> None:
-        """From here on the connection is an `EventSocket`, and this one hears no more of it: not even its end."""
-        self._door.mark_busy(self)
-        super().handle_websocket_upgrade(event)
-
-    # ------------------------------------------------------------ the usual request
-
-    def _serve(self, request: PlainRequest) -> None:
-        """Do what uvicorn does with a request that h11 has read."""
-        self._asked()
         self._unset_keepalive_if_required()
-        path, _, query = request.target.partition(b"?")
-        text = path.decode("ascii")
-        scope: dict[str, Any] = {
-            "type": "http",
-            "asgi": ASGI,
-            "http_version": "1.1",
-            "server": self.server,
-            "client": self.client,
-            "scheme": self.scheme,
-            "method": request.method,
-            "root_path": "",
-            "path": unquote(text) if "%" in text else text,
-            "raw_path": path,
-            "query_string": query,
-            "headers": request.headers,
-            "state": {},
-        }
-        default_headers = self.server_state.default_headers
-        cycle = LeanCycle(scope, request.body, self.transport, self.flow, default_headers, self._answered)
-        cycle.keep_alive = not self._is_last
-        self.cycle = cast("RequestResponseCycle", cycle)
-        task = self.loop.create_task(cycle.run(self.app))
-        task.add_done_callback(self.tasks.discard)
-        self.tasks.add(task)
+        self._unparsed = b""
+        self._owner.on_closed(self)
 
-    def _asked(self) -> None:
-        self._heard_bytes = 0
-        self._door.mark_busy(self)
-
-    def _answered(self) -> None:
-        self.on_response_complete()
-        if self._early and not self.transport.is_closing():
-            early, self._early = self._early, b""
-            self.data_received(early)
-
-    def handle_events(self) -> None:
-        """Called by uvicorn when bytes have come, and when the next request may be read. h11 measures only heads that
-        are not whole yet, so one that came in one piece could be as large as a read of the socket."""
-        if self.conn.their_state is h11.IDLE:
-            waiting = self.conn.trailing_data[0]
-            end = _HEAD_END.search(waiting)
-            if (end.end() if end else len(waiting)) > HEAD_BYTES_MAX:
-                self.send_400_response("")
+    def data_received(self, data: bytes) -> None:
+        if self._is_rejected:
+            return
+        if self.refusal is not None and not self._is_last_request:
+            if not _PROBE.match(data):
+                self._reject(self.refusal)
                 return
-        super().handle_events()
+            # A full broker is still alive, so it serves one probe per connection.
+            self._is_last_request = True
+        self._unparsed += data
+        self._parse()
 
-    # ------------------------------------------------------------ what uvicorn decides, decided otherwise
+    def _parse(self) -> None:
+        try:
+            while self._unparsed:
+                if self._is_in_body:
+                    self._feed_body()
+                elif self.cycle is not None and not self.cycle.response_complete:
+                    self.flow.pause_reading()
+                    return
+                elif not self._feed_head():
+                    return
+        except HttpParserUpgrade:
+            if self._should_upgrade():
+                # An EventSocket takes over the transport, and gets its connection_lost.
+                self._owner.mark_busy(self)
+                self.handle_websocket_upgrade()
+            else:
+                self._reject(_malformed("only WebSocket upgrades are supported"))
+        except HttpParserError as error:
+            self._on_parser_error(error)
+        except BadRequest as error:
+            self._reject(error)
 
-    def send_400_response(self, msg: str) -> None:
-        """The bytes were no HTTP. Bytes after an answer that has begun get none: they would be taken for its body."""
-        if self.conn.our_state in (h11.SEND_BODY, h11.DONE, h11.MUST_CLOSE, h11.CLOSED):
-            self._is_refused = True
-            self.transport.close()
-            return
-        fault = cast(_Conversation, self.conn).fault or f"its head is larger than {HEAD_BYTES_MAX} bytes"
-        self._say(BadRequest(f"this is no request of HTTP/1.1: {fault}"))
+    def _feed_head(self) -> bool:
+        """Parse the request line and headers. Return False if they are incomplete."""
+        self._unset_keepalive_if_required()
+        data = self._unparsed
+        if not data[:1].isalpha():
+            raise _malformed("illegal request line")
+        end = _HEAD_END.search(data, 0, HEAD_BYTES_MAX)
+        if end is None:
+            if len(data) >= HEAD_BYTES_MAX:
+                raise _malformed(f"the headers are larger than {HEAD_BYTES_MAX} bytes")
+            return False
+        head, self._unparsed = data[: end.end()], data[end.end() :]
+        if head.count(b"\n") != head.count(b"\r\n"):  # bare LF, as shell scripts send
+            head = head.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+        # httptools skips the body of any upgrade request, and Java's client offers h2c by default.
+        self.parser.feed_data(_OTHER_UPGRADE.sub(b"", head))
+        return True
 
-    def timeout_keep_alive_handler(self) -> None:
-        if not self.transport.is_closing():
-            self.transport.close()
+    def _feed_body(self) -> None:
+        size = self._body_bytes_left or len(self._unparsed)
+        data, self._unparsed = self._unparsed[:size], self._unparsed[size:]
+        if self._body_bytes_left:
+            self._body_bytes_left -= len(data)
+        self._framing_bytes += len(data)
+        self.parser.feed_data(data)
+        if self._is_in_body and self._framing_bytes > HEAD_BYTES_MAX:
+            raise _malformed(f"the trailers are larger than {HEAD_BYTES_MAX} bytes")
+        if not self._is_in_body:
+            self._body_bytes_left = 0
 
-    def shutdown(self) -> None:
-        """The broker stops: end at once, or after the answer that is under way."""
-        if self.cycle is None or self.cycle.response_complete:
-            self.transport.close()
+    def _on_parser_error(self, error: HttpParserError) -> None:
+        if self._body_bytes_left is None and not self._is_in_body:
+            # Input follows a chunked body, and httptools does not say at which offset. Respond and
+            # close; a pipelining client resends its unanswered requests (RFC 9112, 9.3.2).
+            self.shutdown()
+        elif isinstance(error.__context__, BadRequest):
+            self._reject(error.__context__)
         else:
-            self.cycle.keep_alive = False
+            self._reject(_malformed("illegal request target" if error.__context__ else str(error)))
 
-    def _unsupported_upgrade_warning(self) -> None:
-        """An upgrade that is not wanted is ignored, as HTTP has it; uvicorn would also log it."""
-
-    # ------------------------------------------------------------ looked at by the door's sweep
-
-    def sweep(self, now_ms: int) -> None:
-        """End the connection when its phase has lasted too long, or its peer takes no answers."""
-        if self._stuck.has_timed_out(self.transport, self._door.limits, now_ms):
-            self.transport.abort()
+    def _reject(self, error: TqError | HttpError) -> None:
+        """Send a final error. The client then disconnects, or the sweep aborts the connection."""
+        has_responded = self.phase is Phase.DISCARDING
+        self._is_rejected, self._unparsed = True, b""
+        self._owner.mark_busy(self)
+        if self.cycle is not None:
+            self.cycle.disconnected = True
+            self.cycle.message_event.set()
+        if self.transport.is_closing():  # the client may have left since the sweep began
             return
-        mark = (self.phase, self.cycle)
-        if mark != self._marked:
-            self._marked, self._marked_ms = mark, now_ms
-            return
-        if now_ms - self._marked_ms > self._time_ms(mark[0]):
-            self._overstayed(mark[0])
-
-    @property
-    def phase(self) -> Phase:
-        if self._is_refused:
-            return Phase.REFUSED
-        if isinstance(self.cycle, LeanCycle) and not self.cycle.response_complete:
-            return Phase.ANSWERING
-        if self._begun:
-            return Phase.BODY
-        theirs, ours = self.conn.their_state, self.conn.our_state
-        if theirs is h11.SEND_BODY:
-            return Phase.UNWANTED if ours in (h11.DONE, h11.MUST_CLOSE) else Phase.BODY
-        if theirs is h11.IDLE:
-            if self.conn.trailing_data[0]:
-                return Phase.HEAD
-            return Phase.FRESH if self.cycle is None else Phase.IDLE
-        return Phase.ANSWERING
-
-    def _time_ms(self, phase: Phase) -> float:
-        limits = self._door.limits
-        if phase in (Phase.FRESH, Phase.HEAD):
-            return limits.handshake_ms
-        if phase is Phase.BODY:
-            return limits.handshake_ms + self._heard_bytes * 1000 / limits.receive_bytes_per_s_min
-        if phase in (Phase.UNWANTED, Phase.REFUSED):
-            return limits.linger_ms
-        return float("inf")
-
-    def _overstayed(self, phase: Phase) -> None:
-        cycle = self.cycle
-        may_answer = cycle is None or cycle.response_complete or not cycle.response_started
-        if phase in (Phase.HEAD, Phase.BODY) and may_answer:
-            self._say(request_timeout("the request did not arrive in time"))
-        elif phase is Phase.FRESH:
-            self.transport.close()
-        else:
-            self.transport.abort()
-
-    def _say(self, error: TqError | HttpError) -> None:
-        """Our last words, after which nothing is read. The peer hangs up, or is cut by the sweep."""
-        self._is_refused = True
-        self._door.mark_busy(self)
-        if self.transport.is_closing():
-            # A sweep may get to somebody who hung up since it began, and writing to a closed transport raises.
-            return
-        self.transport.write(self._door.answers.raw(error))
+        if not has_responded:
+            self.transport.write(self._owner.errors.raw(error))
         if self.transport.can_write_eof():
-            # Not close(): with unread bytes in the kernel that would reset the connection, answer and all.
+            # With unread input, close() would reset the connection and lose the response.
             self.transport.write_eof()
         else:
             self.transport.close()
 
+    # Parser and uvicorn callbacks
 
-class _Conversation(h11.Connection):
-    """h11's, which takes 20 microseconds for each chunk of a body, be it one byte long: a megabyte of such would hold the loop
-    for seconds."""
+    def on_message_begin(self) -> None:
+        if self._body_bytes_left is None:
+            raise _malformed("pipelined after a chunked body")
+        super().on_message_begin()
 
-    fault = ""
-    """What was wrong with what came, without the bytes themselves."""
-    _pieces = _piece_bytes = 0
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if not self._is_in_body:  # trailers must not become headers
+            super().on_header(name, value.rstrip(b" \t"))
 
-    def next_event(self) -> Any:
-        try:
-            event = super().next_event()
-        except h11.RemoteProtocolError as error:
-            self.fault = _BYTES_SHOWN.split(str(error))[0]
-            raise
-        if type(event) is h11.Data:
-            self._pieces += 1
-            self._piece_bytes += len(event.data)
-            if self._pieces > CHUNKS_MAX and self._piece_bytes < self._pieces * CHUNK_BYTES_MIN:
-                self.fault = (
-                    f"its body comes in chunks of {self._piece_bytes // self._pieces} bytes; send larger ones"
-                )
-                raise h11.RemoteProtocolError(self.fault)
-        elif type(event) is h11.Request:
-            self._pieces = self._piece_bytes = 0
-        return event
+    def on_headers_complete(self) -> None:
+        length = _body_length(self.headers, self.parser.get_http_version())
+        super().on_headers_complete()
+        if self.parser.should_upgrade():
+            return
+        self._is_in_body, self._body_bytes_left = True, length
+        self._body_bytes = self._chunks = self._framing_bytes = 0
+        self.cycle.transport = cast("asyncio.Transport", self._output)
+        if self._is_last_request:
+            self.cycle.keep_alive = False
+
+    def on_body(self, body: bytes) -> None:
+        self._chunks += 1
+        self._body_bytes += len(body)
+        self._framing_bytes = 0
+        if self._chunks > CHUNKS_MAX and self._body_bytes < self._chunks * CHUNK_BYTES_MIN:
+            raise _malformed(
+                f"the body has chunks of {self._body_bytes // self._chunks} bytes; send larger ones"
+            )
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        if not self._is_in_body:
+            return
+        super().on_message_complete()
+        self._is_in_body = False
+        if not self.cycle.response_complete:
+            self._owner.mark_busy(self)
+
+    def on_response_complete(self) -> None:
+        self._output.flush()
+        super().on_response_complete()
+        if not self._is_in_body and not self.transport.is_closing():
+            self._owner.mark_idle(self)
+            self._parse()
+
+    # Called by the server
+
+    @property
+    def phase(self) -> Phase:
+        if self._is_rejected:
+            return Phase.REJECTED
+        if self._is_in_body:
+            return Phase.DISCARDING if self.cycle.response_complete else Phase.BODY
+        if self.cycle is not None and not self.cycle.response_complete:
+            return Phase.RESPONDING
+        if self._unparsed:
+            return Phase.HEAD
+        return Phase.FRESH if self.cycle is None else Phase.IDLE
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a body is arriving at the minimum rate or faster."""
+        elapsed_ms = self._owner.now_ms() - self._phase_since_ms
+        rate = self._owner.limits.receive_bytes_per_s_min
+        return self.phase is Phase.BODY and self._body_bytes * 1000 >= elapsed_ms * rate
+
+    def evict(self) -> None:
+        """Abort a connection that has no complete request, to admit another."""
+        self._is_rejected = True
+        self._owner.mark_busy(self)
+        self.transport.abort()
+
+    def sweep(self, now_ms: int) -> None:
+        """Close the connection if its phase has timed out or the client is not reading."""
+        phase = self.phase
+        if self._slow_reader.has_timed_out(self.transport, self._owner.limits, now_ms):
+            self.transport.abort()
+        elif (phase, self.cycle) != self._last_phase:
+            self._last_phase, self._phase_since_ms = (phase, self.cycle), now_ms
+        elif now_ms - self._phase_since_ms > self._timeout_ms(phase):
+            if phase in (Phase.HEAD, Phase.BODY):
+                self._reject(request_timeout("the request did not arrive in time"))
+            elif phase is Phase.FRESH:
+                self.transport.close()
+            else:
+                self.transport.abort()
+
+    def _timeout_ms(self, phase: Phase) -> float:
+        limits = self._owner.limits
+        if phase in (Phase.FRESH, Phase.HEAD):
+            return limits.handshake_ms
+        if phase is Phase.BODY:
+            return limits.handshake_ms + self._body_bytes * 1000 / limits.receive_bytes_per_s_min
+        if phase in (Phase.DISCARDING, Phase.REJECTED):
+            return limits.linger_ms
+        return float("inf")
+
+
+def _malformed(reason: str) -> BadRequest:
+    return BadRequest(f"invalid HTTP/1.1 request: {reason}")
+
+
+def _body_length(headers: list[tuple[bytes, bytes]], version: str) -> int | None:
+    """Return the body's length, or None if it is chunked. Makes the header checks that httptools omits."""
+    hosts = 0
+    length: int | None = 0
+    for name, value in headers:
+        if name == b"host":
+            hosts += 1
+        elif name == b"content-length":
+            length = int(value)
+        elif name == b"transfer-encoding":
+            if value.lower() != b"chunked":
+                raise _malformed("only Transfer-Encoding: chunked is supported")
+            length = None
+    if hosts > 1 or (not hosts and version != "1.0"):
+        raise _malformed("exactly one Host header is required")
+    return length
+
+
+class _ResponseBuffer:
+    """Joins uvicorn's header and body writes into one system call. No route streams its response."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._parts: list[bytes] = []
+        self.is_closing = transport.is_closing
+
+    def write(self, data: bytes) -> None:
+        self._parts.append(data)
+        if data.startswith(_CONTINUE):
+            self.flush()
+
+    def flush(self) -> None:
+        parts, self._parts = self._parts, []
+        if parts and not self.is_closing():
+            self._transport.write(b"".join(parts))
+
+    def close(self) -> None:
+        self.flush()
+        self._transport.close()
 
 
 class SlowReaderDetector:
-    """Whether a peer takes what it is sent: looked at from sweep to sweep."""
+    """Tracks, between sweeps, whether a client reads its responses."""
 
     def __init__(self) -> None:
         self._since_ms = -1
         self._left_bytes = 0
 
     def has_timed_out(self, transport: asyncio.Transport, limits: Limits, now_ms: int) -> bool:
-        """True when the peer has had bytes waiting for it for `unread_ms` and took hardly any."""
+        """Whether output has been pending for `unread_ms` with almost no progress."""
         waiting = transport.get_write_buffer_size()
         if not waiting:
             self._since_ms = -1

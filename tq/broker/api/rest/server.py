@@ -1,8 +1,7 @@
-"""The REST door: listens, keeps the connections, sweeps them, and closes in order.
+"""The REST server: listener, connection limit, timeout sweep and graceful shutdown.
 
-uvicorn's protocols speak HTTP and WebSocket here; its `Server` is not used. That one installs signal handlers, wakes
-ten times a second, has no time-out for a TLS handshake, and stops listening and serving in one step, while a broker
-must let go of its port first and answer what is under way afterwards.
+It uses uvicorn's protocols but not its `Server`, which installs signal handlers, wakes ten times a second,
+has no TLS handshake timeout, and cannot release the port before finishing in-flight requests.
 """
 
 from __future__ import annotations
@@ -30,28 +29,27 @@ _log = get_logger("rest")
 
 BACKLOG = 1_024
 MESSAGE_BYTES_MAX = 64 * 1024
-"""Of one message of a WebSocket client: a filter."""
+"""Limit on a WebSocket client's message, which is always a filter."""
 PING_S = 20.0
-"""Between pings to a WebSocket client, and for its answer."""
+"""WebSocket ping interval and pong timeout."""
 EVICTABLE_MS = 250
-"""A connection that has not asked anything for so long makes room for a new one when the door is full. Clients that
-mean to ask do so at once; under a flood of connections this is the time that each of them gets."""
+"""On a full server, a connection may be evicted after this long without a request."""
 EVICTION_CANDIDATES_MAX = 8
-"""Connections looked at for one that may go; the others are in the middle of a large request, and go on."""
+"""Connections examined per eviction. Those that are uploading are skipped."""
 ABORT_TIMEOUT_S = 1.0
-"""An aborted socket is gone at the next turn of the loop; this only bounds a defect."""
+"""An aborted socket closes on the next loop iteration; this is only a backstop."""
 
 
 class RestServer:
-    """Every HTTP connection of a broker. All methods run on the event loop."""
+    """Owns a broker's HTTP connections. All methods run on the event loop."""
 
-    def __init__(self, parts: RestContext, admission: Admission) -> None:
+    def __init__(self, context: RestContext, admission: Admission) -> None:
         self.limits = admission.limits
-        self.now_ms = parts.clock.monotonic_ms
-        self.answers = ErrorResponder(parts.clock, parts.observer)
+        self.now_ms = context.clock.monotonic_ms
+        self.errors = ErrorResponder(context.clock, context.observer)
         self.state = ServerState()
         self.config = Config(
-            make_app(parts, self.answers),
+            make_app(context, self.errors),
             http=HttpConnection,
             ws=cast("type[EventSocket]", partial(EventSocket, self)),
             ws_max_size=MESSAGE_BYTES_MAX,
@@ -60,7 +58,7 @@ class RestServer:
             ws_per_message_deflate=False,
             lifespan="off",
             log_config=None,
-            # Its lines at `info` and `warning` are about single peers, and hold addresses with their queries.
+            # Its info and warning lines are per client and include query strings.
             log_level="error",
             access_log=False,
             proxy_headers=False,
@@ -68,28 +66,26 @@ class RestServer:
             timeout_keep_alive=max(1, self.limits.idle_ms // 1000),
         )
         self.config.load()
-        self._parts = parts
+        self._context = context
         self._admission = admission
         self._server: asyncio.Server | None = None
         self._emptied = asyncio.Event()
         self._fresh: dict[HttpConnection, int] = {}
         self._idle: dict[HttpConnection, int] = {}
-        """since when those wait that have not asked anything yet, or nothing more; longest first"""
+        """Connections awaiting their first or next request, and since when. Oldest first."""
         self._loop = asyncio.get_running_loop()
         self._sweeper = Sweeper(
             self._loop,
             self.now_ms,
             lambda: cast("set[HttpConnection | EventSocket]", self.state.connections),
-            self._stamp,
+            self._update_date,
             self.limits.handshake_ms,
             self.limits.linger_ms,
         )
 
-    # ------------------------------------------------------------ opening
-
     async def open(self, host: str, port: int, tls: TlsContext | None = None) -> tuple[str, int]:
-        """Listen, and return the address taken: port 0 lets the system choose. Raises OSError."""
-        self._stamp()
+        """Listen and return the bound address. Port 0 picks a free port. Raises OSError."""
+        self._update_date()
         self._server = await self._loop.create_server(
             lambda: HttpConnection(self),
             host,
@@ -105,33 +101,31 @@ class RestServer:
 
     @property
     def connections_held(self) -> int:
-        """Open sockets, WebSockets and those included that have been told to go."""
+        """Open sockets, including WebSockets and rejected connections."""
         return len(self.state.connections)
 
-    # ------------------------------------------------------------ called by the connections
-
     def admit(self, connection: HttpConnection) -> TqError | None:
-        """None when the connection that has just come may stay, if need be in the place of one that only waits."""
+        """Admit a new connection, evicting an idle one if necessary, or return the error to send it."""
         refusal: TqError | None = self._admission.refuse_connection(self.connections_held - 1)
         if refusal is not None and (longest := self._longest_waiting()) is not None:
-            # The place of one that had none of its own is none either.
+            # Evicting a connection that was itself over the limit frees no slot.
             refusal = longest.refusal
             longest.evict()
         self._fresh[connection] = self.now_ms()
-        self._parts.observer.http_connections_open += 1
+        self._context.observer.http_connections_open += 1
         return refusal
 
     def mark_idle(self, connection: HttpConnection) -> None:
-        """It has its answer, and may ask again."""
+        """Make the connection evictable."""
         self._idle[connection] = self.now_ms()
 
     def mark_busy(self, connection: HttpConnection) -> None:
-        """A whole request has come; from now on the broker is what it waits for."""
+        """Protect the connection from eviction."""
         self._fresh.pop(connection, None)
         self._idle.pop(connection, None)
 
     def _longest_waiting(self) -> HttpConnection | None:
-        """Who gives way: somebody who has asked nothing yet, before somebody who did."""
+        """Choose a connection to evict, preferring one that has never sent a request."""
         by_ms = self.now_ms() - EVICTABLE_MS
         for waiting in (self._fresh, self._idle):
             for _ in range(EVICTION_CANDIDATES_MAX):
@@ -145,54 +139,54 @@ class RestServer:
 
     @property
     def is_flooded(self) -> bool:
-        """So many are being told that there is no room that one more goes without a word."""
+        """Whether so many connections await rejection that further ones are dropped without a response."""
         return self.connections_held > self.limits.connections_max + self.limits.refusals_max
 
-    def on_closed(self, connection: HttpConnection | EventSocket) -> None:
-        self._parts.observer.http_connections_open -= 1
+    def on_closed(self, connection: asyncio.Protocol) -> None:
+        self._context.observer.http_connections_open -= 1
         if isinstance(connection, HttpConnection):
             self.mark_busy(connection)
         if not self.state.connections:
             self._emptied.set()
 
-    # ------------------------------------------------------------ once a second
-
-    def _stamp(self) -> None:
-        """The Date header of answers; WebSockets hold the list itself, so it is changed and not replaced."""
+    def _update_date(self) -> None:
+        """Refresh the Date header in place, because WebSocket protocols keep a reference to the list."""
         self.state.default_headers[:] = [
-            (b"date", formatdate(self._parts.clock.now_ms() / 1000, usegmt=True).encode())
+            (b"date", formatdate(self._context.clock.now_ms() / 1000, usegmt=True).encode())
         ]
 
-    # ------------------------------------------------------------ closing, in this order
+    # Shutdown, in this order
 
     def stop_accepting(self) -> None:
-        """Let go of the port, and end what only waits: long polls and streams. Calling it twice is allowed."""
-        self._parts.stopping.set()
+        """Release the port, and end long polls and event streams. Idempotent."""
+        self._context.stopping.set()
         if self._server is not None:
             self._server.close()
             self._server = None
 
     def broadcast(self, push: Push) -> None:
-        """Nobody here takes pushes: streams are told by `stop_accepting`."""
+        """Do nothing: HTTP clients receive no pushes, and `stop_accepting` ends the streams."""
 
     async def close(self, grace_ms: int) -> None:
-        """Let what is under way be answered for so long, then cut. Calling it twice is allowed, and without `open`."""
+        """Give in-flight requests `grace_ms` to finish, then abort. Idempotent, and safe without `open`."""
         self.stop_accepting()
-        self._parts.offload.close()  # now, while those who wait for it can still be told
+        self._context.offload.close()  # first, so that waiting requests still get an error response
         connections = cast("list[HttpConnection | EventSocket]", list(self.state.connections))
         for connection in connections:
             connection.shutdown()
-        if not await self._is_emptied(grace_ms / 1000):
-            _log.info("connections_cut", f"{self.connections_held} HTTP peers did not hang up in time")
+        if not await self._wait_until_empty(grace_ms / 1000):
+            _log.info(
+                "connections_cut", f"aborting {self.connections_held} HTTP connections that are still open"
+            )
             for connection in cast("list[HttpConnection | EventSocket]", list(self.state.connections)):
                 connection.transport.abort()
-            await self._is_emptied(ABORT_TIMEOUT_S)
+            await self._wait_until_empty(ABORT_TIMEOUT_S)
         for task in list(self.state.tasks):
             task.cancel()
         await asyncio.gather(*self.state.tasks, return_exceptions=True)
         self._sweeper.stop()
 
-    async def _is_emptied(self, seconds: float) -> bool:
+    async def _wait_until_empty(self, seconds: float) -> bool:
         try:
             async with asyncio.timeout(seconds):
                 while self.state.connections:

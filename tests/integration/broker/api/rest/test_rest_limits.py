@@ -21,7 +21,6 @@ from tests.integration.broker.api.serving import WAIT_S
 from tq.broker.admission import Limits
 from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader
 from tq.broker.api.rest.connection import HttpConnection, Phase
-from tq.broker.api.rest.lean import Incomplete, PlainRequest, plain_request
 from tq.messages import GetStats, ListTasks, PauseQueue, Request, Submit, TaskPage
 from tq.task import PAYLOAD_BYTES_MAX
 
@@ -270,11 +269,8 @@ SAID = {
 
 @pytest.mark.parametrize("name", SAID)
 def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str) -> None:
-    """The first is read without h11, as is one whose body comes later; one whose head comes in pieces is read with it."""
     said = SAID[name]
     body_at = said.index(b"\r\n\r\n") + 4
-    assert isinstance(plain_request(said), PlainRequest) == (name != "head")
-    assert isinstance(plain_request(said[:body_at]), Incomplete) == (body_at < len(said))
 
     async def ask(door: ScriptedServer, *pieces: bytes) -> tuple[list[bytes], list[Request]]:
         reader, writer = await door.dial()
@@ -379,5 +375,63 @@ def test_a_body_in_a_million_pieces_is_refused_after_some_thousand() -> None:
             answer = await read_response(reader)
             assert answer.status == 400
             assert b"chunks of 1 bytes; send larger ones" in answer.body
+
+    run(scenario())
+
+
+CHUNKED_SUBMIT = request_bytes("POST", TASKS, b"", *CHUNKED) + chunk(TASK)
+UNUSUAL_SUBMITS = {
+    "h2c offer": request_bytes("POST", TASKS, TASK, "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c"),
+    "bare line feeds": request_bytes("POST", TASKS, TASK).replace(b"\r\n", b"\n"),
+    "space after a value": request_bytes("POST", TASKS, TASK, "Content-Encoding: identity "),
+    "chunked": CHUNKED_SUBMIT + chunk(b""),
+    "trailer": CHUNKED_SUBMIT + b"0\r\nContent-Encoding: gzip\r\n\r\n",
+}
+
+
+@pytest.mark.parametrize("name", UNUSUAL_SUBMITS)
+def test_unusual_valid_request_is_served_and_keeps_the_connection(name: str) -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            reader, writer = await door.dial()
+            for _ in range(2):
+                writer.write(UNUSUAL_SUBMITS[name])
+                assert (await read_response(reader)).status == 201
+
+    run(scenario())
+
+
+def test_continue_is_sent_before_the_body_arrives() -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            reader, writer = await door.dial()
+            writer.write(request_bytes("POST", TASKS, b"", "Expect: 100-continue", length=len(TASK)))
+            assert (await read_response(reader)).status == 100
+            writer.write(TASK)
+            assert (await read_response(reader)).status == 201
+
+    run(scenario())
+
+
+def test_pipelining_after_a_chunked_body_closes_after_the_first_response() -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            reader, writer = await door.dial()
+            writer.write(UNUSUAL_SUBMITS["chunked"] + SAID["get"])
+            first = await read_response(reader)
+
+            assert (first.status, first.headers["connection"]) == (201, "close")
+            assert await read_to_end(reader) == b""
+            assert [type(request) for request in door.backend.seen] == [Submit]
+
+    run(scenario())
+
+
+def test_endless_trailer_is_rejected() -> None:
+    async def scenario() -> None:
+        async with scripted() as door:
+            reader, writer = await door.dial()
+            writer.write(CHUNKED_SUBMIT + b"0\r\nX-Filler: " + b"y" * 1_000_000)
+            assert b"trailers are larger" in (await read_response(reader)).body
 
     run(scenario())

@@ -21,7 +21,7 @@ def read_task(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[
     """The one task of a body. is_long: see `offload.takes_long`. Raises BadRequest naming every wrong field, PayloadTooLarge."""
     if is_long:
         precheck_body(NewTask, body)
-    task = parse_body(NewTask, body, further=lambda: _broken_rules(from_json(body)))
+    task = parse_body(NewTask, body, more_errors=lambda: _broken_rules(from_json(body)))
     return task_specs([task], new_id, place="")
 
 
@@ -29,7 +29,9 @@ def read_tasks(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple
     """The same for a body that holds a batch."""
     if is_long:
         precheck_body(NewTasks, body)
-    batch = parse_body(NewTasks, body, further=lambda: _broken_rules_of_batch(from_json(body).get("tasks")))
+    batch = parse_body(
+        NewTasks, body, more_errors=lambda: _broken_rules_of_batch(from_json(body).get("tasks"))
+    )
     return task_specs(batch.tasks, new_id)
 
 
