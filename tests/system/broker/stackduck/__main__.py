@@ -1,4 +1,4 @@
-"""`python -m tests.system.broker.stackduck --rounds 50`: the fault campaign, so many rounds of each kind."""
+"""The fault campaign: `python -m tests.system.broker.stackduck --rounds 50`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One Redis and one PostgreSQL for all tests of a process; every test has a database of its own and an empty Redis."""
+"""One Redis and PostgreSQL per test process. Each test gets its own database and an empty Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A way to a server that can be cut right behind a statement, before its answer is back, or that brings it late."""
+"""A loopback proxy that can delay a statement, or drop the connection before its reply."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ CHUNK_BYTES = 64 * 1024
 
 @dataclass
 class Cutter:
-    """Forwards everything, until bytes that hold `mark` come from a client: then that connection is cut.
+    """Forwards traffic, and drops a connection when its client sends bytes containing `mark`.
 
-    mark: empty = nothing is cut. reaches: whether the bytes still get to the server. done: awaited before the cut, with
-    answers held back, so that a test can see that the server has done it. cuts: how often it happened.
-    before: awaited before such bytes get on, and nothing is cut.
+    reaches: whether those bytes still reach the server.
+    done: awaited before the drop, while replies are held back.
+    before: awaited before forwarding those bytes, instead of dropping.
     """
 
     port: int = 0
@@ -62,12 +62,12 @@ class Cutter:
                     writer.write(data)
                     await writer.drain()
             if writer not in self._held:
-                writer.close()  # as the server did: a client that says goodbye waits for that
+                writer.close()  # a closing client waits for this
 
 
 @asynccontextmanager
 async def cutter(server_port: int) -> AsyncIterator[Cutter]:
-    """One in front of a server of this machine."""
+    """Start a proxy for a local server."""
     made = Cutter()
     listener = await asyncio.start_server(
         lambda reader, writer: made.forward(reader, writer, server_port), "127.0.0.1", 0

@@ -1,7 +1,6 @@
-"""Breaks Redis, PostgreSQL and the broker under load, again and again, and compares the record with what was acknowledged.
+"""Repeatedly breaks Redis, PostgreSQL and the broker while a StackDuck producer and consumer run.
 
-Two clients of StackDuck work all the time: one enqueues, one consumes and completes. A trigger in the database writes
-down every row that becomes `completed`. At the end every acknowledged job must be completed, and none twice.
+A trigger records every completion. Each acknowledged job must complete exactly once.
 """
 
 from __future__ import annotations
@@ -21,37 +20,38 @@ from lab.ports import ReservedPort
 from lab.processes import Process, start_broker
 from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client
-from tq.broker.stackduck.stores.postgres_connection import AWAY
+from tq.broker.stackduck.stores.postgres_connection import UNAVAILABLE_ERRORS
 from tq.proto import stackduck_pb2 as duck
 
 DIAL = (("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 500))
-"""gRPC's own pause between two tries to connect grows to two minutes: longer than most faults are apart."""
+"""gRPC's default reconnect backoff grows to two minutes, longer than the gap between faults."""
 BREAK_S = (0.2, 1.5)
 """How long a server is stopped, and how long the load runs between two faults."""
 CALL_S = 15.0
 HANDS = 16
-"""Jobs that the consumer has in hand at a time: one by one it would work on what it holds long after the last fault."""
+"""Consumer concurrency. A serial consumer would lag far behind the faults."""
 TRIES_MAX, RETRY_S = 40, 0.25
-"""How often a job's end is told, and how far apart."""
+"""Number and spacing of attempts to complete a job."""
 STILL_LOOKS = 1_500
 LOOK_S = 0.1
-"""So many looks without a job that ends, and the rest is left. Jobs of a broker that was killed come back after its lease
-on life is over. Looks, not seconds: the campaign itself may be stopped for a while."""
+"""Give up after this many polls without progress. Polls rather than seconds, in case this process stalls."""
 BACKLOG_MAX = 500
-"""Jobs acknowledged and not completed, as its consumer knows, beyond which the producer waits."""
+"""The producer waits when this many acknowledged jobs are unfinished."""
 ROUNDS_KINDS = ("redis kill", "redis stop", "postgres kill", "postgres stop", "broker kill", "broker stop")
 WAITING = "SELECT count(*) AS n FROM jobs WHERE lower(status) IN ('queued', 'running')"
 AUDIT = """
 CREATE TABLE audit (id UUID);
-CREATE FUNCTION note() RETURNS TRIGGER AS $$ BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NEW; END $$ LANGUAGE plpgsql;
+CREATE FUNCTION note() RETURNS TRIGGER AS $$
+  BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NEW; END $$ LANGUAGE plpgsql;
 CREATE TRIGGER note AFTER UPDATE ON jobs FOR EACH ROW
     WHEN (NEW.status = 'completed' AND OLD.status IS DISTINCT FROM 'completed') EXECUTE FUNCTION note();
 """
 
 
 class Verdict(NamedTuple):
-    """acknowledged: jobs that were. lost: of them, those without a row, or whose row says that they ended otherwise. left: those that waited
-    or ran when nothing moved any more. twice: completed more than once in the record."""
+    """Acknowledged jobs, and those that were lost (no row or wrong status), left unfinished or completed
+    twice.
+    """
 
     rounds: int
     acknowledged: int
@@ -67,7 +67,7 @@ class Verdict(NamedTuple):
 
 class Campaign:
     def __init__(self, directory: Path, rng: random.Random, *, broker: Sequence[str] = ()) -> None:
-        """broker: what runs in tq-broker's place."""
+        """`broker` is the command that replaces tq-broker."""
         self._directory = directory
         self._rng = rng
         self._command = broker
@@ -83,7 +83,7 @@ class Campaign:
         *,
         kinds: Sequence[str] = ROUNDS_KINDS,
     ) -> Verdict:
-        """So many faults of each of these kinds, shuffled."""
+        """Inject each kind of fault the given number of times, shuffled."""
         with RedisServer() as redis, PostgresServer() as postgres, ReservedPort() as port:
             self._redis, self._postgres, self._port = redis, postgres, port
             self._broker = await asyncio.to_thread(self._start)
@@ -108,7 +108,7 @@ class Campaign:
             return await self._verdict(len(faults))
 
     async def _progress(self) -> None:
-        """The load runs again: new jobs are acknowledged. Or it does not, for long, and the next fault comes anyway."""
+        """Wait, for a bounded time, until jobs are acknowledged again."""
         before = len(self._acknowledged)
         await asyncio.sleep(self._rng.uniform(*BREAK_S))
         with suppress(TimeoutError):
@@ -155,7 +155,7 @@ class Campaign:
             while not self._is_over:
                 if len(self._acknowledged - self._completed) > BACKLOG_MAX:
                     await asyncio.sleep(0.5)
-                    # Of some the consumer never learned that it was done.
+                    # The consumer may have missed some acknowledgements.
                     self._completed = await self._completed_ids()
                     continue
                 calls = [
@@ -168,7 +168,7 @@ class Campaign:
                         self._acknowledged.add(answer.job_id)
                         accepted += 1
                 self._refused += len(calls) - accepted
-                # A broker that is starting needs the cores more than it needs to be asked.
+                # Leave the CPU to a starting broker.
                 await asyncio.sleep(0.02 if accepted else 0.2)
 
     async def _consume(self) -> None:
@@ -187,8 +187,7 @@ class Campaign:
                     await asyncio.sleep(0.1)
 
     async def _complete(self, client: Client, job_id: str) -> None:
-        """Until it is told that this is done, for as long as faults last: with both stores away it did not happen, and who
-        has the job keeps it. Then once more, as a client that did not get the answer would."""
+        """Retry a completion until it is acknowledged, then repeat it as a client with a lost reply would."""
         for _ in range(TRIES_MAX):
             if await self._says_done(client, job_id):
                 break
@@ -205,7 +204,7 @@ class Campaign:
     # ------------------------------------------------------------ the record
 
     async def _drained(self, consumer: asyncio.Task[None]) -> None:
-        """Until nothing waits or runs any more, or nothing ends any more: the load leaves as long a queue as it likes."""
+        """Wait until all jobs have finished or progress stops."""
         left, looks = -1, 0
         while looks < STILL_LOOKS:
             looks += 1
@@ -215,7 +214,7 @@ class Campaign:
             if not left:
                 return
             if consumer.done():
-                consumer.result()  # raises: nothing would end any more
+                consumer.result()  # raise the consumer's error
             await asyncio.sleep(LOOK_S)
 
     async def _completed_ids(self) -> set[str]:
@@ -243,5 +242,5 @@ class Campaign:
                     return list(await connection.fetch(statement))
                 finally:
                     await connection.close()
-            except AWAY:
+            except UNAVAILABLE_ERRORS:
                 await asyncio.sleep(0.2)

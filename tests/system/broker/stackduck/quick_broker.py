@@ -1,4 +1,4 @@
-"""`python -m tests.system.broker.stackduck.quick_broker`: tq-broker, but for its pace, which is that of these tests."""
+"""tq-broker with the short intervals of these tests."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ from tq.broker.main import main
 from tq.broker.stackduck.backend import backend
 
 if __name__ == "__main__":
-    # No setting: brokers that share a deployment have to agree on it.
-    with patch.object(backend, "Settings", partial(backend.Settings, pace=PACE)):
+    # Not a setting, because brokers that share the stores must agree on it.
+    with patch.object(backend, "Settings", partial(backend.Settings, intervals=PACE)):
         sys.exit(main())

@@ -1,4 +1,4 @@
-"""What a StackDuck server in Rust does to its stores, written down from its contract: jobs in, jobs out, ends."""
+"""A model of what a StackDuck server does to its stores, written from its contract."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ return popped[1]
 
 
 async def enqueue(here: Deployment, job_type: str = "mail", *, priority: int = 2, **fields: Any) -> str:
-    """A row, a member at the score of its formula, a cache entry. The job's id."""
+    """Write the row, queue member and cache entry, and return the job id."""
     job_id = str(uuid4())
     now = datetime.now(UTC)
     job: dict[str, Any] = {
@@ -47,10 +47,17 @@ async def enqueue(here: Deployment, job_type: str = "mail", *, priority: int = 2
         "updated_at": text(now),
     } | fields
     await here.sql(
-        "INSERT INTO jobs (id, job_type, payload, status, priority, retry_count, max_retries, delay, scheduled_at)"
+        "INSERT INTO jobs (id, job_type, payload, status, priority, retry_count, max_retries,"
+        " delay, scheduled_at)"
         " VALUES ($1, $2, $3, 'Queued', $4, $5, $6, $7, $8)",
-        *(job_id, job_type, json.dumps(job["payload"]), priority, job["retry_count"], job["max_retries"]),
-        *(job["delay"], None if job["scheduled_at"] is None else datetime.fromisoformat(job["scheduled_at"])),
+        job_id,
+        job_type,
+        json.dumps(job["payload"]),
+        priority,
+        job["retry_count"],
+        job["max_retries"],
+        job["delay"],
+        None if job["scheduled_at"] is None else datetime.fromisoformat(job["scheduled_at"]),
     )
     due_s = (
         int(now.timestamp())
@@ -67,9 +74,16 @@ async def dequeue(here: Deployment, job_type: str = "mail") -> dict[str, Any] | 
     """One job, by its script."""
     now = int(time.time())
     found = await here.redis.eval(
-        DEQUEUE, 3, f"Stackduck:queue:{job_type}", "Stackduck:running", f"lock:dequeue:{job_type}",
-        "w", now, now + 1800, 1000,
-    )  # fmt: skip
+        DEQUEUE,
+        3,
+        f"Stackduck:queue:{job_type}",
+        "Stackduck:running",
+        f"lock:dequeue:{job_type}",
+        "w",
+        now,
+        now + 1800,
+        1000,
+    )
     return None if found is None else read(found)
 
 
@@ -88,9 +102,12 @@ async def fail(here: Deployment, job_id: str) -> None:
     job |= {"retry_count": job["retry_count"] + 1, "status": "Queued", "started_at": None}
     job |= {"scheduled_at": text(due), "error_message": "boom"}
     await here.sql(
-        "UPDATE jobs SET status = 'Queued', retry_count = $2, scheduled_at = $3, error_message = 'boom', started_at = NULL"
+        "UPDATE jobs SET status = 'Queued', retry_count = $2, scheduled_at = $3, error_message ="
+        " 'boom', started_at = NULL"
         " WHERE id = $1",
-        *(job_id, job["retry_count"], due),
+        job_id,
+        job["retry_count"],
+        due,
     )
     await _end_run(here, job_id)
     member, score = _dumped(job), int(due.timestamp()) + (3 - job["priority"]) * 1000

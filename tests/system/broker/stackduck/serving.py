@@ -1,8 +1,7 @@
-"""Brokers over one deployment of real servers, in this process, and plain clients that look at the stores from outside."""
+"""In-process brokers on real servers, and direct clients for inspecting the stores."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ import redis.asyncio as aioredis
 
 from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client, run
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.grpc.server import GrpcDoor
@@ -22,7 +22,7 @@ from tq.broker.events import Feed
 from tq.broker.metrics.request_counters import Observer
 from tq.broker.service import Caller, Service, Silent
 from tq.broker.stackduck.backend.backend import Settings, StackDuckBackend
-from tq.broker.stackduck.backend.intervals import Pace
+from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.clock import Clock, SystemClock
 from tq.ids import new_id
@@ -30,7 +30,7 @@ from tq.messages import Reply, Request
 from tq.proto import stackduck_pb2 as duck
 
 WAIT_S = 60.0
-"""Far longer than anything here takes, on any machine; a test that reaches it has failed."""
+"""Timeout that only a failing test reaches."""
 GRACE_MS = 300
 
 __all__ = ["Broker", "Deployment", "Servers", "deployed", "run"]
@@ -43,7 +43,7 @@ class Servers(NamedTuple):
 
 @dataclass
 class Broker:
-    """One tq broker: its backend, a door for StackDuck's clients, and a client of it."""
+    """A broker with its backend, its StackDuck gRPC server and a client."""
 
     backend: StackDuckBackend
     service: Service
@@ -56,7 +56,7 @@ class Broker:
         return Client(self.channel)
 
     async def ask(self, request: Request, caller: Caller | None = None) -> Reply:
-        """A verb, as a door would ask it."""
+        """Send a request to the service."""
         return await self.service.call(
             caller or Caller(Silent(), principal("tests", (Permission.ADMIN,))), request
         )
@@ -77,13 +77,13 @@ class Broker:
         """The next job, as soon as there is one."""
         found: list[duck.GrpcJob] = []
 
-        async def look() -> bool:
+        async def probe() -> bool:
             job = await self.dequeue(job_type)
             if job is not None:
                 found.append(job)
             return bool(found)
 
-        await until(look)
+        await until(probe)
         return found[0]
 
     async def complete(self, job_id: str) -> bool:
@@ -107,7 +107,7 @@ class Broker:
 
 @dataclass
 class Deployment:
-    """StackDuck's stores, empty at first, seen from outside. redis_url, database_url: as brokers are told them."""
+    """Direct access to an initially empty deployment. The URLs are those given to brokers."""
 
     servers: Servers
     redis_url: str
@@ -115,10 +115,10 @@ class Deployment:
     redis: Any
     brokers: list[Broker] = field(default_factory=list)
 
-    async def broker(self, pace: Pace = PACE, clock: Clock | None = None) -> Broker:
+    async def broker(self, intervals: Intervals = PACE, clock: Clock | None = None) -> Broker:
         defects: list[object] = []
         feed = Feed()
-        settings = Settings(self.redis_url, self.database_url, grace_ms=GRACE_MS, pace=pace)
+        settings = Settings(self.redis_url, self.database_url, grace_ms=GRACE_MS, intervals=intervals)
         backend = StackDuckBackend(settings, clock or SystemClock(), feed, defects.append, new_id=new_id)
         admission, observer = Admission(Limits()), Observer()
         service = Service(backend, OpenAccess(), admission, observer, defects.append)
@@ -162,7 +162,7 @@ class Deployment:
 
 @asynccontextmanager
 async def deployed(servers: Servers) -> AsyncIterator[Deployment]:
-    """A deployment of its own: an empty database, an empty Redis. Fails when anything raised where nothing may."""
+    """Provide an empty deployment, and fail if a broker hit an internal error."""
     name = f"d{new_id().hex()}"
     admin = await asyncpg.connect(servers.postgres.url)
     await admin.execute(f"CREATE DATABASE {name}")
@@ -181,7 +181,4 @@ async def deployed(servers: Servers) -> AsyncIterator[Deployment]:
 
 
 async def until(condition: Callable[[], Coroutine[Any, Any, object]], seconds: float = WAIT_S) -> None:
-    """Ask again and again until it holds. Raises TimeoutError."""
-    async with asyncio.timeout(seconds):
-        while not await condition():  # noqa: ASYNC110  other people's stores have no event to wait for
-            await asyncio.sleep(0.01)
+    await async_wait_until(condition, seconds, every=0.01)

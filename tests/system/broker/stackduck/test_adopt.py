@@ -1,4 +1,4 @@
-"""`tq-admin stackduck adopt` and `check`, as people run them."""
+"""`tq-admin stackduck adopt` and `check`, run as commands."""
 
 from __future__ import annotations
 
@@ -55,9 +55,16 @@ async def deployment_of_every_kind(here: Deployment) -> dict[str, str]:
 PROGRAMS_S = 280.0
 """Several programs start one after the other."""
 COUNTS = {
-    "queue": 2, "running": 1, "orphan_rows": 1, "redis_only": 1, "dead_letters": 1, "history": 1, "unreadable": 1,
-    "refused": 0, "refused_jobs": {},
-}  # fmt: skip
+    "queue": 2,
+    "running": 1,
+    "orphan_rows": 1,
+    "redis_only": 1,
+    "dead_letters": 1,
+    "history": 1,
+    "unreadable": 1,
+    "refused": 0,
+    "refused_jobs": {},
+}
 
 
 def test_deployment_is_adopted_once_with_every_count(servers: Servers, tmp_path: Path) -> None:
@@ -89,9 +96,14 @@ def test_deployment_is_adopted_once_with_every_count(servers: Servers, tmp_path:
 async def looks_as_it_did(here: Deployment, client: AsyncClient, ids: dict[str, str]) -> None:
     by_id = {task.task_id: task.status for task in (await client.list_tasks(limit=50)).tasks}
     assert {name: by_id[each] for name, each in ids.items()} == {
-        "completed": "completed", "dead": "dead_letter", "running": "pending", "queued": "pending",
-        "scheduled": "scheduled", "orphan": "pending", "redis_only": "pending",
-    }  # fmt: skip
+        "completed": "completed",
+        "dead": "dead_letter",
+        "running": "pending",
+        "queued": "pending",
+        "scheduled": "scheduled",
+        "orphan": "pending",
+        "redis_only": "pending",
+    }
     dead = (await client.get_task(ids["dead"])).view
     assert (dead.error, dead.retry_count, len(dead.attempts)) == ("it broke", 0, 1)
     done = (await client.get_task(ids["completed"])).view
@@ -112,8 +124,10 @@ def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_it_ende
             await (await here.broker()).stop()  # has made the tables
             here.brokers.clear()
             await here.sql(
-                "INSERT INTO jobs (job_type, payload, status, retry_count, max_retries, error_message, completed_at)"
-                " SELECT 'mail', '{}', CASE WHEN n % 3 = 0 THEN 'failed' ELSE 'completed' END, n % 2, 3, 'no', NOW()"
+                "INSERT INTO jobs (job_type, payload, status, retry_count, max_retries,"
+                " error_message, completed_at)"
+                " SELECT 'mail', '{}', CASE WHEN n % 3 = 0 THEN 'failed' ELSE 'completed' END, n %"
+                " 2, 3, 'no', NOW()"
                 f" FROM generate_series(1, {HISTORY}) AS n"
             )
             with start_broker(tmp_path, *TCP_ONLY) as native:
@@ -142,16 +156,14 @@ def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_it_ende
     run(scenario(), PROGRAMS_S)
 
 
-def test_job_that_no_task_can_be_is_left_and_named_and_the_others_are_adopted(
-    servers: Servers, tmp_path: Path
-) -> None:
+def test_unconvertible_job_is_skipped_and_named(servers: Servers, tmp_path: Path) -> None:
     values = {
         "max_retries: 1001 is out of range; 0 to 1000": ("mail", "{}", "Queued", 1001),
         "max_retries: 5000 is out of range; 0 to 1000": ("mail", "{}", "completed", 5000),
         "task_type: ": ("%" * 200, "{}", "Queued", 3),
         "a payload that StackDuck cannot read": ("mail", '{"n":1e400}', "Queued", 3),
         "times and numbers that StackDuck does not write": ("odd", "{}", "Queued", 3),
-        "nobody runs rows with the status 'Deferred'": ("mail", "{}", "Deferred", 3),
+        "no worker runs rows with the status 'Deferred'": ("mail", "{}", "Deferred", 3),
         "nothing": ("mail", "{}", "Queued", 3),
     }
 
@@ -162,12 +174,14 @@ def test_job_that_no_task_can_be_is_left_and_named_and_the_others_are_adopted(
             found = {}
             for reason, row in values.items():
                 [made] = await here.sql(
-                    "INSERT INTO jobs (job_type, payload, status, max_retries) VALUES ($1, $2, $3, $4) RETURNING id",
+                    "INSERT INTO jobs (job_type, payload, status, max_retries) VALUES ($1, $2, $3,"
+                    " $4) RETURNING id",
                     *row,
                 )
                 found[str(made["id"])] = reason
             await here.sql(
-                "UPDATE jobs SET scheduled_at = 'infinity', created_at = '-infinity', retry_count = -3, delay = 2147483647"
+                "UPDATE jobs SET scheduled_at = 'infinity', created_at = '-infinity', retry_count ="
+                " -3, delay = 2147483647"
                 " WHERE job_type = 'odd'"
             )
             with start_broker(tmp_path, *TCP_ONLY) as native:
@@ -183,7 +197,7 @@ def test_job_that_no_task_can_be_is_left_and_named_and_the_others_are_adopted(
     run(scenario(), PROGRAMS_S)
 
 
-def test_adoption_by_a_broker_without_room_for_a_batch_takes_what_fits_and_says_what_to_raise(
+def test_adoption_into_a_full_broker_takes_what_fits_and_names_the_limit(
     servers: Servers, tmp_path: Path
 ) -> None:
     async def scenario() -> None:
@@ -191,7 +205,8 @@ def test_adoption_by_a_broker_without_room_for_a_batch_takes_what_fits_and_says_
             await (await here.broker()).stop()  # has made the tables
             here.brokers.clear()
             await here.sql(
-                "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM generate_series(1, 30)"
+                "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM"
+                " generate_series(1, 30)"
             )
             with start_broker(tmp_path, *TCP_ONLY, "--queue-depth-threshold", "20") as native:
                 address = await asyncio.to_thread(broker_address, native)
@@ -250,7 +265,8 @@ def test_check_names_what_one_store_has_and_the_other_has_not(servers: Servers) 
             await here.redis.delete("Stackduck:queue:odd2")
             await here.sql("UPDATE jobs SET status = 'Deferred' WHERE id = $1", deferred)
             [foreign] = await here.sql(
-                "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '[1e400]', 'completed') RETURNING id"
+                "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '[1e400]',"
+                " 'completed') RETURNING id"
             )
 
             found = await admin(here, "127.0.0.1:1", "stackduck", "check", code=1)

@@ -1,4 +1,4 @@
-"""What workers tell with their heartbeats."""
+"""Progress reported in heartbeats."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tq.messages import Heartbeat
 
 
 class Text(str):
-    """One that tells when nobody has it any more."""
+    """Can be weakly referenced, to detect when it is freed."""
 
 
 def test_progress_of_a_job_is_not_kept_after_its_end(servers: Servers) -> None:

@@ -1,4 +1,4 @@
-"""Redis dies in the very moment in which something is written to it."""
+"""Redis dies just as a command is written."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import asyncio
 import pytest
 import uvloop
 
-from tq.broker.stackduck.stores.availability import Store, StoreAway
-from tq.broker.stackduck.stores.redis_connection import RedisLine
+from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
+from tq.broker.stackduck.stores.redis_connection import RedisClient
 from tq.clock import SystemClock
 
 
@@ -17,7 +17,7 @@ async def _hang_up(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) 
 
 
 async def _write_too_late(port: int) -> None:
-    """What a library does that does not look whether its connection is still there."""
+    """Write without checking whether the connection is open."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     await reader.read()
     writer.close()
@@ -25,7 +25,7 @@ async def _write_too_late(port: int) -> None:
     writer.writelines([b"PING\r\n"])
 
 
-def test_connection_that_closed_before_it_was_written_to_is_an_outage_and_no_defect() -> None:
+def test_write_to_a_closed_connection_is_an_outage() -> None:
     async def scenario() -> None:
         server = await asyncio.start_server(_hang_up, "127.0.0.1", 0)
         try:
@@ -33,10 +33,10 @@ def test_connection_that_closed_before_it_was_written_to_is_an_outage_and_no_def
             with pytest.raises(RuntimeError, match="closed"):
                 await _write_too_late(port)
 
-            store = Store("Redis", SystemClock())
-            line = RedisLine(f"redis://127.0.0.1:{port}", store)
-            store.back()
-            with pytest.raises(StoreAway):
+            store = StoreStatus("Redis", SystemClock())
+            line = RedisClient(f"redis://127.0.0.1:{port}", store)
+            store.mark_up()
+            with pytest.raises(StoreUnavailable):
                 await line.ask(_write_too_late(port))
 
             assert not store.is_up

@@ -1,4 +1,4 @@
-"""Many ask one broker at the same time."""
+"""Many concurrent requests to one broker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tq.ids import from_text
 from tq.messages import GetTask
 
 
-def test_crowd_of_questions_is_no_outage_of_redis(servers: Servers) -> None:
+def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

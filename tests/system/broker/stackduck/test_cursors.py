@@ -1,4 +1,4 @@
-"""Walks through rows that were made at the same time, as those of one transaction in SQL are."""
+"""Pagination over rows that share a creation time."""
 
 from __future__ import annotations
 

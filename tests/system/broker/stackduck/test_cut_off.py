@@ -1,4 +1,4 @@
-"""A connection that is lost between a statement and its answer: nobody knows whether it was done, and that is said."""
+"""A connection lost between a statement and its reply gives an unknown outcome."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
-from tq.broker.stackduck.backend.intervals import Pace
+from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
 from tq.ids import from_text, new_id, to_text
@@ -21,17 +21,17 @@ from tq.task import DEAD_LETTER, PENDING, TaskSpec
 MARK = b"cut me off"
 NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)
 LOOK_S = 15.0
-"""Far longer than it takes; who waits so long waits for ever."""
+"""Timeout that only a failing test reaches."""
 
 
 @asynccontextmanager
 async def behind_a_cutter(
-    servers: Servers, pace: Pace = PACE
+    servers: Servers, intervals: Intervals = PACE
 ) -> AsyncIterator[tuple[Deployment, Broker, Cutter]]:
     async with deployed(servers) as here, cutter(servers.postgres.port) as way:
         direct = here.database_url
         here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
-        broker = await here.broker(pace)
+        broker = await here.broker(intervals)
         here.database_url = direct
         yield here, broker, way
 
@@ -41,9 +41,7 @@ def task() -> TaskSpec:
 
 
 @pytest.mark.parametrize("reaches", [True, False], ids=["done", "not-done"])
-def test_an_insert_that_is_cut_off_is_unknown_and_asked_again_by_id_it_is_one_job(
-    servers: Servers, reaches: bool
-) -> None:
+def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(servers: Servers, reaches: bool) -> None:
     async def scenario() -> None:
         async with behind_a_cutter(servers) as (here, broker, way):
             spec = task()
@@ -77,7 +75,7 @@ def test_an_insert_that_is_cut_off_is_unknown_and_asked_again_by_id_it_is_one_jo
     run(scenario())
 
 
-def test_a_job_whose_insert_was_cut_off_runs_though_nobody_asks_again(servers: Servers) -> None:
+def test_job_with_an_interrupted_insert_runs_without_a_resubmit(servers: Servers) -> None:
     async def scenario() -> None:
         async with behind_a_cutter(servers) as (here, broker, way):
             spec = task()
@@ -95,7 +93,7 @@ def test_a_job_whose_insert_was_cut_off_runs_though_nobody_asks_again(servers: S
     run(scenario())
 
 
-def test_a_retry_and_a_purge_that_are_cut_off_are_unknown(servers: Servers) -> None:
+def test_a_retry_and_a_purge_that_are_interrupted_are_unknown(servers: Servers) -> None:
     async def scenario() -> None:
         async with behind_a_cutter(servers) as (here, broker, way):
             job_id = await broker.enqueue(max_retries=0)
@@ -108,7 +106,7 @@ def test_a_retry_and_a_purge_that_are_cut_off_are_unknown(servers: Servers) -> N
                 return isinstance(health, Health) and health.status == "healthy"
 
             way.reaches = False
-            # What only the statement that changes something says: the status to be, or its own words.
+            # Bytes that occur only in the writing statement.
             for request, mark in (
                 (Retry(task_id), b"Queued"),
                 (Purge(state=DEAD_LETTER), b"DELETE FROM jobs"),
@@ -124,14 +122,14 @@ def test_a_retry_and_a_purge_that_are_cut_off_are_unknown(servers: Servers) -> N
     run(scenario())
 
 
-def test_what_is_in_the_table_is_accepted_though_the_connection_is_lost_behind_it(servers: Servers) -> None:
+def test_committed_insert_is_accepted_despite_a_later_disconnect(servers: Servers) -> None:
     async def scenario() -> None:
         async with behind_a_cutter(servers) as (here, broker, way):
             await here.sql("ALTER TABLE jobs ADD CONSTRAINT refused CHECK (job_type <> 'refused')")
             asked: list[asyncio.Task[Reply]] = []
 
             async def ask_for_three() -> None:
-                """They share a statement, which is refused. So each is tried by itself, and the last is cut off."""
+                """Their shared statement is rejected, so each runs alone and the last is interrupted."""
                 specs = (plain, plain._replace(task_id=new_id(), task_type="refused"), task())
                 asked.extend(asyncio.create_task(broker.ask(Submit((spec,)))) for spec in specs)
                 await asyncio.wait(asked, timeout=0.1)
@@ -152,7 +150,7 @@ def test_what_is_in_the_table_is_accepted_though_the_connection_is_lost_behind_i
     run(scenario())
 
 
-def test_doubtful_job_is_not_forgotten_when_another_one_comes_again_during_the_look(servers: Servers) -> None:
+def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: Servers) -> None:
     async def scenario() -> None:
         async with behind_a_cutter(servers, NO_ORPHANS) as (here, broker, way):
             specs = tuple(task() for _ in range(PAGE + 1))  # the last is looked for after the others

@@ -7,15 +7,15 @@ import pytest
 
 from tests.support.logged import logged
 from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run
-from tq.broker.stackduck.stores.availability import Store, StoreAway
-from tq.broker.stackduck.stores.postgres_connection import Line
+from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
+from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
 from tq.messages import GetHealth, Health
 
 UNKNOWN = "channel_binding=require&schema=hunter2&connect_timeout=5&statement-cache-capacity=10"
 
 
-def test_parameters_that_postgresql_has_no_setting_for_are_left_out_and_told_once_without_values(
+def test_unknown_parameters_are_ignored_and_logged_once_without_values(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -54,7 +54,9 @@ def test_settings_in_the_url_are_the_connections(
         return await connection.fetchval("SELECT current_setting($1)", setting)
 
     async def scenario() -> None:
-        line = Line(f"{servers.postgres.url}?{parameter}&schema=x", Store("PostgreSQL", SystemClock()))
+        line = PostgresConnection(
+            f"{servers.postgres.url}?{parameter}&schema=x", StoreStatus("PostgreSQL", SystemClock())
+        )
         assert await line.run(show, is_probe=True) == value
         await line.close()
 
@@ -66,8 +68,10 @@ def test_setting_that_the_server_refuses_is_an_outage_that_says_so(servers: Serv
         return await connection.fetchval("SELECT 1")
 
     async def scenario() -> None:
-        line = Line(f"{servers.postgres.url}?statement_timeout=soon", Store("PostgreSQL", SystemClock()))
-        with pytest.raises(StoreAway, match="statement_timeout"):
+        line = PostgresConnection(
+            f"{servers.postgres.url}?statement_timeout=soon", StoreStatus("PostgreSQL", SystemClock())
+        )
+        with pytest.raises(StoreUnavailable, match="statement_timeout"):
             await line.run(show, is_probe=True)
         await line.close()
 

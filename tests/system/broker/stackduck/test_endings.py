@@ -1,4 +1,4 @@
-"""What a job's end does to a record that does not show it yet."""
+"""Completing a job whose outcome has not reached PostgreSQL yet."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tq.task import IN_PROGRESS, TaskView
 
 
 class Lagging:
-    """A service whose job has ended in Redis, and whose PostgreSQL is back and not told yet."""
+    """A service whose job has a pending write."""
 
     capabilities = CAPABILITIES
 
@@ -33,7 +33,7 @@ class Lagging:
         return TaskView(request.task_id, "mail", "stackduck", IN_PROGRESS, "", 150, 0, 0, 0, 0, 0, 0, "")
 
 
-def test_job_completed_twice_while_postgres_comes_back_is_not_cancelled() -> None:
+def test_job_completed_twice_while_postgres_returns_is_not_cancelled() -> None:
     service = Lagging()
     caller = Caller(Silent(), principal("tests", (Permission.ADMIN,)))
 

@@ -1,4 +1,4 @@
-"""Rows that no StackDuck wrote: made by hand, by a script, by a restore. None of them stands in the way of the others."""
+"""Rows that StackDuck did not write must not block other jobs."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ INSERT = "INSERT INTO jobs (id, job_type, payload, status) VALUES ($1, $2, $3, '
 
 
 @pytest.mark.parametrize("payload", ['{"n":1e400}', "[" * 130 + "]" * 130], ids=["number", "depth"])
-def test_payload_that_stackduck_cannot_read_is_shown_as_postgresql_has_it_and_holds_up_nobody(
-    servers: Servers, payload: str
-) -> None:
+def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(servers: Servers, payload: str) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -56,7 +54,7 @@ def test_payload_that_stackduck_cannot_read_is_shown_as_postgresql_has_it_and_ho
         "delay = 2147483647, retry_count = 2147483647, error_message = 'no'",
     ],
 )
-def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_put_back(
+def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_requeued(
     servers: Servers, changes: str
 ) -> None:
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""What a worker is told of an end, and what becomes of a job whose end was in vain."""
+"""Replies to settles, and recovery from failed ones."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Cancel, Deregister, Sett
 from tq.task import Cause
 
 UNSURE_LATE = PACE._replace(alive_ms=5_000)
-"""Within half of this a broker that Redis does not answer asks nobody whose a job is."""
+"""For half of this time, a broker settles without checking the lease in Redis."""
 
 
-def test_job_that_a_worker_hands_back_as_it_leaves_while_both_stores_are_away_runs_when_they_are_back(
+def test_job_released_while_both_stores_are_down_runs_afterwards(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -72,9 +72,7 @@ def test_job_that_failed_where_its_lease_was_lost_is_completed_by_whoever_has_it
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-def test_end_that_is_sent_again_while_it_is_being_written_is_answered_as_it_turns_out(
-    servers: Servers, is_written: bool
-) -> None:
+def test_duplicate_settle_waits_for_the_first(servers: Servers, is_written: bool) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -102,7 +100,7 @@ def test_end_that_is_sent_again_while_it_is_being_written_is_answered_as_it_turn
     run(scenario())
 
 
-def test_end_of_a_job_that_was_cancelled_is_not_told_to_count(servers: Servers) -> None:
+def test_settle_of_a_cancelled_job_reports_a_lost_lease(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

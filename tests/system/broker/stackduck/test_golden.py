@@ -1,4 +1,4 @@
-"""What is in the stores is what a StackDuck server writes and reads, both ways."""
+"""tq and a StackDuck server can read each other's data."""
 
 from __future__ import annotations
 
@@ -17,18 +17,20 @@ from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
 
 KEYS = [
-    *(
-        "id",
-        "job_type",
-        "payload",
-        "status",
-        "priority",
-        "retry_count",
-        "max_retries",
-        "error_message",
-        "delay",
-    ),
-    *("scheduled_at", "started_at", "completed_at", "created_at", "updated_at"),
+    "id",
+    "job_type",
+    "payload",
+    "status",
+    "priority",
+    "retry_count",
+    "max_retries",
+    "error_message",
+    "delay",
+    "scheduled_at",
+    "started_at",
+    "completed_at",
+    "created_at",
+    "updated_at",
 ]
 MOMENT = r'"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3}|\.\d{6})?Z"'
 
@@ -67,9 +69,15 @@ def test_rows_and_status_words_are_stackducks(servers: Servers) -> None:
             broker = await here.broker()
             job_id = await broker.enqueue(priority=1, max_retries=1, delay=1)
             row = await here.row(job_id)
-            assert {key: row[key] for key in ("status", "priority", "delay", "retry_count", "max_retries")} == {
-                "status": "Queued", "priority": 1, "delay": 1, "retry_count": 0, "max_retries": 1,
-            }  # fmt: skip
+            assert {
+                key: row[key] for key in ("status", "priority", "delay", "retry_count", "max_retries")
+            } == {
+                "status": "Queued",
+                "priority": 1,
+                "delay": 1,
+                "retry_count": 0,
+                "max_retries": 1,
+            }
             assert (row["error_message"], row["scheduled_at"], row["started_at"]) == (None, None, None)
 
             before_s = int(time.time())
@@ -157,7 +165,7 @@ def test_rust_server_pops_what_tq_queued_in_order_of_priority(servers: Servers) 
     run(scenario())
 
 
-def test_tq_hands_out_at_once_what_a_rust_server_enqueued_in_order_of_priority(servers: Servers) -> None:
+def test_tq_dispatches_at_once_what_a_rust_server_enqueued_in_order_of_priority(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -204,7 +212,7 @@ def test_scheduled_rust_job_keeps_its_time(servers: Servers) -> None:
     run(scenario())
 
 
-def test_job_that_a_rust_server_handed_out_is_completed_here(servers: Servers) -> None:
+def test_job_that_a_rust_server_dispatched_is_completed_here(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

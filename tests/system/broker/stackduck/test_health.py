@@ -1,4 +1,4 @@
-"""What /health says of the stores, and when."""
+"""Store outages in /health."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ async def takes_tasks(broker: Broker) -> bool:
     return found.takes_tasks
 
 
-def test_broker_without_work_notices_that_postgres_is_away(servers: Servers) -> None:
+def test_broker_without_work_notices_that_postgres_is_down(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
-            # The sweep asks PostgreSQL, too, but seldom, and in one broker of all.
+            # The reaper also queries PostgreSQL, but rarely and on only one broker.
             broker = await here.broker(PACE._replace(orphan_ms=3_600_000))
             servers.postgres.kill()
             try:
@@ -42,7 +42,7 @@ def test_broker_without_work_notices_that_postgres_is_away(servers: Servers) -> 
     run(scenario())
 
 
-def test_with_both_stores_away_nothing_is_promised_that_takes_one_of_them(servers: Servers) -> None:
+def test_health_promises_no_fallback_when_both_stores_are_down(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -58,7 +58,7 @@ def test_with_both_stores_away_nothing_is_promised_that_takes_one_of_them(server
                 await until(both)
                 rows, queue = await problems(broker)
                 assert rows.endswith("new tasks are refused, ends as well")
-                assert "Redis is away, for " in queue and "memory" not in queue
+                assert "Redis is unavailable, for " in queue and "memory" not in queue
             finally:
                 await asyncio.to_thread(servers.postgres.start)
                 await asyncio.to_thread(servers.redis.start)

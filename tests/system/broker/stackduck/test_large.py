@@ -1,4 +1,4 @@
-"""Many jobs, and large ones: no step takes so much at once that a store seems to be away, and nothing hides behind anything."""
+"""Many or large jobs are processed in bounded batches, and none is starved."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Servers, deployed, run, until
 from tq.broker.stackduck.backend.recovery import orphans
-from tq.broker.stackduck.stores.availability import Store
-from tq.broker.stackduck.stores.batching import PAGE, portion, portions
+from tq.broker.stackduck.stores.availability import StoreStatus
+from tq.broker.stackduck.stores.batching import PAGE, batches, first_batch
 from tq.broker.stackduck.stores.redis_queue import TAKE_BYTES, RedisQueue, Taken
 from tq.clock import SystemClock
 
@@ -27,9 +27,9 @@ def test_large_jobs_are_taken_some_at_a_time_in_order_of_priority(servers: Serve
                 ids[await broker.enqueue(job_type=job_type, priority=priority, payload=LARGE)] = priority
             small = [await broker.enqueue(job_type="post", priority=priority) for priority in (1, 1, 1, 3)]
             redis = RedisQueue(
-                here.redis_url, Store("Redis", SystemClock()), broker="another", alive_ms=60_000
+                here.redis_url, StoreStatus("Redis", SystemClock()), broker="another", alive_ms=60_000
             )
-            await redis.look()
+            await redis.probe()
             now_ms = SystemClock().now_ms()
             steps: list[list[Taken]] = []
             has_more = True
@@ -49,13 +49,13 @@ def test_large_jobs_are_taken_some_at_a_time_in_order_of_priority(servers: Serve
     run(scenario())
 
 
-def test_what_goes_at_once_is_a_copy_bounded_by_weight_and_never_nothing() -> None:
+def test_first_batch_is_a_bounded_non_empty_copy() -> None:
     items = [1, 2, PAGE, 1]
 
-    assert [list(some) for some in portions(items, int)] == [[1, 2], [PAGE], [1]]
-    assert list(portions([2 * PAGE, 1], int)) == [[2 * PAGE], [1]]
+    assert [list(some) for some in batches(items, int)] == [[1, 2], [PAGE], [1]]
+    assert list(batches([2 * PAGE, 1], int)) == [[2 * PAGE], [1]]
     few = [1]
-    batch = portion(few, int)
+    batch = first_batch(few, int)
     few.append(2)
     assert batch == [1], "what is added meanwhile is not in it"
 

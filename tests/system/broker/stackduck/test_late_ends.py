@@ -1,4 +1,4 @@
-"""Ends that were acknowledged while PostgreSQL was away, and what operators and clients ask before they are written down."""
+"""Requests that arrive while an acknowledged outcome is still a pending write."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
 from tests.system.broker.stackduck.workers import at_work
-from tq.broker.stackduck.backend.recovery.monitor import Watch
+from tq.broker.stackduck.backend.recovery.monitor import Monitor
 from tq.errors import InvalidStatus
 from tq.ids import from_text
 from tq.messages import SETTLED_OK, Cancel, GetHealth, GetTask, Health, Retry, Settled, TaskRef
@@ -20,9 +20,9 @@ from tq.task import COMPLETED, DEAD_LETTER, TaskView
 
 OWED, OWED_RESULTS = "tq:stackduck:owed", "tq:stackduck:owed_results"
 UPDATE_STATUS = b"completed"
-"""What only the statement says that writes down that a job is completed."""
+"""Bytes that occur only in the statement that completes a job."""
 WRITES_DOWN = b"NOT IN ('completed', lower"
-"""What only the statement says that writes down late."""
+"""Bytes that occur only in the statement that applies pending writes."""
 
 
 async def healthy(broker: Broker) -> bool:
@@ -36,15 +36,15 @@ async def nothing_is_owed(here: Deployment) -> bool:
 
 @asynccontextmanager
 async def late(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Deployment, Broker]]:
-    """PostgreSQL is back, and what it missed is not written down before the block ends; then it is, by the broker."""
+    """Hold back pending writes until the block ends."""
     may_write_down = asyncio.Event()
-    repay = Watch._repay
+    remove = Monitor._flush_pending_writes
 
-    async def held_up(watch: Watch) -> None:
+    async def held_up(watch: Monitor) -> None:
         if may_write_down.is_set():
-            await repay(watch)
+            await remove(watch)
 
-    monkeypatch.setattr(Watch, "_repay", held_up)
+    monkeypatch.setattr(Monitor, "_flush_pending_writes", held_up)
     async with deployed(servers) as here:
         broker = await here.broker()
         yield here, broker
@@ -54,7 +54,7 @@ async def late(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 async def end_while_away(here: Deployment, broker: Broker, *, fails: bool = False) -> str:
-    """A job that ended, acknowledged, while PostgreSQL was away; it is back."""
+    """Finish a job during a PostgreSQL outage, then restart PostgreSQL."""
     job_id = await broker.enqueue(max_retries=0)
     await broker.dequeued()
     here.servers.postgres.kill()
@@ -69,7 +69,7 @@ async def end_while_away(here: Deployment, broker: Broker, *, fails: bool = Fals
 
 
 @pytest.mark.parametrize("force", [False, True], ids=["plain", "forced"])
-def test_job_whose_end_is_not_written_down_yet_is_not_cancelled(
+def test_job_whose_outcome_is_not_written_yet_is_not_cancelled(
     servers: Servers, monkeypatch: pytest.MonkeyPatch, force: bool
 ) -> None:
     async def scenario() -> None:
@@ -82,7 +82,7 @@ def test_job_whose_end_is_not_written_down_yet_is_not_cancelled(
     run(scenario())
 
 
-def test_job_whose_end_is_not_written_down_yet_is_shown_as_ended_and_failing_it_changes_nothing(
+def test_job_whose_outcome_is_not_written_yet_is_shown_as_ended_and_failing_it_changes_nothing(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -98,7 +98,7 @@ def test_job_whose_end_is_not_written_down_yet_is_shown_as_ended_and_failing_it_
     run(scenario())
 
 
-def test_result_of_a_job_that_completes_while_postgres_is_away_is_kept(servers: Servers) -> None:
+def test_result_of_a_job_that_completes_while_postgres_is_down_is_kept(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -118,7 +118,7 @@ def test_result_of_a_job_that_completes_while_postgres_is_away_is_kept(servers: 
     run(scenario())
 
 
-def test_dead_letter_that_is_brought_back_is_not_ended_by_what_is_written_down_late(
+def test_pending_write_does_not_undo_a_manual_retry(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -132,7 +132,7 @@ def test_dead_letter_that_is_brought_back_is_not_ended_by_what_is_written_down_l
     run(scenario())
 
 
-def test_dead_letter_that_is_brought_back_while_its_end_is_being_written_down_runs(servers: Servers) -> None:
+def test_dead_letter_that_is_retried_while_its_end_is_being_written_runs(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.postgres.port) as way:
             direct = here.database_url
@@ -168,7 +168,7 @@ def test_dead_letter_that_is_brought_back_while_its_end_is_being_written_down_ru
     run(scenario())
 
 
-def test_job_whose_end_is_not_written_down_yet_is_not_put_back_to_run_again(
+def test_job_whose_outcome_is_not_written_yet_is_not_requeued_to_run_again(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -186,7 +186,7 @@ def test_job_whose_end_is_not_written_down_yet_is_not_put_back_to_run_again(
     run(scenario())
 
 
-def test_cancel_that_comes_while_the_job_is_being_ended_waits_for_what_becomes_of_it(
+def test_cancel_waits_for_a_settle_in_flight(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -203,7 +203,7 @@ def test_cancel_that_comes_while_the_job_is_being_ended_waits_for_what_becomes_o
                 waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
                 await until(lambda: here.sql(waiting))
                 cancelling = asyncio.ensure_future(broker.ask(Cancel(from_text(job_id), force=True)))
-                # Whether its end was written down nobody knows: its connection is lost. So Redis keeps it.
+                # The connection was lost, so the outcome is unknown and Redis keeps it.
                 await here.sql(waiting.replace("SELECT pid", "SELECT pg_terminate_backend(pid)"))
                 assert await ending
             finally:
@@ -222,7 +222,7 @@ def test_cancel_that_comes_while_the_job_is_being_ended_waits_for_what_becomes_o
 
 @asynccontextmanager
 async def two_ways(servers: Servers) -> AsyncIterator[tuple[Deployment, Broker, Broker, Cutter]]:
-    """Two brokers; the way of the first to PostgreSQL can be cut."""
+    """Two brokers, the first of which reaches PostgreSQL through a proxy."""
     async with deployed(servers) as here, cutter(servers.postgres.port) as way:
         direct = here.database_url
         here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
@@ -231,7 +231,7 @@ async def two_ways(servers: Servers) -> AsyncIterator[tuple[Deployment, Broker, 
         yield here, first, await here.broker(), way
 
 
-def test_end_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_the_record_either(
+def test_outcome_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_postgres_either(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -251,13 +251,13 @@ def test_end_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_the_re
 
 
 @pytest.mark.parametrize("status", ["cancelled", "Queued"])
-def test_end_that_was_acknowledged_stands_though_the_record_was_told_something_else_before(
+def test_acknowledged_outcome_overrides_an_unacknowledged_one(
     servers: Servers, monkeypatch: pytest.MonkeyPatch, status: str
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
             job_id = await end_while_away(here, broker)
-            # Somebody who looked before it ended, and wrote after; and died before it could tell Redis, or anybody.
+            # Another broker read the job before it finished, wrote afterwards, and died without replying.
             await here.sql("UPDATE jobs SET status = $1, retry_count = 1 WHERE id = $2", status, job_id)
         assert await here.status(job_id) == "completed"
 
@@ -267,14 +267,16 @@ def test_end_that_was_acknowledged_stands_though_the_record_was_told_something_e
 REFUSES_ONCE = """
 CREATE SEQUENCE tries;
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-  IF nextval('tries') = 1 THEN RAISE 'canceling statement due to lock timeout' USING ERRCODE = 'lock_not_available'; END IF;
+  IF nextval('tries') = 1 THEN
+    RAISE 'canceling statement due to lock timeout' USING ERRCODE = 'lock_not_available';
+  END IF;
   RETURN NEW;
 END $$;
 CREATE TRIGGER refuse BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION refuse();
 """
 
 
-def test_end_that_postgres_refuses_for_now_is_written_down_later(
+def test_outcome_that_postgres_refuses_for_now_is_written_later(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -288,7 +290,7 @@ def test_end_that_postgres_refuses_for_now_is_written_down_later(
     run(scenario())
 
 
-def test_failure_that_is_written_down_late_is_counted_and_leaves_the_next_run_running(
+def test_failure_that_is_written_late_is_counted_and_leaves_the_next_run_running(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:

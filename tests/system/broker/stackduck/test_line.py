@@ -1,4 +1,4 @@
-"""A connection to PostgreSQL that is thrown away while a statement is on its way."""
+"""A PostgreSQL connection that is discarded mid-statement."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ import pytest
 
 from lab.servers import PostgresServer
 from tests.system.broker.stackduck.serving import Servers, run
-from tq.broker.stackduck.stores.availability import Store, StoreAway, StoreCut
-from tq.broker.stackduck.stores.postgres_connection import Line
+from tq.broker.stackduck.stores.availability import StoreInterrupted, StoreStatus, StoreUnavailable
+from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
 
 
-def line_to(postgres: PostgresServer) -> tuple[Line, Store]:
-    store = Store("PostgreSQL", SystemClock())
-    store.back()
-    return Line(postgres.url, store), store
+def line_to(postgres: PostgresServer) -> tuple[PostgresConnection, StoreStatus]:
+    store = StoreStatus("PostgreSQL", SystemClock())
+    store.mark_up()
+    return PostgresConnection(postgres.url, store), store
 
 
 async def one(connection: Any) -> int:
     return int(await connection.fetchval("SELECT 1"))
 
 
-def test_connection_that_goes_between_the_steps_of_a_statement_is_an_outage_and_no_defect(
+def test_connection_lost_between_statement_steps_is_an_outage(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -32,11 +32,11 @@ def test_connection_that_goes_between_the_steps_of_a_statement_is_an_outage_and_
 
         async def next_step(connection: Any) -> None:
             assert await one(connection) == 1
-            store.gone(ConnectionResetError("another line noticed it"))
+            store.mark_down(ConnectionResetError("another line noticed it"))
             # What `fetch` does once its statement is prepared.
             await connection._protocol.bind_execute()
 
-        with pytest.raises(StoreCut):
+        with pytest.raises(StoreInterrupted):
             await line.run(next_step)
         assert await line.run(one, is_probe=True) == 1
         await line.close()
@@ -44,7 +44,7 @@ def test_connection_that_goes_between_the_steps_of_a_statement_is_an_outage_and_
     run(scenario())
 
 
-def test_statement_whose_turn_comes_during_an_outage_does_not_wait_for_it_anew(servers: Servers) -> None:
+def test_queued_statement_fails_fast_during_an_outage(servers: Servers) -> None:
     async def scenario() -> None:
         line, store = line_to(servers.postgres)
         begun = asyncio.Event()
@@ -55,18 +55,18 @@ def test_statement_whose_turn_comes_during_an_outage_does_not_wait_for_it_anew(s
 
         first, second = asyncio.ensure_future(line.run(lasting)), asyncio.ensure_future(line.run(one))
         await begun.wait()
-        store.gone(ConnectionResetError("another line noticed it"))
+        store.mark_down(ConnectionResetError("another line noticed it"))
 
-        with pytest.raises(StoreCut):
+        with pytest.raises(StoreInterrupted):
             await first
-        with pytest.raises(StoreAway):
+        with pytest.raises(StoreUnavailable):
             await second
         await line.close()
 
     run(scenario())
 
 
-def test_defect_of_ours_stays_one(servers: Servers) -> None:
+def test_programming_error_is_not_reported_as_an_outage(servers: Servers) -> None:
     async def scenario() -> None:
         line, _ = line_to(servers.postgres)
 

@@ -1,4 +1,4 @@
-"""Somebody else's open transaction holds a row."""
+"""Rows locked by another transaction."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.ids import to_text
 from tq.messages import ListTasks
 
 
-def test_end_of_a_locked_row_is_kept_and_is_no_outage_and_holds_up_no_other(servers: Servers) -> None:
+def test_outcome_of_a_locked_row_is_kept_and_is_no_outage_and_blocks_no_other(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

@@ -1,4 +1,4 @@
-"""Jobs that one of the stores, or the broker that has them, has lost sight of."""
+"""Jobs that a store or broker has lost track of."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def brokers_alive(here: Deployment) -> list[str]:
     return [key.decode().rpartition(":")[2] async for key in here.redis.scan_iter("tq:stackduck:broker:*")]
 
 
-def test_job_whose_taker_never_got_it_comes_back_though_that_broker_does_not_sweep(servers: Servers) -> None:
+def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             first = await here.broker(NO_ORPHANS)
@@ -50,7 +50,7 @@ def test_job_whose_taker_never_got_it_comes_back_though_that_broker_does_not_swe
     run(scenario())
 
 
-def test_dead_letter_that_is_retried_while_redis_is_away_runs_once_it_is_back(servers: Servers) -> None:
+def test_dead_letter_that_is_retried_while_redis_is_down_runs_once_it_is_back(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker(NO_ORPHANS)
@@ -70,7 +70,7 @@ def test_dead_letter_that_is_retried_while_redis_is_away_runs_once_it_is_back(se
     run(scenario())
 
 
-def test_job_that_ended_while_postgres_was_away_is_adopted_as_ended_with_its_result(
+def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_its_result(
     servers: Servers, tmp_path: Path
 ) -> None:
     async def scenario() -> None:

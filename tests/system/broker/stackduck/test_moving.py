@@ -1,4 +1,4 @@
-"""A worker goes from one broker to another and takes along what it holds."""
+"""A worker resumes its leases on another broker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.system.broker.stackduck.serving import WAIT_S, Broker, Servers, deplo
 from tests.system.broker.stackduck.test_lost_sight import NO_ORPHANS, brokers_alive
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
-from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
 from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable
@@ -21,7 +21,7 @@ from tq.messages import SETTLED_OK, Claim, Claimed, ListWorkers, SetCapacity, Se
 
 SESSION_ID = new_id()
 PATIENT = PACE._replace(sweep_ms=60_000)
-"""It finds out nothing by itself in the time of a test."""
+"""Intervals too long to elapse during a test."""
 
 
 async def has(worker: Worker, count: int) -> bool:
@@ -37,7 +37,7 @@ async def has_none(broker: Broker) -> bool:
 
 
 def moves_amid_a_sweep(way: Cutter, worker: Worker, broker: Broker) -> asyncio.Event:
-    """The worker goes to this broker when the one that is reached by `way` looks for what runs. Set when that has swept."""
+    """Move the worker here while the broker behind `way` scans. The event is set after that sweep."""
     is_over = asyncio.Event()
 
     async def begin_again() -> None:
@@ -75,7 +75,7 @@ def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
     run(scenario())
 
 
-def test_worker_that_comes_back_is_not_handed_what_it_has_ended_at_another_broker(servers: Servers) -> None:
+def test_worker_that_returns_is_not_handed_what_it_has_ended_at_another_broker(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             first, second = await here.broker(PATIENT), await here.broker(PATIENT)
@@ -137,7 +137,7 @@ def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_goes_b
     ],
     ids=["older", "older-extended", "taken-over", "takes-over", "newer"],
 )
-def test_broker_that_was_away_takes_back_no_lease_that_another_one_has_by_now(
+def test_broker_that_was_down_takes_back_no_lease_that_another_one_has_by_now(
     servers: Servers, token: int, are_new: bool, owner: str
 ) -> None:
     async def scenario() -> None:
@@ -146,8 +146,10 @@ def test_broker_that_was_away_takes_back_no_lease_that_another_one_has_by_now(
             member = member_of(job_id, b"{}")
             await here.redis.zadd("Stackduck:running", {member: 9e9})
             await here.redis.hset("tq:stackduck:leases", to_text(job_id), "5:9000000000000:second")
-            first = RedisQueue(here.redis_url, Store("Redis", SystemClock()), broker="first", alive_ms=60_000)
-            await first.look()
+            first = RedisQueue(
+                here.redis_url, StoreStatus("Redis", SystemClock()), broker="first", alive_ms=60_000
+            )
+            await first.probe()
 
             await first.hold([(Lease(job_id, token, 9_000_000_000_000, "first"), member)], are_new=are_new)
 
@@ -172,7 +174,7 @@ def test_worker_that_registers_twice_at_once_keeps_its_job(servers: Servers) -> 
     run(scenario())
 
 
-def test_worker_is_handed_no_more_than_it_has_room_for_while_its_jobs_are_looked_up(servers: Servers) -> None:
+def test_capacity_is_respected_while_leases_are_adopted(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.redis.port) as way:
             first = await here.broker()
@@ -224,7 +226,7 @@ def test_job_of_a_dead_broker_stays_with_its_worker_that_moves_while_it_is_being
 
 
 def test_a_claim_ends_when_its_worker_registers_again(servers: Servers) -> None:
-    """It stayed open at the connection before, and the next job was the answer to it: nobody read that."""
+    """Otherwise the next job would be sent to the old connection."""
 
     async def scenario() -> None:
         async with deployed(servers) as here:
@@ -251,7 +253,7 @@ def test_job_that_a_broker_has_taken_over_while_it_sweeps_stays_with_its_worker(
             here.redis_url = direct
             worker, task = await at_work(await here.broker(NO_ORPHANS), "mail")
             worker.tasks = [task._replace(token=1)]
-            # Redis has the lease, and the broker has not heard so yet, when it looks for what it has lost sight of.
+            # The broker sweeps after Redis has the lease but before the reply arrives.
             is_over = moves_amid_a_sweep(way, worker, second)
             await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), f"1:9000000000000:{name}")
             await is_over.wait()
@@ -262,7 +264,7 @@ def test_job_that_a_broker_has_taken_over_while_it_sweeps_stays_with_its_worker(
     run(scenario())
 
 
-def test_worker_that_moves_while_redis_is_away_keeps_its_job_and_has_it_when_redis_is_back(
+def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_when_redis_is_back(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -273,7 +275,7 @@ def test_worker_that_moves_while_redis_is_away_keeps_its_job_and_has_it_when_red
             servers.redis.kill()
             try:
                 await until(lambda: degraded(second))
-                with pytest.raises(BrokerUnavailable, match="Redis is away"):
+                with pytest.raises(BrokerUnavailable, match="Redis is unavailable"):
                     await worker.move(second, 1)
             finally:
                 await asyncio.to_thread(servers.redis.start)
@@ -287,7 +289,7 @@ def test_worker_that_moves_while_redis_is_away_keeps_its_job_and_has_it_when_red
     run(scenario())
 
 
-def test_worker_whose_end_was_not_answered_registers_again_while_redis_is_away(servers: Servers) -> None:
+def test_worker_whose_outcome_was_not_answered_registers_again_while_redis_is_down(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

@@ -1,4 +1,4 @@
-"""What brokers of one deployment tell each other, and that one alone tells nobody."""
+"""Pub/sub notifications between brokers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def until_listeners(here: Deployment, number: int) -> None:
 
 
 async def said(here: Deployment) -> int:
-    """How often anything was said, by anybody."""
+    """Count the published messages."""
     return int((await here.redis.info("commandstats")).get("cmdstat_publish", {}).get("calls", 0))
 
 
@@ -42,7 +42,7 @@ async def work(broker: Broker) -> str:
     return job_id
 
 
-def test_broker_that_is_alone_tells_nobody_of_its_jobs(servers: Servers) -> None:
+def test_sole_broker_publishes_nothing(servers: Servers) -> None:
     async def scenario() -> None:
         async with listening(servers) as (here, broker):
             await work(broker)
@@ -54,7 +54,7 @@ def test_broker_that_is_alone_tells_nobody_of_its_jobs(servers: Servers) -> None
     run(scenario())
 
 
-def test_whoever_else_listens_is_told_what_is_ready_and_what_has_ended(servers: Servers) -> None:
+def test_subscribers_are_notified_of_ready_and_finished_jobs(servers: Servers) -> None:
     async def scenario() -> None:
         async with listening(servers) as (here, broker), here.redis.pubsub() as ear:
             await ear.subscribe(NEWS)
@@ -75,7 +75,7 @@ def test_whoever_else_listens_is_told_what_is_ready_and_what_has_ended(servers: 
 
 
 @pytest.mark.parametrize("command", ["pubsub|numsub", "pubsub"])
-def test_where_listeners_may_not_be_counted_everything_is_said(servers: Servers, command: str) -> None:
+def test_broker_always_publishes_if_it_cannot_count_subscribers(servers: Servers, command: str) -> None:
     async def scenario() -> None:
         async with listening(servers) as (here, broker):
             await here.redis.execute_command("ACL", "SETUSER", "default", f"-{command}")

@@ -1,4 +1,4 @@
-"""A store goes away and comes back: what is promised of each."""
+"""Guarantees during and after a store outage."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def healthy(broker: Broker) -> bool:
     return (await health(broker)).status == "healthy"
 
 
-def test_jobs_that_come_while_redis_is_away_are_kept_worked_on_and_put_back_once(servers: Servers) -> None:
+def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeued_once(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -38,7 +38,7 @@ def test_jobs_that_come_while_redis_is_away_are_kept_worked_on_and_put_back_once
             servers.redis.kill()
             try:
                 await until(lambda: degraded(broker))
-                assert "Redis is away" in (await health(broker)).problems[0]
+                assert "Redis is unavailable" in (await health(broker)).problems[0]
                 ids = [await broker.enqueue() for _ in range(5)]
                 assert [await here.status(job_id) for job_id in ids] == ["Queued"] * 5
                 assert broker.backend.store_measures().in_memory == 5
@@ -66,7 +66,7 @@ def test_jobs_that_come_while_redis_is_away_are_kept_worked_on_and_put_back_once
     run(scenario())
 
 
-def test_redis_that_is_back_is_not_taken_for_away_again_by_connections_of_before(servers: Servers) -> None:
+def test_stale_connections_do_not_cause_a_second_outage(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -108,7 +108,7 @@ def test_enqueue_waits_for_postgres_and_not_for_an_answer_of_redis(servers: Serv
     run(scenario())
 
 
-def test_end_that_redis_missed_is_told_when_it_is_back(servers: Servers) -> None:
+def test_outcome_that_redis_missed_is_reported_when_it_is_back(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -163,7 +163,7 @@ def test_retry_of_a_job_that_redis_never_knew_runs_from_memory_and_gets_into_red
     run(scenario())
 
 
-def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_down_later(
+def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_later(
     servers: Servers,
 ) -> None:
     async def scenario() -> None:
@@ -173,8 +173,7 @@ def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_dow
             another = duck.EnqueueJobRequest(job_type="another", payload="1")
             servers.postgres.kill()
             try:
-                # The backends of a server that is killed live on for a moment; and who meets a dying connection is told that
-                # nobody knows what became of it.
+                # A killed server's backends live on briefly, and a dying connection gives an unknown outcome.
                 async def refused() -> bool:
                     return not (await broker.client.duck(another)).success
 
@@ -182,9 +181,9 @@ def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_dow
                 answer = await broker.client.duck(another)
                 assert not answer.success
                 assert answer.error_message.startswith(
-                    "Job Error: Failed to insert job into Postgres: PostgreSQL is away"
+                    "Job Error: Failed to insert job into Postgres: PostgreSQL is unavailable"
                 )
-                assert "PostgreSQL is away" in (await health(broker)).problems[0]
+                assert "PostgreSQL is unavailable" in (await health(broker)).problems[0]
                 for _ in ids:
                     assert await broker.complete((await broker.dequeued()).id)
                 assert await here.redis.hlen("tq:stackduck:owed") == 2
@@ -206,7 +205,7 @@ def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_dow
 
 
 @pytest.mark.parametrize("away", ["redis", "postgres"])
-def test_broker_starts_with_a_store_away_and_works_when_it_comes(servers: Servers, away: str) -> None:
+def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: Servers, away: str) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             first = await here.broker()
@@ -237,7 +236,7 @@ def test_broker_starts_with_a_store_away_and_works_when_it_comes(servers: Server
     run(scenario())
 
 
-def test_job_that_ends_while_redis_is_told_that_it_runs_runs_nowhere(servers: Servers) -> None:
+def test_job_that_ends_while_redis_is_reported_that_it_runs_runs_nowhere(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.redis.port) as way:
             here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
@@ -313,7 +312,7 @@ def test_job_whose_lease_is_wiped_out_of_redis_unnoticed_runs_once(servers: Serv
     run(scenario())
 
 
-def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_away_run_once(servers: Servers) -> None:
+def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_down_run_once(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             first = await here.broker()
@@ -338,7 +337,7 @@ def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_away_run_onc
     run(scenario())
 
 
-def test_job_that_is_taken_from_memory_while_redis_comes_back_is_known_to_it(servers: Servers) -> None:
+def test_job_that_is_taken_from_memory_while_redis_returns_is_known_to_it(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.postgres.port) as way:
             here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
@@ -362,7 +361,7 @@ def test_job_that_is_taken_from_memory_while_redis_comes_back_is_known_to_it(ser
     run(scenario())
 
 
-def test_queue_that_redis_lost_is_made_again_from_the_record(servers: Servers) -> None:
+def test_queue_that_redis_lost_is_made_again_from_postgres(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -381,7 +380,7 @@ def test_queue_that_redis_lost_is_made_again_from_the_record(servers: Servers) -
     run(scenario())
 
 
-def test_row_that_no_queue_knows_is_put_back_before_all_rows_are_looked_at_again(servers: Servers) -> None:
+def test_row_that_no_queue_knows_is_requeued_before_all_rows_are_looked_at_again(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             await (await here.broker()).stop()  # has made the table

@@ -1,4 +1,4 @@
-"""What Redis keeps for PostgreSQL while that is away."""
+"""Pending writes in Redis."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import pytest
 
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.serving import Servers, deployed, run
-from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE_BYTES
-from tq.broker.stackduck.stores.pending_writes import Debt
+from tq.broker.stackduck.stores.pending_writes import PendingWrite
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
 from tq.ids import new_id, to_text
@@ -17,13 +17,13 @@ OWED = "tq:stackduck:owed"
 
 
 async def connected(redis_url: str) -> RedisQueue:
-    redis = RedisQueue(redis_url, Store("Redis", SystemClock()), broker="one", alive_ms=60_000)
-    await redis.look()
+    redis = RedisQueue(redis_url, StoreStatus("Redis", SystemClock()), broker="one", alive_ms=60_000)
+    await redis.probe()
     return redis
 
 
 @pytest.mark.parametrize("step", [1, 2])
-def test_newer_end_that_comes_while_an_older_one_is_struck_off_stays(servers: Servers, step: int) -> None:
+def test_newer_pending_write_survives_removal_of_an_older_one(servers: Servers, step: int) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.redis.port) as way:
             redis = await connected(here.redis_url.replace(str(servers.redis.port), str(way.port)))
@@ -38,7 +38,7 @@ def test_newer_end_that_comes_while_an_older_one_is_struck_off_stays(servers: Se
                     await here.redis.hset(OWED, to_text(job_id), "newer")
 
             way.mark, way.before = to_text(job_id).encode(), write_newer
-            await redis.owed.repay([Debt(to_text(job_id).encode(), b"older")])
+            await redis.pending_writes.remove([PendingWrite(to_text(job_id).encode(), b"older")])
             await redis.close()
             assert await here.redis.hget(OWED, to_text(job_id)) == (b"newer" if steps >= step else None)
 
@@ -54,11 +54,11 @@ def test_large_results_are_read_some_at_a_time(servers: Servers) -> None:
                 await here.redis.hset(OWED, key, "a job")
                 await here.redis.hset("tq:stackduck:owed_results", key, b"x" * (PAGE_BYTES // 2 + 1))
             for left in (3, 2, 1):
-                [debt] = await redis.owed.some()
+                [debt] = await redis.pending_writes.next_batch()
                 assert len(debt.result) > PAGE_BYTES // 2
                 assert await here.redis.hlen(OWED) == left
-                await redis.owed.repay([debt])
-            assert await redis.owed.some() == []
+                await redis.pending_writes.remove([debt])
+            assert await redis.pending_writes.next_batch() == []
             assert not await here.redis.exists("tq:stackduck:owed_results")
             await redis.close()
 

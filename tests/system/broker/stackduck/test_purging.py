@@ -29,7 +29,7 @@ def test_purge_takes_every_letter_of_a_job_and_reads_no_further_than_its_last(se
     run(scenario())
 
 
-def test_two_who_forget_at_once_leave_no_letter(servers: Servers) -> None:
+def test_concurrent_deletes_leave_no_dead_letter(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

@@ -6,14 +6,14 @@ import pytest
 
 from tests.support.logged import logged
 from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run
-from tq.broker.stackduck.stores.availability import Store
-from tq.broker.stackduck.stores.redis_connection import RedisLine
+from tq.broker.stackduck.stores.availability import StoreStatus
+from tq.broker.stackduck.stores.redis_connection import RedisClient
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.messages import GetHealth, Health
 
 
-def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(servers: Servers) -> None:
+def test_unsupported_parameters_are_ignored_and_logged_without_values(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             url = f"{here.redis_url}?protocol=resp3&socket_timeout=x&pool=hunter2&client_name=duck"
@@ -33,6 +33,6 @@ def test_parameters_that_are_not_for_it_are_left_out_and_told_without_values(ser
     assert "hunter2" not in said
 
 
-def test_value_that_nobody_understands_is_refused_before_anything_begins() -> None:
+def test_invalid_parameter_is_rejected_at_startup() -> None:
     with pytest.raises(BadRequest, match="^redis_url: .*soon"):
-        RedisLine("rediss://127.0.0.1:1?ssl_cert_reqs=soon", Store("Redis", SystemClock()))
+        RedisClient("rediss://127.0.0.1:1?ssl_cert_reqs=soon", StoreStatus("Redis", SystemClock()))

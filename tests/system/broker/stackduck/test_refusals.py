@@ -1,4 +1,4 @@
-"""Stores that answer and refuse: for now, for this user, or because of one key."""
+"""Stores that are reachable but refuse writes, a user or a key."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ REFUSALS = pytest.mark.parametrize(
 
 
 @REFUSALS
-def test_redis_that_takes_no_writes_is_away_until_it_does(
+def test_redis_that_takes_no_writes_is_down_until_it_does(
     servers: Servers, refusing: Refusing, word: str
 ) -> None:
     async def scenario() -> None:
@@ -104,7 +104,7 @@ def test_broker_starts_while_redis_takes_no_writes(servers: Servers, refusing: R
     run(scenario())
 
 
-def test_redis_user_who_may_not_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
+def test_missing_redis_permission_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             await here.redis.acl_setuser(
@@ -126,7 +126,7 @@ def test_redis_user_who_may_not_is_an_outage_that_says_what_to_grant(servers: Se
     run(scenario())
 
 
-def test_postgres_user_who_may_not_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
+def test_missing_postgres_privilege_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             await (await here.broker()).stop()  # has made the tables
@@ -157,7 +157,7 @@ def test_postgres_user_who_may_not_is_an_outage_that_says_what_to_grant(servers:
     run(scenario())
 
 
-def test_postgres_that_is_read_only_is_away_until_it_is_not(servers: Servers) -> None:
+def test_postgres_that_is_read_only_is_down_until_it_is_not(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             await (await here.broker()).stop()  # has made the tables
@@ -201,7 +201,7 @@ def test_types_whose_dead_letters_collide_fail_as_others_do(servers: Servers) ->
     run(scenario())
 
 
-def test_queue_that_is_none_holds_up_its_own_type_alone_until_it_is_one(servers: Servers) -> None:
+def test_queue_key_of_the_wrong_type_blocks_only_its_job_type(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

@@ -1,4 +1,4 @@
-"""What a job returned is what whoever asks is told, or that it cannot be told now."""
+"""A read returns the job's result or an error, never a false absence."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_result_is_kept_of_a_job_whose_row_was_lost(servers: Servers) -> None:
 
 
 @pytest.mark.parametrize("ends_before", [True, False])
-def test_result_of_a_completed_job_is_never_told_to_be_none_because_postgres_is_away(
+def test_result_of_a_completed_job_is_never_reported_to_be_none_because_postgres_is_down(
     servers: Servers, ends_before: bool
 ) -> None:
     async def scenario() -> None:

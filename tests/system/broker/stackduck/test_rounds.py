@@ -1,4 +1,4 @@
-"""Rounds in which jobs are handed out come to an end, whatever goes on meanwhile."""
+"""Dispatch rounds always terminate."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ ROUND_S = 15.0
 JOBS = 100
 
 
-def test_type_that_always_has_more_and_always_has_room_does_not_hold_up_the_others(
-    servers: Servers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_busy_type_does_not_starve_the_others(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "TAKE_MAX", 1)
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""The private servers of these tests: what they promise to a test that breaks them."""
+"""Guarantees of the private test servers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lab.processes import wait_until
 from lab.servers import PostgresServer
 
 SECONDS_MAX = 30.0
-"""That it still waits is looked at for LOOK_SECONDS: too short a look lets a defect through and fails nothing."""
+"""How long to check that it is still waiting. Too short a time could only hide a bug."""
 LOOK_SECONDS = 0.5
 
 

@@ -1,4 +1,4 @@
-"""Several brokers on one deployment, dead ones, and members that are no jobs."""
+"""Several brokers on one deployment, dead brokers and malformed members."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ def test_wait_at_one_broker_ends_when_the_job_ends_at_another(servers: Servers) 
     run(scenario())
 
 
-def test_job_of_a_dead_broker_comes_back_however_often_that_happens(servers: Servers) -> None:
-    """It was a dead letter the third time: a broker that kept crashing buried what no consumer had seen yet."""
+def test_job_of_a_dead_broker_returns_however_often_that_happens(servers: Servers) -> None:
+    """Repeated broker crashes must not dead-letter a job that no consumer has seen."""
 
     async def scenario() -> None:
         async with deployed(servers) as here:
@@ -77,7 +77,7 @@ def test_job_of_a_dead_broker_comes_back_however_often_that_happens(servers: Ser
                 job = await rust.dequeue(here)
                 while job is None:
                     job = await rust.dequeue(here)
-                # A broker that took it and is no more: its lease stands, and nobody shows himself under its name.
+                # A dead broker: its lease exists but its liveness key does not.
                 await here.sql("UPDATE jobs SET status = 'running' WHERE id = $1", job_id)
                 await here.redis.hset("tq:stackduck:leases", job_id, "7:1:gone")
 
@@ -90,7 +90,7 @@ def test_job_of_a_dead_broker_comes_back_however_often_that_happens(servers: Ser
     run(scenario())
 
 
-def test_job_that_a_rust_server_lost_comes_back_after_its_half_hour_as_a_failure(servers: Servers) -> None:
+def test_job_that_a_rust_server_lost_returns_after_its_half_hour_as_a_failure(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -105,7 +105,7 @@ def test_job_that_a_rust_server_lost_comes_back_after_its_half_hour_as_a_failure
     run(scenario())
 
 
-def test_row_that_no_queue_knows_is_put_back_once(servers: Servers) -> None:
+def test_row_that_no_queue_knows_is_requeued_once(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -204,10 +204,10 @@ HALF_A_LETTER = (
     b'018f0000-0000-4000-8000-000000000003:{"id":"018f0000-0000-4000-8000-000000000003","job_type":"mail",'
     rb'"payload":"\ud83d","status":"Queued"}'
 )
-"""Redis reads no such JSON, so that no script takes it out of a queue; but anybody can write into the running set."""
+"""Redis cannot parse this JSON, so no script dequeues it, but a client can write it to the running set."""
 
 
-def test_member_that_is_no_job_is_set_aside_with_the_reason_and_the_next_one_runs(servers: Servers) -> None:
+def test_malformed_member_is_set_aside_and_the_next_job_runs(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -250,8 +250,10 @@ def test_duplicate_member_runs_once(servers: Servers) -> None:
                 json.loads(each)["reason"] for each in await here.redis.lrange("tq:stackduck:aside", 0, -1)
             ]
             assert sorted(reasons) == [
-                "duplicate: the job has ended", "duplicate: the job is running", "duplicate: the job is running",
-            ]  # fmt: skip
+                "duplicate: the job has ended",
+                "duplicate: the job is running",
+                "duplicate: the job is running",
+            ]
 
     run(scenario())
 
@@ -273,7 +275,7 @@ def test_job_without_a_row_gets_one(servers: Servers) -> None:
 # ---------------------------------------------------------------- tq's own doors
 
 
-def test_task_is_submitted_once_cancelled_and_brought_back(servers: Servers) -> None:
+def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
@@ -336,7 +338,7 @@ def test_no_task_is_refused_for_the_sake_of_its_trace(servers: Servers) -> None:
     run(scenario())
 
 
-def test_job_that_a_server_enqueues_for_a_time_long_past_is_handed_out(servers: Servers) -> None:
+def test_job_that_a_server_enqueues_for_a_time_long_past_is_dispatched(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

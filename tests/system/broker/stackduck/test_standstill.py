@@ -1,4 +1,4 @@
-"""A broker that stood still, and finds clocks that went on when it wakes."""
+"""A broker that resumes after a stall."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.messages import SETTLED_OK, Heartbeat, Settled
 
 
 class ShiftedClock(SystemClock):
-    """The machine's, ahead by as much as the test says."""
+    """The system clock plus an offset."""
 
     ahead_ms = 0
 
@@ -27,7 +27,7 @@ class ShiftedClock(SystemClock):
 
 
 async def stand_still(here: Deployment, broker: Broker, clock: ShiftedClock, ms: int) -> None:
-    """What was due meanwhile is done by the time this returns, before anything that was sent meanwhile is read."""
+    """Simulate a stall: timers that became due run before any input is read."""
     loop = asyncio.get_running_loop()
     time = loop.time
     clock.ahead_ms = ms
@@ -43,7 +43,7 @@ async def stand_still(here: Deployment, broker: Broker, clock: ShiftedClock, ms:
         await until(is_counted)
 
 
-def test_time_in_which_nobody_listened_is_not_held_against_workers(servers: Servers) -> None:
+def test_broker_stall_does_not_expire_leases(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             clock = ShiftedClock()

@@ -1,4 +1,4 @@
-"""A broker that stops while something is on its way."""
+"""Shutdown with requests in flight."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.messages import GetTask, Reply, Submit, Submitted
 from tq.task import TaskSpec
 
 TURNS = 20
-"""Of the loop: more than a stop takes to get to where it waits for what is under way."""
+"""More loop iterations than a stop needs to reach its wait."""
 
 
 def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Servers) -> None:
@@ -56,7 +56,7 @@ def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Servers)
 
 
 def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_the_loop(servers: Servers) -> None:
-    """While both stores are away it is over in its first step. It hung from Python 3.12 on."""
+    """With both stores down, the request finishes in its first step, which `gather` mishandles on 3.12."""
 
     async def ask_after(turns: int, broker: Broker) -> None:
         for _ in range(turns):

@@ -1,4 +1,4 @@
-"""Jobs that Redis missed while it was away get into it, though it came back in the middle of something."""
+"""Jobs queued in memory reach Redis even if it recovers mid-operation."""
 
 from __future__ import annotations
 

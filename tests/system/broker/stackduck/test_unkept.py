@@ -1,4 +1,4 @@
-"""What PostgreSQL cannot keep: no text of it holds a NUL."""
+"""Values that PostgreSQL rejects, such as NUL in text."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_failure_whose_text_holds_a_nul_is_a_failure_like_any_other(servers: Ser
     run(scenario())
 
 
-def test_end_that_postgresql_refuses_is_refused_alone(servers: Servers) -> None:
+def test_outcome_that_postgresql_refuses_is_refused_alone(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

@@ -1,4 +1,4 @@
-"""Scripts over a connection of one's own: one time-out for question and answer, and a fresh connection after it."""
+"""A script connection has one timeout per round trip, and reconnects after it."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import pytest
 import redis.asyncio as aioredis
 
 from tests.system.broker.stackduck.serving import Servers, run
-from tq.broker.stackduck.stores.availability import Store, StoreAway
-from tq.broker.stackduck.stores.redis_connection import Script, Wire
+from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
+from tq.broker.stackduck.stores.redis_connection import Script, ScriptConnection
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
 from tq.ids import new_id
@@ -17,10 +17,10 @@ from tq.ids import new_id
 ECHO = Script("return ARGV[1]")
 
 
-def test_silent_redis_is_given_up_in_time_and_its_late_answer_is_nobody_elses(servers: Servers) -> None:
+def test_silent_redis_times_out_and_its_late_reply_is_discarded(servers: Servers) -> None:
     async def scenario() -> None:
         client = aioredis.Redis.from_url(servers.redis.url, protocol=2)
-        wire = Wire(client.connection_pool.make_connection, 1.0)
+        wire = ScriptConnection(client.connection_pool.make_connection, 1.0)
         assert await wire.run(ECHO, (), ["first"]) == b"first"
         servers.redis.pause()
         try:
@@ -36,11 +36,11 @@ def test_silent_redis_is_given_up_in_time_and_its_late_answer_is_nobody_elses(se
     run(scenario())
 
 
-def test_script_whose_turn_comes_during_an_outage_does_not_wait_for_it_anew(servers: Servers) -> None:
+def test_queued_script_fails_fast_during_an_outage(servers: Servers) -> None:
     async def scenario() -> None:
-        store = Store("Redis", SystemClock())
+        store = StoreStatus("Redis", SystemClock())
         redis = RedisQueue(servers.redis.url, store, broker="one", alive_ms=60_000)
-        await redis.look()
+        await redis.probe()
         # Whoever asks now is answered.
         store.on_gone.append(servers.redis.resume)
         servers.redis.pause()
@@ -50,8 +50,8 @@ def test_script_whose_turn_comes_during_an_outage_does_not_wait_for_it_anew(serv
         finally:
             servers.redis.resume()
 
-        assert isinstance(first, StoreAway)
-        assert isinstance(second, StoreAway)
+        assert isinstance(first, StoreUnavailable)
+        assert isinstance(second, StoreUnavailable)
         await redis.close()
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""Jobs that are purged or ended by their id while nobody can see where Redis has them."""
+"""Purging and settling by id during a Redis outage."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_purge_is_refused_until_redis_is_back_and_leaves_nothing_to_run(servers:
             async with redis_away(servers, broker):
                 await broker.ask(Cancel(from_text(cancelled)))
                 for state in (PENDING, CANCELLED):
-                    with pytest.raises(BrokerUnavailable, match="Redis is away"):
+                    with pytest.raises(BrokerUnavailable, match="Redis is unavailable"):
                         await broker.ask(Purge(state=state))
                 assert await here.status(waiting) == "Queued"
             assert await broker.ask(Purge(state=CANCELLED)) == Purged(1, False)
@@ -46,7 +46,7 @@ def test_purge_is_refused_until_redis_is_back_and_leaves_nothing_to_run(servers:
     run(scenario())
 
 
-def test_failure_that_is_told_again_spends_no_retry(servers: Servers) -> None:
+def test_failure_that_is_reported_again_spends_no_retry(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

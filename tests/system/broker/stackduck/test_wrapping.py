@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.system.broker.stackduck.serving import Servers, deployed, run
 
 
-def test_payload_that_looks_wrapped_comes_back_as_it_was_sent(servers: Servers) -> None:
+def test_payload_that_looks_wrapped_returns_as_it_was_sent(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()

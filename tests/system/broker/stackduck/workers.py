@@ -1,4 +1,4 @@
-"""tq's own workers at a broker of these tests, without a wire between them."""
+"""Workers that call a test broker's service directly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ QUEUE = "stackduck"
 
 
 class Worker:
-    """tasks: what it was handed, in order. aborted: what was taken from it, by id."""
+    """Records delivered tasks in order, and aborted ones by id."""
 
     def __init__(self, broker: Broker, task_type: str, session_id: bytes = b"") -> None:
         self.tasks: list[Delivery] = []
@@ -28,7 +28,7 @@ class Worker:
         self._session_id = session_id or new_id()
 
     async def register(self, capacity: int) -> None:
-        """With everything in hand that it was ever given."""
+        """Register, listing every task ever delivered."""
         name, holds = f"for {self._task_type}", tuple((task.task_id, task.token) for task in self.tasks)
         register = Register(self._session_id, name, (QUEUE,), (self._task_type,), capacity, holds=holds)
         await self.ask(register)

@@ -1,14 +1,14 @@
-"""What operators ask: numbers, workers, many tasks at once. Counted in PostgreSQL, at most once a second."""
+"""Statistics, worker lists and bulk operations. PostgreSQL is asked for counts at most once a second."""
 
 from __future__ import annotations
 
-from tq.broker.stackduck.backend.context import Parts
+from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.queries import where_of
 from tq.broker.stackduck.backend.sessions import Session
-from tq.broker.stackduck.backend.task_control import ByName
+from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.names import QUEUE, task_type_of
 from tq.broker.stackduck.model.tasks import QUEUES, ms_of
-from tq.broker.stackduck.stores.cursor import Walk
+from tq.broker.stackduck.stores.cursor import RowCursor
 from tq.broker.stackduck.stores.postgres import ENDED
 from tq.errors import InvalidStatus, TaskNotFound, Unsupported
 from tq.messages import (
@@ -46,30 +46,33 @@ STATS_AGE_MS = 1_000
 TYPES_SHOWN_MAX = 100
 _COUNTS = """
 SELECT lower(status) AS status, job_type, COALESCE(priority, 2) AS rank,
-       COALESCE(scheduled_at, created_at) > NOW() AS is_later, COALESCE(retry_count, 0) > 0 AS is_retry, count(*) AS n,
-       count(*) FILTER (WHERE completed_at > NOW() - INTERVAL '1 hour' AND isfinite(completed_at)) AS last_hour,
+       COALESCE(scheduled_at, created_at) > NOW() AS is_later, COALESCE(retry_count, 0) > 0 AS is_retry,
+       count(*) AS n,
+       count(*) FILTER (WHERE completed_at > NOW() - INTERVAL '1 hour' AND isfinite(completed_at))
+         AS last_hour,
        COALESCE(sum(EXTRACT(EPOCH FROM completed_at - started_at)) FILTER
-         (WHERE completed_at > NOW() - INTERVAL '1 hour' AND isfinite(completed_at) AND isfinite(started_at)), 0)::float8
-         AS run_s,
+         (WHERE completed_at > NOW() - INTERVAL '1 hour' AND isfinite(completed_at) AND isfinite(started_at)),
+         0)::float8 AS run_s,
        COALESCE(EXTRACT(EPOCH FROM NOW() - min(COALESCE(scheduled_at, created_at)) FILTER
          (WHERE isfinite(COALESCE(scheduled_at, created_at)))), 0)::float8 AS oldest_s
 FROM jobs GROUP BY 1, 2, 3, 4, 5
 """
 _ENDED_BY_TYPE = f"""
 SELECT job_type, array_agg(id::text) AS ids, array_agg((EXTRACT(EPOCH FROM
-         CASE WHEN completed_at BETWEEN 'epoch' AND '9999-01-01' THEN completed_at END) * 1000000)::bigint) AS ended_us,
+         CASE WHEN completed_at BETWEEN 'epoch' AND '9999-01-01' THEN completed_at END) * 1000000)::bigint)
+         AS ended_us,
        bool_or(lower(status) = 'cancelled') AS has_cancelled
 FROM jobs WHERE id = ANY($1::uuid[]) AND lower(status) IN {ENDED} GROUP BY 1
 """
 
 
-class Operating:
-    def __init__(self, parts: Parts, by_name: ByName) -> None:
-        self._parts = parts
-        self._by_name = by_name
+class AdminHandlers:
+    def __init__(self, context: BackendContext, control: TaskControl) -> None:
+        self._context = context
+        self._control = control
         self._counted: tuple[int, Stats, tuple[TypeStats, ...]] | None = None
 
-    # ------------------------------------------------------------ numbers
+    # ------------------------------------------------------------ statistics
 
     async def stats(self) -> Stats:
         return (await self._count())[0]
@@ -80,18 +83,18 @@ class Operating:
 
     @property
     def latest(self) -> Stats | None:
-        """What was counted last; None = nothing yet."""
+        """The most recent statistics, if any."""
         return self._counted[1] if self._counted is not None else None
 
     async def _count(self) -> tuple[Stats, tuple[TypeStats, ...]]:
         """Raises StoreAway."""
-        now_ms = self._parts.clock.now_ms()
+        now_ms = self._context.clock.now_ms()
         if self._counted is None or now_ms - self._counted[0] > STATS_AGE_MS:
-            rows = await self._parts.rows.fetch(_COUNTS)
-            self._counted = (now_ms, *self._summed([dict(row.items()) for row in rows]))
+            rows = await self._context.rows.fetch(_COUNTS)
+            self._counted = (now_ms, *self._summarize([dict(row.items()) for row in rows]))
         return self._counted[1:]
 
-    def _summed(self, rows: list[dict[str, object]]) -> tuple[Stats, tuple[TypeStats, ...]]:
+    def _summarize(self, rows: list[dict[str, object]]) -> tuple[Stats, tuple[TypeStats, ...]]:
         states = dict.fromkeys((*LIVE_STATES, *ENDED_STATES), 0)
         hour = {COMPLETED: 0, DEAD_LETTER: 0}
         pending: dict[str, int] = {}
@@ -113,8 +116,14 @@ class Operating:
         served = self._served()
         oldest_ms = int(oldest_s * 1000)
         queue = QueueStats(
-            *(QUEUE, states[PENDING], states[IN_PROGRESS], states[SCHEDULED], 0, states[RETRYING]),
-            *(states[DEAD_LETTER], oldest_ms),
+            QUEUE,
+            states[PENDING],
+            states[IN_PROGRESS],
+            states[SCHEDULED],
+            0,
+            states[RETRYING],
+            states[DEAD_LETTER],
+            oldest_ms,
             unserved=tuple(sorted(set(pending) - set(served))[:TYPES_SHOWN_MAX]),
         )
         stats = Stats(
@@ -129,7 +138,7 @@ class Operating:
             expired_count=0,
             completed_last_hour=hour[COMPLETED],
             failed_last_hour=hour[DEAD_LETTER],
-            worker_count=self._parts.roster.connected_count(),
+            worker_count=self._context.registry.connected_count(),
             avg_processing_time_ms=int(run_s * 1000 / hour[COMPLETED]) if hour[COMPLETED] else 0,
             oldest_pending_age_ms=oldest_ms,
             depth_high=depth[1],
@@ -141,33 +150,33 @@ class Operating:
         return stats, tuple(TypeStats(name, n, served.get(name, 0)) for name, n in most)
 
     def _served(self) -> dict[str, int]:
-        """Task type -> workers of this broker that serve it."""
+        """Count this broker's workers by task type."""
         served: dict[str, int] = {}
-        for session in self._parts.sessions:
-            for name in session.said.task_types if session.job_types else ():
+        for session in self._context.sessions:
+            for name in session.registration.task_types if session.job_types else ():
                 served[name] = served.get(name, 0) + 1
         return served
 
     def workers(self) -> Workers:
-        """Of this broker."""
-        return Workers(tuple(self._worker(session) for session in self._parts.sessions))
+        """List this broker's workers."""
+        return Workers(tuple(self._worker(session) for session in self._context.sessions))
 
     def _worker(self, session: Session) -> WorkerView:
-        said, presence = session.said, self._parts.roster.presence(session.session_id)
+        registration, presence = session.registration, self._context.registry.presence(session.session_id)
         if presence is None or presence.peer is None:
             status = "disconnected"
         else:
             status = "active" if session.capacity or session.claim is not None else "draining"
         return WorkerView(
-            worker_id=said.worker_id,
+            worker_id=registration.worker_id,
             session_id=session.session_id,
-            host=said.host,
-            pid=said.pid,
-            version=said.version,
+            host=registration.host,
+            pid=registration.pid,
+            version=registration.version,
             status=status,
             capacity=session.capacity,
-            queues=said.queues,
-            task_types=said.task_types,
+            queues=registration.queues,
+            task_types=registration.task_types,
             task_ids=tuple(session.held),
             cpu_percent=presence.heartbeat.cpu_percent if presence else 0,
             memory_bytes=presence.heartbeat.memory_bytes if presence else 0,
@@ -176,8 +185,8 @@ class Operating:
         )
 
     async def failures(self, request: ListFailures) -> Failures:
-        """The jobs that failed last, with their last error: StackDuck keeps no other."""
-        jobs = await self._parts.rows.list_jobs(
+        """List recently failed jobs. StackDuck keeps only each job's last error."""
+        jobs = await self._context.rows.list_jobs(
             "WHERE COALESCE(error_message, '') <> '' ORDER BY updated_at DESC LIMIT $1", request.limit
         )
         return Failures(
@@ -198,16 +207,16 @@ class Operating:
             )
         )
 
-    # ------------------------------------------------------------ many at once
+    # ------------------------------------------------------------ bulk operations
 
     async def cancel_many(self, request: CancelMany) -> Changed:
         """Raises StoreAway, Unsupported."""
         states = (request.state,) if request.state else LIVE_STATES
-        ids, cursor = await self._chosen(request, states)
+        ids, cursor = await self._select(request, states)
         done = 0
         for job_id in ids:
             try:
-                await self._by_name.cancel(job_id, request.force)
+                await self._control.cancel(job_id, request.force)
                 done += 1
             except (TaskNotFound, InvalidStatus):
                 continue
@@ -215,11 +224,11 @@ class Operating:
 
     async def retry_many(self, request: RetryMany) -> Changed:
         states = (request.state,) if request.state else (DEAD_LETTER, CANCELLED)
-        ids, cursor = await self._chosen(request, states)
+        ids, cursor = await self._select(request, states)
         done = 0
         for job_id in ids:
             try:
-                await self._by_name.retry(job_id, request.max_retries)
+                await self._control.retry(job_id, request.max_retries)
                 done += 1
             except (TaskNotFound, InvalidStatus):
                 continue
@@ -227,33 +236,33 @@ class Operating:
 
     async def forget_many(self, request: ForgetMany) -> Changed:
         states = (request.state,) if request.state else ENDED_STATES
-        ids, cursor = await self._chosen(request, states)
-        done = await self._forget(ids)
+        ids, cursor = await self._select(request, states)
+        done = await self._delete(ids)
         return Changed(done, len(ids) - done, cursor)
 
     async def purge(self, request: Purge) -> Purged:
         if request.queue and request.queue not in QUEUES:
             return Purged(0, False)
         self._need_redis()
-        values: list[object] = [(self._parts.clock.now_ms() - request.older_than_ms) * 1000]
+        values: list[object] = [(self._context.clock.now_ms() - request.older_than_ms) * 1000]
         where = f"updated_at <= $1::timestamptz AND {where_of(request.state, request.task_type, values)}"
-        order = "ORDER BY completed_at" if request.state == DEAD_LETTER else ""  # as their list is read
-        rows = await self._parts.rows.fetch(
+        order = "ORDER BY completed_at" if request.state == DEAD_LETTER else ""  # the order of the Redis scan
+        rows = await self._context.rows.fetch(
             f"SELECT id FROM jobs WHERE {where} {order} LIMIT {request.limit}", *values
         )
         ids = [row["id"] for row in rows]
         if request.state in LIVE_STATES:
             for job_id in ids:
                 try:
-                    await self._by_name.cancel(job_id, False)
+                    await self._control.cancel(job_id, False)
                 except (TaskNotFound, InvalidStatus):
                     continue
-        return Purged(await self._forget(ids), len(ids) == request.limit)
+        return Purged(await self._delete(ids), len(ids) == request.limit)
 
-    async def _chosen(
+    async def _select(
         self, request: CancelMany | RetryMany | ForgetMany, states: tuple[int, ...]
     ) -> tuple[list[bytes], int]:
-        """(ids, next cursor)."""
+        """Return the selected ids and the next cursor."""
         if request.task_ids:
             return list(request.task_ids), 0
         if getattr(request, "fingerprint", ""):
@@ -263,30 +272,30 @@ class Operating:
         values: list[object] = []
         where = " OR ".join(f"({where_of(state, '', values)})" for state in states)
         where = f"({where})" + where_of(0, request.task_type, values).removeprefix("TRUE")
-        walk = Walk(self._parts.rows)
-        where += f" AND {await walk.ahead_of(request.cursor, values)}"
-        rows = await self._parts.rows.fetch(
-            f"SELECT created_at, id FROM jobs WHERE {where} {walk.order} LIMIT {request.limit}", *values
+        paging = RowCursor(self._context.rows)
+        where += f" AND {await paging.ahead_of(request.cursor, values)}"
+        rows = await self._context.rows.fetch(
+            f"SELECT created_at, id FROM jobs WHERE {where} {paging.order} LIMIT {request.limit}", *values
         )
-        cursor = await walk.cursor_after(*rows[-1].values()) if len(rows) == request.limit else 0
+        cursor = await paging.cursor_after(*rows[-1].values()) if len(rows) == request.limit else 0
         return [row["id"] for row in rows], cursor
 
     def _need_redis(self) -> None:
-        """Raises StoreAway. Only its row keeps a job that has ended, and that Redis still has, from running."""
-        store = self._parts.redis.store
+        """Raise if Redis is down: only its row keeps a finished job that is still queued from running."""
+        store = self._context.redis.store
         if not store.is_up:
-            raise store.away()
+            raise store.unavailable_error()
 
-    async def _forget(self, ids: list[bytes]) -> int:
-        """Rows that have ended go, with their results and what Redis has left of them. Raises StoreAway."""
+    async def _delete(self, ids: list[bytes]) -> int:
+        """Delete finished jobs with their results and Redis entries."""
         self._need_redis()
-        remains = self._parts.redis.remains
-        for group in await self._parts.rows.fetch(_ENDED_BY_TYPE, ids):
+        cleanup = self._context.redis.cleanup
+        for group in await self._context.rows.fetch(_ENDED_BY_TYPE, ids):
             named = dict(zip(map(str.encode, group["ids"]), group["ended_us"], strict=True))
-            await remains.drop_letters(group["job_type"], named)
+            await cleanup.drop_letters(group["job_type"], named)
             if group["has_cancelled"]:
-                await remains.drop_queued(group["job_type"], named.keys())
-        rows = await self._parts.rows.fetch(
+                await cleanup.drop_queued(group["job_type"], named.keys())
+        rows = await self._context.rows.fetch(
             "WITH gone AS (DELETE FROM jobs WHERE id = ANY($1::uuid[]) AND"
             f" lower(status) IN {ENDED} RETURNING id),"
             " results AS (DELETE FROM tq_results WHERE job_id IN (SELECT id FROM gone)) SELECT id FROM gone",

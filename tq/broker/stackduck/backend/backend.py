@@ -1,7 +1,7 @@
-"""The backend on StackDuck's stores: the table from verb to what is done about it, and what it cannot do.
+"""The `Backend` on StackDuck's stores.
 
-PostgreSQL is the record, Redis the fast path, memory what stands in for Redis. Every broker of a deployment keeps its
-own workers; jobs are everybody's.
+PostgreSQL is the source of truth, Redis is the queue, and memory replaces Redis during an outage. Brokers
+share jobs, and each has its own workers.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogMeasures, Me
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.stall_detector import StallDetector
 from tq.broker.sessions.waiters import Waiters
-from tq.broker.stackduck.backend.admin import Operating
-from tq.broker.stackduck.backend.context import Parts, Tally
-from tq.broker.stackduck.backend.dispatcher import Taking
-from tq.broker.stackduck.backend.fallback_queue import Backlog
-from tq.broker.stackduck.backend.intervals import Pace
-from tq.broker.stackduck.backend.queries import Reading
-from tq.broker.stackduck.backend.recovery.monitor import Watch
-from tq.broker.stackduck.backend.recovery.reaper import Sweeping
+from tq.broker.stackduck.backend.admin import AdminHandlers
+from tq.broker.stackduck.backend.context import BackendContext, JobCounters
+from tq.broker.stackduck.backend.dispatcher import JobDispatcher
+from tq.broker.stackduck.backend.fallback_queue import FallbackQueue
+from tq.broker.stackduck.backend.intervals import Intervals
+from tq.broker.stackduck.backend.queries import Queries
+from tq.broker.stackduck.backend.recovery.monitor import Monitor
+from tq.broker.stackduck.backend.recovery.reaper import Reaper
 from tq.broker.stackduck.backend.sessions import Sessions
-from tq.broker.stackduck.backend.settle import Settling
-from tq.broker.stackduck.backend.submit import Intake
-from tq.broker.stackduck.backend.task_control import ByName
-from tq.broker.stackduck.backend.worker_handlers import Attendance
+from tq.broker.stackduck.backend.settle import Settler
+from tq.broker.stackduck.backend.submit import Submitter
+from tq.broker.stackduck.backend.task_control import TaskControl
+from tq.broker.stackduck.backend.worker_handlers import WorkerHandlers
 from tq.broker.stackduck.model.names import QUEUE
-from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.postgres import PostgresRows
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import Clock
@@ -51,7 +51,6 @@ from tq.messages import (
     ForgetMany,
     GetCluster,
     GetHealth,
-    GetSeries,
     GetStats,
     GetTask,
     GroupDeadLetters,
@@ -63,21 +62,19 @@ from tq.messages import (
     ListTasks,
     ListWorkers,
     Member,
-    PauseQueue,
     Ping,
     Purge,
     Register,
     RemoveNode,
     Request,
-    ResumeQueue,
     Retry,
     RetryMany,
     SetCapacity,
     Settle,
     Submit,
     TransferLeadership,
+    Watch,
 )
-from tq.messages import Watch as WatchTasks
 from tq.task import STATUS_OF_STATE, TaskSpec
 from tq.version import VERSION
 
@@ -92,32 +89,29 @@ CAPABILITIES = Capabilities(
     priorities=False,
     jitter=False,
 )
-_NO_CLUSTER = "no cluster: any number of brokers share them as they come and go"
-_CANNOT: dict[type[Request], str] = {
-    PauseQueue: "no place to say that a queue is paused",
-    ResumeQueue: "no place to say that a queue is paused",
-    Backup: "no backup by tq: use the tools of PostgreSQL and Redis",
-    GetSeries: "no minute by minute counts",
+_NO_CLUSTER = "brokers share them without forming a cluster"
+_UNSUPPORTED_HINTS: dict[type[Request], str] = {
+    Backup: "use the backup tools of PostgreSQL and Redis",
     AddNode: _NO_CLUSTER,
     RemoveNode: _NO_CLUSTER,
     TransferLeadership: _NO_CLUSTER,
-    Import: "no way in for tasks that ended elsewhere; write their rows with PostgreSQL's own tools",
-    GroupDeadLetters: "no groups of dead letters; list them with status dead_letter",
+    Import: "insert the rows with PostgreSQL's own tools",
+    GroupDeadLetters: "list tasks with status dead_letter",
 }
 
 
 class Settings(NamedTuple):
-    """grace_ms: how long a disconnected worker keeps what it holds."""
+    """`grace_ms` is how long a disconnected worker keeps its leases."""
 
     redis_url: str
     database_url: str
     node_id: str = "node1"
     grace_ms: int = 5_000
-    pace: Pace = Pace()
+    intervals: Intervals = Intervals()
 
 
 class NoLog:
-    """There is none, and that is what is measured of it."""
+    """Empty log metrics, since this backend has no replicated log."""
 
     def measures(self) -> LogMeasures:
         return LogMeasures(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
@@ -135,84 +129,93 @@ class StackDuckBackend:
         *,
         new_id: Callable[[], bytes],
     ) -> None:
-        """new_id: names this broker among those that share the deployment."""
+        """`new_id` generates this broker's name among those that share the stores."""
         self.log = NoLog()
-        self._redis_store, self._row_store = Store("Redis", clock), Store("PostgreSQL", clock)
-        roster = WorkerRegistry(clock, grace_ms=settings.grace_ms)
-        self._parts = parts = Parts(
+        self._redis_store, self._row_store = StoreStatus("Redis", clock), StoreStatus("PostgreSQL", clock)
+        registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
+        self._context = context = BackendContext(
             clock=clock,
             redis=RedisQueue(
                 settings.redis_url,
                 self._redis_store,
                 broker=to_text(new_id()),
-                alive_ms=settings.pace.alive_ms,
+                alive_ms=settings.intervals.alive_ms,
             ),
             rows=PostgresRows(settings.database_url, self._row_store, on_fatal, clock),
-            roster=roster,
-            sessions=Sessions(roster),
+            registry=registry,
+            sessions=Sessions(registry),
             waiters=Waiters(),
             feed=feed,
-            backlog=Backlog(),
+            fallback=FallbackQueue(),
             on_fatal=on_fatal,
-            pace=settings.pace,
+            intervals=settings.intervals,
         )
-        self._settling = Settling(parts)
-        self._intake = Intake(parts)
-        self._by_name = ByName(parts, self._settling, self._intake)
-        self._attendance = Attendance(parts, self._settling, self._by_name, grace_ms=settings.grace_ms)
-        self._taking = Taking(parts, self._settling)
-        self._reading = Reading(parts, self._by_name)
-        self._operating = Operating(parts, self._by_name)
-        self._sweeping = Sweeping(parts, self._settling, self._intake)
-        self._watch = Watch(
-            *(parts, self._settling, self._intake, self._sweeping),
-            look_for_ended=self._reading.look_for_ended,
+        self._settler = Settler(context)
+        self._submitter = Submitter(context)
+        self._control = TaskControl(context, self._settler, self._submitter)
+        self._workers = WorkerHandlers(context, self._settler, self._control, grace_ms=settings.grace_ms)
+        self._dispatcher = JobDispatcher(context, self._settler)
+        self._queries = Queries(context, self._control)
+        self._admin = AdminHandlers(context, self._control)
+        self._reaper = Reaper(context, self._settler, self._submitter)
+        self._monitor = Monitor(
+            context,
+            self._settler,
+            self._submitter,
+            self._reaper,
+            poll_finished=self._queries.poll_finished,
             end_overdue=self._end_overdue,
-            let_go=self._attendance.let_go,
+            let_go=self._workers.let_go,
         )
         self._node_id = settings.node_id
         self._handlers = self._table()
-        self._taker: asyncio.Task[None] | None = None
-        self._standstill = StallDetector(asyncio.get_running_loop(), roster, clock.now_ms)
+        self._dispatch_task: asyncio.Task[None] | None = None
+        self._stall_detector = StallDetector(asyncio.get_running_loop(), registry, clock.now_ms)
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
     def _table(self) -> dict[type[Request], Callable[[Peer, Any, Answer], None]]:
-        """From verb to what is done about it; total."""
-        attendance, reading, operating, by_name = (
-            self._attendance, self._reading, self._operating, self._by_name,
-        )  # fmt: skip
-        answer_with, change_with = reading.answer, partial(reading.answer, changes=True)
+        """Return the handler of each supported request."""
+        workers, queries, admin, control = (
+            self._workers,
+            self._queries,
+            self._admin,
+            self._control,
+        )
+        answer_with, change_with = queries.answer, partial(queries.answer, changes=True)
         return {
-            Submit: self._intake.submit,
-            Settle: attendance.settle,
-            GetTask: reading.get,
-            WatchTasks: reading.watch,
-            Cancel: lambda _, ask, answer: change_with(by_name.cancel(ask.task_id, ask.force), answer),
-            Retry: lambda _, ask, answer: change_with(by_name.retry(ask.task_id, ask.max_retries), answer),
-            ListTasks: reading.page,
-            Purge: lambda _, ask, answer: change_with(operating.purge(ask), answer),
-            GetCluster: lambda _, ask, answer: answer(self._cluster()),
-            GetHealth: lambda _, ask, answer: answer(self._health()),
-            Register: attendance.register,
-            Heartbeat: attendance.heartbeat,
-            SetCapacity: attendance.set_capacity,
-            Claim: attendance.claim,
-            Extend: attendance.extend,
-            Deregister: attendance.deregister,
-            DrainWorker: attendance.drain,
-            Ping: lambda _, ask, answer: answer(Done()),
-            GetStats: lambda _, ask, answer: answer_with(operating.stats(), answer),
-            ListWorkers: lambda _, ask, answer: answer(operating.workers()),
-            ListQueues: lambda _, ask, answer: answer_with(operating.queues(), answer),
-            ListFailures: lambda _, ask, answer: answer_with(operating.failures(ask), answer),
-            CancelMany: lambda _, ask, answer: change_with(operating.cancel_many(ask), answer),
-            RetryMany: lambda _, ask, answer: change_with(operating.retry_many(ask), answer),
-            ForgetMany: lambda _, ask, answer: change_with(operating.forget_many(ask), answer),
-            **dict.fromkeys(_CANNOT, _refuse),
+            Submit: self._submitter.submit,
+            Settle: workers.settle,
+            GetTask: queries.get,
+            Watch: queries.watch,
+            Cancel: lambda _, request, answer: change_with(
+                control.cancel(request.task_id, request.force), answer
+            ),
+            Retry: lambda _, request, answer: change_with(
+                control.retry(request.task_id, request.max_retries), answer
+            ),
+            ListTasks: queries.page,
+            Purge: lambda _, request, answer: change_with(admin.purge(request), answer),
+            GetCluster: lambda _, request, answer: answer(self._cluster()),
+            GetHealth: lambda _, request, answer: answer(self._health()),
+            Register: workers.register,
+            Heartbeat: workers.heartbeat,
+            SetCapacity: workers.set_capacity,
+            Claim: workers.claim,
+            Extend: workers.extend,
+            Deregister: workers.deregister,
+            DrainWorker: workers.drain,
+            Ping: lambda _, request, answer: answer(Done()),
+            GetStats: lambda _, request, answer: answer_with(admin.stats(), answer),
+            ListWorkers: lambda _, request, answer: answer(admin.workers()),
+            ListQueues: lambda _, request, answer: answer_with(admin.queues(), answer),
+            ListFailures: lambda _, request, answer: answer_with(admin.failures(request), answer),
+            CancelMany: lambda _, request, answer: change_with(admin.cancel_many(request), answer),
+            RetryMany: lambda _, request, answer: change_with(admin.retry_many(request), answer),
+            ForgetMany: lambda _, request, answer: change_with(admin.forget_many(request), answer),
         }
 
-    # ------------------------------------------------------------ the port
+    # ------------------------------------------------------------ Backend interface
 
     @property
     def capabilities(self) -> Capabilities:
@@ -220,28 +223,27 @@ class StackDuckBackend:
 
     @property
     def depth(self) -> int:
-        return self._watch.depth + len(self._parts.backlog) + self._intake.under_way
+        return self._monitor.depth + len(self._context.fallback) + self._submitter.in_flight
 
     def new_among(self, tasks: Sequence[TaskSpec]) -> int:
-        """All of them: whether one is there already is known to PostgreSQL, and asking takes longer than may be waited
-        here."""
+        """Assume that all are new: this call is synchronous and cannot query PostgreSQL."""
         return len(tasks)
 
     async def start(self) -> None:
-        """See which store is there, and begin with what is."""
-        await self._watch.look()
-        self._watch.begin()
-        self._taker = self._parts.spawn(self._taking.run())
-        self._standstill.reset()
+        """Probe the stores and start, even if they are down."""
+        await self._monitor.probe()
+        self._monitor.begin()
+        self._dispatch_task = self._context.spawn(self._dispatcher.run())
+        self._stall_detector.reset()
         self._sweep()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
-        self._handlers[type(request)](peer, request, answer)
+        self._handlers.get(type(request), _refuse)(peer, request, answer)
 
     def disconnected(self, peer: Peer) -> None:
-        self._attendance.disconnected(peer)
-        self._parts.waiters.release(peer)
-        self._reading.end_waits_of(peer)
+        self._workers.disconnected(peer)
+        self._context.waiters.release(peer)
+        self._queries.end_waits_of(peer)
 
     async def stop(self) -> None:
         if self._is_stopped:
@@ -249,45 +251,46 @@ class StackDuckBackend:
         self._is_stopped = True
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        self._taking.stop()
-        self._reading.end_waits()
-        self._attendance.end_claims()
-        if self._taker is not None:
-            await self._taker
-        leaves_leases = await self._attendance.stop()
-        await self._watch.stop()
-        await self._at_rest()  # before the lanes take nothing more
-        await self._intake.stop()
-        # What is settled goes through PostgreSQL first, then into Redis.
-        await self._parts.rows.close()
-        await self._settling.stop()
-        await self._at_rest()
-        await self._parts.redis.close(leaves_leases=leaves_leases)
+        self._dispatcher.stop()
+        self._queries.end_waits()
+        self._workers.end_claims()
+        if self._dispatch_task is not None:
+            await self._dispatch_task
+        leaves_leases = await self._workers.stop()
+        await self._monitor.stop()
+        await self._wait_for_tasks()  # before the batchers close
+        await self._submitter.stop()
+        # Settles go to PostgreSQL first, then to Redis.
+        await self._context.rows.close()
+        await self._settler.stop()
+        await self._wait_for_tasks()
+        await self._context.redis.close(leaves_leases=leaves_leases)
 
-    async def _at_rest(self) -> None:
-        """Return when nothing is under way any more."""
-        while tasks := tuple(self._parts.tasks):
-            # Not `gather`: from Python 3.12 on it lets no turn pass for tasks that are done, and they leave the set in the next.
+    async def _wait_for_tasks(self) -> None:
+        """Wait for all background tasks."""
+        while tasks := tuple(self._context.tasks):
+            # Not `gather`: since Python 3.12 it does not yield for finished tasks, so they would never leave
+            # the set.
             await asyncio.wait(tasks)
 
-    # ------------------------------------------------------------ what is shown
+    # ------------------------------------------------------------ health and metrics
 
     def _health(self) -> Health:
         problems = []
         if not self._row_store.is_up:
             ends = "are kept in Redis" if self._redis_store.is_up else "as well"
-            problems.append(f"{self._row_store.problem}; new tasks are refused, ends {ends}")
+            problems.append(f"{self._row_store.problem}; new tasks are refused, results {ends}")
         if not self._redis_store.is_up:
             problem = self._redis_store.problem
             if self._row_store.is_up:
-                problem += f"; new tasks wait in memory ({len(self._parts.backlog)}) and in PostgreSQL"
+                problem += f"; new tasks wait in memory ({len(self._context.fallback)}) and in PostgreSQL"
             problems.append(problem)
-        stats = self._operating.latest
+        stats = self._admin.latest
         return Health(
             status="degraded" if problems or self._is_stopped else "healthy",
             is_leader=True,
             leader=self._node_id,
-            connected_workers=self._parts.roster.connected_count(),
+            connected_workers=self._context.registry.connected_count(),
             pending_tasks=self.depth if stats is None else stats.pending_count,
             durability="strict",
             problems=tuple(problems),
@@ -299,8 +302,8 @@ class StackDuckBackend:
         return Cluster((me,), self._node_id)
 
     def measures(self) -> Measures:
-        """What was counted in the stores last, and here since the start."""
-        tally, stats = self._parts.tally, self._operating.latest
+        """Return the latest store counts and this broker's counters."""
+        counters, stats = self._context.counters, self._admin.latest
         stored = dict.fromkeys(dict.fromkeys(STATUS_OF_STATE.values()), 0)
         depths, oldest = {"high": 0, "normal": 0, "low": 0}, {QUEUE: 0}
         if stats is not None:
@@ -316,53 +319,54 @@ class StackDuckBackend:
             depths = {"high": stats.depth_high, "normal": stats.depth_normal, "low": stats.depth_low}
             oldest = {QUEUE: stats.oldest_pending_age_ms}
         return Measures(
-            came=tally.came,
+            came=counters.came,
             stored=stored,
             depths=depths,
             pending={QUEUE: stored["pending"]},
             oldest_pending_ms=oldest,
-            workers=self._parts.roster.connected_count(),
-            runs=tally.runs,
-            waits={QUEUE: tally.waits},
-            commits=self._parts.rows.commits,
+            workers=self._context.registry.connected_count(),
+            runs=counters.runs,
+            waits={QUEUE: counters.waits},
+            commits=self._context.rows.commits,
         )
 
     def store_measures(self) -> StoreMeasures:
-        parts = self._parts
+        context = self._context
         return StoreMeasures(
             up={"redis": self._redis_store.is_up, "postgres": self._row_store.is_up},
             outages={"redis": self._redis_store.outages, "postgres": self._row_store.outages},
-            in_memory=len(parts.backlog),
-            untold=self._settling.late_count,
-            events=_events(parts.tally),
+            in_memory=len(context.fallback),
+            untold=self._settler.late_count,
+            events=_events(context.counters),
         )
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
-    def _look_back(self) -> None:
-        listened_ms = self._standstill.check()
+    def _discount_stall(self) -> None:
+        listened_ms = self._stall_detector.check()
         if listened_ms is not None:
-            self._parts.sessions.excuse(self._parts.clock.now_ms() - listened_ms)
+            self._context.sessions.extend_all(self._context.clock.now_ms() - listened_ms)
 
     def _end_overdue(self) -> None:
-        self._look_back()
-        self._attendance.end_overdue()
+        self._discount_stall()
+        self._workers.end_overdue()
 
     def _sweep(self) -> None:
-        self._look_back()
-        for session_id in self._parts.roster.take_lost():
-            self._attendance.close_lost(session_id)
+        self._discount_stall()
+        for session_id in self._context.registry.take_lost():
+            self._workers.close_lost(session_id)
         self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
 
 
-def _events(tally: Tally) -> dict[str, int]:
+def _events(counters: JobCounters) -> dict[str, int]:
     return {
-        "set_aside": tally.set_aside,
-        "swept": tally.swept,
-        "requeued": tally.requeued,
-        "rounded": tally.rounded,
+        "set_aside": counters.set_aside,
+        "swept": counters.swept,
+        "requeued": counters.requeued,
+        "rounded": counters.rounded,
     }
 
 
 def _refuse(peer: Peer, request: Request, answer: Answer) -> None:
-    answer(Unsupported(f"StackDuck's stores have {_CANNOT[type(request)]}"))
+    hint = _UNSUPPORTED_HINTS.get(type(request), "it needs the native backend")
+    answer(Unsupported(f"{type(request).__name__} is not supported on StackDuck's stores; {hint}"))

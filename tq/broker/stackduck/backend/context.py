@@ -1,4 +1,4 @@
-"""What the parts of this backend share: the two stores, the workers, the clock, and who is to be told of what."""
+"""State shared by the backend's components, and its event publishing."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tq.broker.events import Feed
 from tq.broker.metrics.samples import TASK_BOUNDS_MS, Histogram, Labels
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
-from tq.broker.stackduck.backend.fallback_queue import Backlog
-from tq.broker.stackduck.backend.intervals import Pace
+from tq.broker.stackduck.backend.fallback_queue import FallbackQueue
+from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.backend.sessions import Session, Sessions
 from tq.broker.stackduck.model.names import QUEUE, task_type_of
 from tq.broker.stackduck.model.stored import StoredJob
@@ -31,9 +31,12 @@ _log = get_logger("stackduck")
 
 
 @dataclass(slots=True)
-class Tally:
-    """Counted since the start. came: (status, task type). set_aside: members that could not be jobs. rounded: tasks whose
-    priority is kept as its tier, or whose jitter is left out."""
+class JobCounters:
+    """Counters since startup.
+
+    set_aside: unusable queue members.
+    rounded: tasks whose priority was rounded to a tier or whose jitter was dropped.
+    """
 
     came: Counter[tuple[str, str]] = field(default_factory=Counter)
     labels: Labels = field(default_factory=Labels)
@@ -43,7 +46,7 @@ class Tally:
     rounded: int = 0
     swept: int = 0
     requeued: int = 0
-    """Rows that no queue knew, put back."""
+    """Rows that were in no queue and were requeued."""
 
     def run(self, job_type: str, ms: int) -> None:
         label = self.labels.of(task_type_of(job_type))
@@ -57,30 +60,30 @@ class Tally:
 
 
 @dataclass(slots=True)
-class Parts:
-    """wake: look for jobs to hand out. asked: called after the next such look. on_fatal: told of what must not happen."""
+class BackendContext:
+    """`wake` triggers a dispatch round; `after_round` callbacks run once the next one has finished."""
 
     clock: Clock
     redis: RedisQueue
     rows: PostgresRows
-    roster: WorkerRegistry
+    registry: WorkerRegistry
     sessions: Sessions
     waiters: Waiters
     feed: Feed
-    backlog: Backlog
+    fallback: FallbackQueue
     on_fatal: Callable[[BaseException], None]
-    pace: Pace
+    intervals: Intervals
     wake: asyncio.Event = field(default_factory=asyncio.Event)
-    tally: Tally = field(default_factory=Tally)
+    counters: JobCounters = field(default_factory=JobCounters)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    asked: list[Callable[[], None]] = field(default_factory=list)
+    after_round: list[Callable[[], None]] = field(default_factory=list)
 
     @property
     def now_us(self) -> int:
         return self.clock.now_ms() * 1000
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Run beside everything else; what it raises is fatal, so it catches what may happen."""
+        """Start a background task. An exception in it stops the broker."""
         task = asyncio.get_running_loop().create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self._ended)
@@ -91,8 +94,8 @@ class Parts:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.on_fatal(error)
 
-    def announce(self, jobs: Iterable[StoredJob], *, worker_id: str = "") -> None:
-        """Tell the feed what these have become, and those who wait for one that has ended."""
+    def publish(self, jobs: Iterable[StoredJob], *, worker_id: str = "") -> None:
+        """Publish a task_update event for each job that has subscribers."""
         now_ms = self.clock.now_ms()
         everything = self.feed.is_wanted(now_ms)
         watched = self.feed.watched
@@ -111,8 +114,8 @@ class Parts:
             "error": job.error_message or None,
         }
 
-    def tell_ended(self, job: StoredJob, result: bytes | None, *, but: Peer | None = None) -> None:
-        """Those who wait for this job, which has ended, wait no more. but: who is told in another way."""
+    def notify_finished(self, job: StoredJob, result: bytes | None, *, but: Peer | None = None) -> None:
+        """Notify the waiters of a finished job, except the peer `but`."""
         if not self.waiters.is_awaited(job.job_id):
             return
         peers, tells = self.waiters.take(job.job_id)
@@ -125,24 +128,29 @@ class Parts:
         for tell in tells:
             tell()
 
-    def announce_worker(self, session: Session, change: str) -> None:
-        said = session.said
-        _log.info("worker", f"worker {said.worker_id} {change}", worker_id=said.worker_id, change=change)
+    def publish_worker(self, session: Session, change: str) -> None:
+        registration = session.registration
+        _log.info(
+            "worker",
+            f"worker {registration.worker_id} {change}",
+            worker_id=registration.worker_id,
+            change=change,
+        )
         now_ms = self.clock.now_ms()
         if not self.feed.is_wanted(now_ms):
             return
         fields = {
-            "worker_id": said.worker_id,
-            "session_id": to_text(said.session_id),
+            "worker_id": registration.worker_id,
+            "session_id": to_text(registration.session_id),
             "change": change,
-            "status": "active" if self.roster.is_connected(said.session_id) else "disconnected",
+            "status": "active" if self.registry.is_connected(registration.session_id) else "disconnected",
             "capacity": session.capacity,
-            "host": said.host,
-            "pid": said.pid,
+            "host": registration.host,
+            "pid": registration.pid,
         }
         self.feed.publish(now_ms, "worker_update", (fields,))
 
 
-def moment(ms: int) -> str:
-    """For what is written into Redis for people."""
+def format_time(ms: int) -> str:
+    """Format a timestamp for a Redis entry."""
     return json_views.iso_timestamp(ms) or ""

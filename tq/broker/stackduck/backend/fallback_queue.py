@@ -1,4 +1,4 @@
-"""The queue in memory, for jobs that came while Redis was away. PostgreSQL has every one of them."""
+"""The in-memory queue for jobs submitted during a Redis outage. All of them are also in PostgreSQL."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tq.broker.stackduck.model.stored import StoredJob, score_of
 from tq.broker.stackduck.stores.batching import PAGE, weight_of
 
 JOBS_MAX = 100_000
-"""More are kept by PostgreSQL alone until Redis is back: then whatever no queue knows is put there."""
+"""Further jobs stay only in PostgreSQL, and are requeued as orphans once Redis recovers."""
 
 
-class Backlog:
-    """By type, in the order of the queue. Its owner is this broker: no other knows these jobs before Redis does."""
+class FallbackQueue:
+    """One priority heap per job type, visible only to this broker."""
 
     def __init__(self) -> None:
         self._heaps: dict[str, list[tuple[float, int, StoredJob]]] = {}
@@ -35,7 +35,7 @@ class Backlog:
             heapq.heappush(heap, (score_of(job, now_us), self._sequence, job))
 
     def take(self, job_types: Iterable[str], limit: int, now_us: int) -> list[StoredJob]:
-        """Up to `limit` that are due, in order of priority."""
+        """Remove up to `limit` due jobs, by priority."""
         heaps = [heap for job_type in job_types if (heap := self._heaps.get(job_type))]
         found: list[StoredJob] = []
         while len(found) < limit:
@@ -47,7 +47,7 @@ class Backlog:
         return found
 
     def drain(self) -> list[StoredJob]:
-        """As many as go at once, to be put where they belong."""
+        """Remove one batch, to be moved to Redis."""
         found: list[StoredJob] = []
         left = PAGE
         for job_type in list(self._heaps):

@@ -1,11 +1,10 @@
-"""Reads a whole StackDuck deployment and changes nothing: `python -m tq.broker.stackduck.backend.inspection COMMAND`.
+"""Read-only inspection of a StackDuck deployment: `python -m tq.broker.stackduck.backend.inspection COMMAND`.
 
-    read     every job, each once: the rows, and what only Redis knows
-    check    compares Redis with PostgreSQL
+    read     print every job once, including those that only Redis has
+    check    compare Redis with PostgreSQL
 
-The stores are named by REDIS_URL and DATABASE_URL, as StackDuck names them. For programs (`tq-admin` is one, and does not
-import the broker): prints one JSON object a line, the last of which has `event` = done or refused. Exit code 0, or 1
-after `refused`, or 2 for wrong arguments.
+Set REDIS_URL and DATABASE_URL. The output is JSON lines for `tq-admin`, which does not import the broker; the
+last `event` is done or refused. Exits with 0, 1 after `refused`, or 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from tq.broker.stackduck.model.stored import (
     split_running,
 )
 from tq.broker.stackduck.model.tasks import ms_of, payload_bytes
-from tq.broker.stackduck.stores.availability import Store
+from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.broker.stackduck.stores.postgres import OLDEST, PostgresRows
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
@@ -42,34 +41,34 @@ from tq.ids import to_text
 from tq.urls import check_url
 
 WAITING, IDLE, DEAD, COMPLETED, CANCELLED = "waiting", "idle", "dead", "completed", "cancelled"
-"""IDLE: in no queue, and with a status that nobody runs."""
+"""An IDLE job is in no queue and has a status that is never dispatched."""
 RUN = ("queued", "running")
 KIND_OF = {"failed": DEAD, "completed": COMPLETED, "cancelled": CANCELLED}
 NAMED_MAX = 100
-"""Ids of one kind of finding that are told."""
+"""Ids listed per kind of finding."""
 
 
 class Deployment:
-    """Both stores, read only. They have to be there."""
+    """Read-only access to both stores, which must be reachable."""
 
     def __init__(self, redis_url: str, database_url: str) -> None:
         clock = SystemClock()
-        self.redis = RedisQueue(redis_url, Store("Redis", clock), broker="inspection", alive_ms=1)
+        self.redis = RedisQueue(redis_url, StoreStatus("Redis", clock), broker="inspection", alive_ms=1)
         self.foreign: set[bytes] = set()
         """Jobs whose payload no StackDuck server can read."""
         self.rows = PostgresRows(
-            database_url, Store("PostgreSQL", clock), _raise, clock, on_foreign=self.foreign.add
+            database_url, StoreStatus("PostgreSQL", clock), _raise, clock, on_foreign=self.foreign.add
         )
         self.bad: list[str] = []
 
     async def open(self) -> None:
         """Raises StoreAway."""
-        await self.rows.look(may_migrate=False)
+        await self.rows.probe(may_migrate=False)
         await self.redis.reach()
 
     async def close(self) -> None:
         await self.rows.close()
-        await self.redis.close(leaves_leases=True)  # it has no sign of life to delete
+        await self.redis.close(leaves_leases=True)  # there is no liveness key to delete
 
     async def all_rows(self) -> AsyncIterator[StoredJob]:
         """Oldest first."""
@@ -78,34 +77,35 @@ class Deployment:
             last = after
             async for job in self.rows.each(
                 "WHERE (created_at, id) > ($1::timestamptz, $2::uuid) ORDER BY created_at, id LIMIT $3",
-                *(*after, PAGE),
+                *after,
+                PAGE,
             ):
                 yield job
                 after = (job.created_us or 0, job.job_id)
 
     async def with_results(self, jobs: AsyncIterator[StoredJob]) -> AsyncIterator[tuple[StoredJob, bytes]]:
-        """The same jobs, those that completed with what they returned."""
+        """Pair each job with its result, if any."""
         has_results = (await self.rows.fetch("SELECT to_regclass('tq_results') AS found"))[0][
             "found"
         ] is not None
         page: list[StoredJob] = []
 
-        async def told() -> list[tuple[StoredJob, bytes]]:
+        async def joined() -> list[tuple[StoredJob, bytes]]:
             found = await self.rows.results_of([job.job_id for job in page]) if has_results else {}
             return [(job, found.get(job.job_id, b"")) for job in page]
 
         async for job in jobs:
             page.append(job)
             if len(page) == PAGE:
-                for each in await told():
+                for each in await joined():
                     yield each
                 page.clear()
-        for each in await told():
+        for each in await joined():
             yield each
 
-    async def owed(self) -> dict[bytes, StoredJob]:
-        """What became of jobs while PostgreSQL was away, which it has not been told yet."""
-        jobs = [self._read(text) async for text in self.redis.owed.each()]
+    async def pending_writes(self) -> dict[bytes, StoredJob]:
+        """Return the jobs whose outcome has not reached PostgreSQL yet."""
+        jobs = [self._read(text) async for text in self.redis.pending_writes.each()]
         return {job.job_id: job for job in jobs if job is not None}
 
     async def queued(self) -> AsyncIterator[StoredJob]:
@@ -129,7 +129,7 @@ class Deployment:
     async def letters(self) -> AsyncIterator[StoredJob]:
         for job_type in (await self.redis.dead_letter_lists()).fit:
             start = 0
-            while page := await self.redis.remains.letters(job_type, start):
+            while page := await self.redis.cleanup.letters(job_type, start):
                 start += len(page)
                 for entry in page:
                     job = self._letter(entry)
@@ -137,7 +137,7 @@ class Deployment:
                         yield job
 
     async def misused(self) -> list[str]:
-        """Keys that should be queues and dead-letter lists and are not."""
+        """List queue and dead-letter keys of the wrong Redis type."""
         queues, letters = await self.redis.queues(), await self.redis.dead_letter_lists()
         return [
             f"{prefix}{name} (a {kind})"
@@ -175,27 +175,27 @@ class Deployment:
 
 
 async def read(deployment: Deployment) -> None:
-    """One line a job, then the counts."""
+    """Print one line per job, then the counts."""
     counts: Counter[str] = Counter()
     seen: set[bytes] = set()
     in_queue = {job.job_id async for job in deployment.queued()}
     in_running = {job.job_id async for job in deployment.running()}
     deployment.bad.clear()
-    owed = await deployment.owed()
+    pending_writes = await deployment.pending_writes()
 
-    def tell(job: StoredJob, kind: str, source: str, result: bytes = b"") -> None:
+    def emit_job(job: StoredJob, kind: str, source: str, result: bytes = b"") -> None:
         if job.job_id in seen:
             return
         seen.add(job.job_id)
         counts[source] += 1
-        _say("job", **_task(job, kind, result))
+        _emit("job", **_task(job, kind, result))
 
     async for row, result in deployment.with_results(deployment.all_rows()):
-        job = owed.get(row.job_id, row)
+        job = pending_writes.get(row.job_id, row)
         kind = KIND_OF.get(job.status.lower(), WAITING)
         source = "history"
         if job is not row:
-            result = await deployment.redis.owed.result_of(job.job_id) or result
+            result = await deployment.redis.pending_writes.result_of(job.job_id) or result
         if kind == WAITING:
             source = (
                 "running"
@@ -208,24 +208,24 @@ async def read(deployment: Deployment) -> None:
                 kind = IDLE
         elif kind == DEAD:
             source = "dead_letters"
-        tell(job, kind, source, result)
+        emit_job(job, kind, source, result)
     async for job in deployment.queued():
-        tell(job, WAITING, "redis_only")
+        emit_job(job, WAITING, "redis_only")
     async for job in deployment.running():
-        tell(job, WAITING, "redis_only")
+        emit_job(job, WAITING, "redis_only")
     async for job in deployment.letters():
-        tell(job, DEAD, "dead_letters")
-    _say("done", counts={**counts, "unreadable": len(deployment.bad)}, unreadable=deployment.bad[:NAMED_MAX])
+        emit_job(job, DEAD, "dead_letters")
+    _emit("done", counts={**counts, "unreadable": len(deployment.bad)}, unreadable=deployment.bad[:NAMED_MAX])
 
 
 async def check(deployment: Deployment) -> None:
-    """What one store has and the other has not."""
+    """Print the differences between the stores."""
     waiting: set[bytes] = set()
     ended: set[bytes] = set()
     others: set[bytes] = set()
-    owed = await deployment.owed()
+    pending_writes = await deployment.pending_writes()
     async for row in deployment.all_rows():
-        job = owed.get(row.job_id, row)
+        job = pending_writes.get(row.job_id, row)
         runs = job.status.lower() in RUN
         (ended if job.has_ended else waiting if runs else others).add(job.job_id)
     queued = Counter([job.job_id async for job in deployment.queued()])
@@ -238,11 +238,11 @@ async def check(deployment: Deployment) -> None:
         "ended_but_in_redis": in_redis & ended,
         "more_than_once": {each for each in in_redis if queued[each] + running[each] > 1},
         "payloads_stackduck_cannot_read": deployment.foreign,
-        "changes_postgresql_lacks": set(owed),
+        "changes_postgresql_lacks": set(pending_writes),
     }
     findings = {name: sorted(map(to_text, found)) for name, found in sets.items()}
     findings["misused_keys"] = await deployment.misused()
-    _say(
+    _emit(
         "done",
         counts={
             "rows_waiting": len(waiting),
@@ -279,13 +279,13 @@ def main(arguments: Sequence[str]) -> int:
     try:
         asyncio.run(run(urls[0], urls[1]))
     except TqError as error:
-        _say("refused", text=error.text)
+        _emit("refused", text=error.text)
         return 1
     return 0
 
 
 def _task(job: StoredJob, kind: str, result: bytes) -> dict[str, object]:
-    """What a task needs to be this job."""
+    """Return the fields needed to recreate a job as a native task."""
     return {
         "kind": kind,
         "task_id": to_text(job.job_id),
@@ -305,7 +305,7 @@ def _task(job: StoredJob, kind: str, result: bytes) -> dict[str, object]:
     }
 
 
-def _say(event: str, **fields: object) -> None:
+def _emit(event: str, **fields: object) -> None:
     sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
     sys.stdout.flush()
 

@@ -1,15 +1,17 @@
-"""How often things are looked after, in milliseconds. Brokers that share a deployment should agree on `alive_ms`."""
+"""Intervals of the background jobs. Brokers that share the stores should use the same `alive_ms`."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 
-class Pace(NamedTuple):
-    """alive_ms: a broker that was not heard of for so long is dead to the others, and what it held goes back.
+class Intervals(NamedTuple):
+    """Durations in milliseconds.
 
-    sweep_ms: between looks for such. orphan_ms: a row that waits and is in no queue for so long was left there by
-    an enqueue that went wrong. orphans_every_ms: between looks for those, which read all queues.
+    alive_ms: a broker silent this long is considered dead, and its jobs are requeued.
+    sweep_ms: interval of the reaper.
+    orphan_ms: a waiting row that is in no queue for this long is an orphan.
+    orphans_every_ms: interval of the orphan scan, which reads every queue.
     """
 
     alive_ms: int = 15_000
@@ -18,16 +20,16 @@ class Pace(NamedTuple):
     orphans_every_ms: int = 60_000
 
     @property
-    def sure_ms(self) -> int:
-        """A broker that showed itself within this time is alive to the others."""
+    def safe_ms(self) -> int:
+        """Time after a heartbeat during which no other broker can consider this one dead."""
         return self.alive_ms // 2
 
     @property
-    def show_ms(self) -> int:
-        """How often it shows itself."""
+    def heartbeat_ms(self) -> int:
+        """Interval at which the liveness key is renewed."""
         return self.alive_ms // 5
 
     @property
     def grace_ms(self) -> int:
-        """Redis is back for so long before anybody is judged dead: they all were silent while it was away."""
+        """Time after a Redis outage before any broker is considered dead, since none could heartbeat."""
         return self.alive_ms + self.sweep_ms

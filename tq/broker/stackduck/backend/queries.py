@@ -1,4 +1,4 @@
-"""Questions: single tasks, pages, waits. The record answers; Redis only where PostgreSQL is away."""
+"""Task reads, lists and waits. They use PostgreSQL, and fall back to Redis while it is down."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Coroutine
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.stackduck.backend.context import Parts
-from tq.broker.stackduck.backend.task_control import ByName
+from tq.broker.stackduck.backend.context import BackendContext
+from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.names import job_type_of
 from tq.broker.stackduck.model.stored import RUNNING, StoredJob
 from tq.broker.stackduck.model.tasks import QUEUES, view_of
-from tq.broker.stackduck.stores.availability import StoreAway, outward
-from tq.broker.stackduck.stores.cursor import Walk
+from tq.broker.stackduck.stores.availability import StoreUnavailable, write_error
+from tq.broker.stackduck.stores.cursor import RowCursor
 from tq.errors import TqError
 from tq.messages import GetTask, ListTasks, Reply, TaskPage, Watch, Watching
 from tq.task import (
@@ -42,27 +42,27 @@ WHERE_STATE = {
     CANCELLED: "lower(status) = 'cancelled'",
     EXPIRED: "FALSE",
 }
-"""state -> the rows in it."""
+"""The SQL condition for each state."""
 
 
-class Reading:
-    def __init__(self, parts: Parts, by_name: ByName) -> None:
-        self._parts = parts
-        self._by_name = by_name
+class Queries:
+    def __init__(self, context: BackendContext, control: TaskControl) -> None:
+        self._context = context
+        self._control = control
         self._open_waits: dict[Peer, set[asyncio.Event]] = {}
 
     def answer(self, work: Coroutine[None, None, Reply], answer: Answer, *, changes: bool = False) -> None:
-        """Answer with what this gives, or with the TqError it raises. changes: what is cut off may have happened."""
+        """Reply with the coroutine's result or TqError. With `changes`, an interruption is OutcomeUnknown."""
 
         async def run() -> None:
             try:
                 reply = await work
             except TqError as error:
-                answer(outward(error) if changes else error)
+                answer(write_error(error) if changes else error)
             else:
                 answer(reply)
 
-        self._parts.spawn(run())
+        self._context.spawn(run())
 
     # ------------------------------------------------------------ one task
 
@@ -75,8 +75,8 @@ class Reading:
         self.answer(self._wait(peer, request, ended), answer)
 
     async def _wait(self, peer: Peer, request: GetTask, ended: asyncio.Event) -> TaskView:
-        # Waiting begins before the look, so that an end in between is not missed.
-        take_back = self._parts.waiters.add_callback(request.task_id, ended.set)
+        # Subscribe before reading, so that a finish in between is not missed.
+        unsubscribe = self._context.waiters.add_callback(request.task_id, ended.set)
         try:
             view = await self._view(request.task_id, request)
             if view.has_ended:
@@ -89,42 +89,42 @@ class Reading:
             self._open_waits[peer].remove(ended)
             if not self._open_waits[peer]:
                 del self._open_waits[peer]
-            take_back()
+            unsubscribe()
         return await self._view(request.task_id, request)
 
     async def _view(self, job_id: bytes, request: GetTask) -> TaskView:
         """Raises TaskNotFound, StoreAway."""
-        job = await self._by_name.known(job_id)
+        job = await self._control.known(job_id)
         view = self.view(job)
         if not request.with_payload:
             view = view._replace(payload=None)
-        if view.state == COMPLETED and (request.with_result or self._parts.rows.store.is_up):
+        if view.state == COMPLETED and (request.with_result or self._context.rows.store.is_up):
             result = await self._result_of(job_id)
             size = -1 if result is None else len(result)
             view = view._replace(result=result if request.with_result else None, result_bytes=size)
         return view
 
     async def _result_of(self, job_id: bytes) -> bytes | None:
-        """None when it returned nothing. Raises StoreAway when nobody can tell."""
+        """Return the result, if any. Raises StoreUnavailable if neither store can tell."""
         try:
-            return await self._parts.rows.result_of(job_id)
-        except StoreAway:
-            owed = await self._parts.redis.owed.of(job_id)
-            if not owed:
+            return await self._context.rows.result_of(job_id)
+        except StoreUnavailable:
+            pending_writes = await self._context.redis.pending_writes.of(job_id)
+            if not pending_writes:
                 raise
-            return owed[0].result or None
+            return pending_writes[0].result or None
 
     def view(self, job: StoredJob) -> TaskView:
-        """With who holds it, as far as this broker knows."""
-        held = self._parts.sessions.held.get(job.job_id)
-        now_us = self._parts.now_us
+        """Build a view, including the worker if this broker holds the lease."""
+        held = self._context.sessions.held.get(job.job_id)
+        now_us = self._context.now_us
         if held is None:
             return view_of(job, now_us)
         shown = job._replace(status=RUNNING, started_us=held.started_ms * 1000)
-        return view_of(shown, now_us, worker_id=held.session.said.worker_id, token=held.token)
+        return view_of(shown, now_us, worker_id=held.session.registration.worker_id, token=held.token)
 
     def end_waits(self) -> None:
-        """Answer everybody who waits with the task as it is."""
+        """End all long polls with the task's current state."""
         for peer in self._open_waits:
             self.end_waits_of(peer)
 
@@ -135,29 +135,29 @@ class Reading:
     # ------------------------------------------------------------ watching
 
     def watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
-        # Before the look, so that an end in between is told twice rather than not at all.
+        # Subscribe before reading: a duplicate notification is better than a missed one.
         for task_id in request.task_ids:
-            self._parts.waiters.watch(peer, task_id)
+            self._context.waiters.watch(peer, task_id)
         self.answer(self._watch(peer, request), answer)
 
     async def _watch(self, peer: Peer, request: Watch) -> Watching:
-        known = await self._parts.rows.have_ended(request.task_ids)
+        known = await self._context.rows.have_ended(request.task_ids)
         ended = []
-        for job in (await self._parts.rows.find(_true(known))).values():
-            result = await self._parts.rows.result_of(job.job_id)
-            self._parts.tell_ended(job, result, but=peer)
+        for job in (await self._context.rows.find(_true(known))).values():
+            result = await self._context.rows.result_of(job.job_id)
+            self._context.notify_finished(job, result, but=peer)
             ended.append(self.view(job)._replace(payload=None, result=result))
         unknown = tuple(each for each in request.task_ids if each not in known)
         for job_id in unknown:
-            self._parts.waiters.take(job_id)
+            self._context.waiters.take(job_id)
         return Watching(tuple(ended), unknown)
 
-    async def look_for_ended(self, ids: list[bytes]) -> None:
-        """Tell those who wait for any of these that has ended, here or anywhere else. Raises StoreAway."""
-        for job in (await self._parts.rows.find(_true(await self._parts.rows.have_ended(ids)))).values():
-            result = await self._parts.rows.result_of(job.job_id)
-            self._parts.announce((job,))
-            self._parts.tell_ended(job, result)
+    async def poll_finished(self, ids: list[bytes]) -> None:
+        """Notify the waiters of those jobs that have finished, on any broker."""
+        for job in (await self._context.rows.find(_true(await self._context.rows.have_ended(ids)))).values():
+            result = await self._context.rows.result_of(job.job_id)
+            self._context.publish((job,))
+            self._context.notify_finished(job, result)
 
     # ------------------------------------------------------------ pages
 
@@ -170,21 +170,21 @@ class Reading:
         values: list[object] = []
         where = where_of(request.state, request.task_type, values)
         if request.worker_id:
-            held = self._parts.sessions.held.values()
+            held = self._context.sessions.held.values()
             values.append(
-                [each.job.job_id for each in held if each.session.said.worker_id == request.worker_id]
+                [each.job.job_id for each in held if each.session.registration.worker_id == request.worker_id]
             )
             where += f" AND id = ANY(${len(values)}::uuid[])"
-        total = (await self._parts.rows.fetch(f"SELECT count(*) AS n FROM jobs WHERE {where}", *values))[0][
+        total = (await self._context.rows.fetch(f"SELECT count(*) AS n FROM jobs WHERE {where}", *values))[0][
             "n"
         ]
-        walk = Walk(self._parts.rows, oldest_first=request.oldest_first)
-        where += f" AND {await walk.ahead_of(request.cursor, values)}"
-        tail = f"{walk.order} LIMIT {request.limit + 1} OFFSET {request.offset}"
-        jobs = await self._parts.rows.list_jobs(f"WHERE {where} {tail}", *values)
+        paging = RowCursor(self._context.rows, oldest_first=request.oldest_first)
+        where += f" AND {await paging.ahead_of(request.cursor, values)}"
+        tail = f"{paging.order} LIMIT {request.limit + 1} OFFSET {request.offset}"
+        jobs = await self._context.rows.list_jobs(f"WHERE {where} {tail}", *values)
         shown, cursor = jobs[: request.limit], 0
         if len(jobs) > request.limit:
-            cursor = await walk.cursor_after(shown[-1].created_us or 0, shown[-1].job_id)
+            cursor = await paging.cursor_after(shown[-1].created_us or 0, shown[-1].job_id)
         views = tuple(self.view(job)._replace(payload=None) for job in shown)
         return TaskPage(views, total, request.limit, request.offset, cursor)
 
@@ -194,7 +194,7 @@ def _true(ids: dict[bytes, bool]) -> list[bytes]:
 
 
 def where_of(state: int, task_type: str, values: list[object]) -> str:
-    """The condition; what it refers to is added to `values`."""
+    """Return an SQL condition, appending its parameters to `values`."""
     where = WHERE_STATE[state]
     if task_type:
         values.append(job_type_of(task_type))

@@ -1,4 +1,4 @@
-"""The workers of this broker: what each serves, holds, and still has room for. No I/O."""
+"""This broker's worker sessions, with their leases and capacity. No I/O."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages import Abort, Claimed, Deliver, Delivery, Register
 
 
-class Held:
-    """One job in the hands of a worker.
+class LeasedJob:
+    """A job leased to a worker.
 
-    member: its entry in the running set, empty = Redis does not know that it runs. lost: workers it lost before. over: set
-    when a settle that was under way has come to its end; None = nobody waits for that.
+    member: its entry in the running set; empty if Redis does not know that it is running.
+    lost: the number of workers that it has lost.
+    over: set when a settle in flight completes; created on demand.
     """
 
     __slots__ = ("deadline_ms", "job", "lost", "member", "over", "session", "settling", "started_ms", "token")
@@ -48,7 +49,7 @@ class Held:
 
 
 class OpenClaim(NamedTuple):
-    """A question for up to `limit` jobs. timer: None = it does not wait."""
+    """A pending Claim. `timer` is None if it does not wait."""
 
     answer: Answer
     limit: int
@@ -56,40 +57,40 @@ class OpenClaim(NamedTuple):
 
 
 class Session:
-    """One worker, as it registered."""
+    """One worker's session."""
 
-    def __init__(self, said: Register) -> None:
-        self.session_id = said.session_id
-        self.held: dict[bytes, Held] = {}
+    def __init__(self, registration: Register) -> None:
+        self.session_id = registration.session_id
+        self.held: dict[bytes, LeasedJob] = {}
         self.claim: OpenClaim | None = None
-        self.say(said)
+        self.update(registration)
 
-    def say(self, said: Register) -> None:
-        """It registered, perhaps once more."""
-        self.said = said
-        self.capacity = said.capacity
+    def update(self, registration: Register) -> None:
+        """Apply a first or repeated Register."""
+        self.registration = registration
+        self.capacity = registration.capacity
         self.is_drained = False
-        serves = any(queue in QUEUES for queue in said.queues)
-        self.job_types = tuple(map(job_type_of, said.task_types)) if serves else ()
+        serves = any(queue in QUEUES for queue in registration.queues)
+        self.job_types = tuple(map(job_type_of, registration.task_types)) if serves else ()
 
     @property
     def can_move(self) -> bool:
-        """Whether its worker may register again elsewhere. StackDuck's consumers have no session of their own, and do not beat."""
-        return self.said.heartbeat_ms < HEARTBEAT_MS_MAX
+        """Whether the worker can resume on another broker. StackDuck consumers have no session and cannot."""
+        return self.registration.heartbeat_ms < HEARTBEAT_MS_MAX
 
     @property
-    def room(self) -> int:
-        """How many jobs it would take now."""
+    def free_slots(self) -> int:
+        """The number of jobs that it can accept now."""
         if self.claim is not None:
             return self.claim.limit
         return max(self.capacity - len(self.held), 0)
 
 
 class Sessions:
-    def __init__(self, roster: WorkerRegistry) -> None:
-        self._roster = roster
+    def __init__(self, registry: WorkerRegistry) -> None:
+        self._registry = registry
         self._open: dict[bytes, Session] = {}
-        self._held: dict[bytes, Held] = {}
+        self._held: dict[bytes, LeasedJob] = {}
         self._deadlines: list[tuple[int, bytes, int]] = []
 
     def __iter__(self) -> Iterator[Session]:
@@ -99,46 +100,47 @@ class Sessions:
         return len(self._open)
 
     @property
-    def held(self) -> dict[bytes, Held]:
-        """By job id; not to be changed."""
+    def held(self) -> dict[bytes, LeasedJob]:
+        """Leases by job id. Do not modify."""
         return self._held
 
     def get(self, session_id: bytes | None) -> Session | None:
         return self._open.get(session_id) if session_id else None
 
-    def open(self, said: Register) -> Session:
-        """It registers, for the first time or again."""
-        session = self._open.get(said.session_id)
+    def open(self, registration: Register) -> Session:
+        """Open or resume a session."""
+        session = self._open.get(registration.session_id)
         if session is None:
-            session = self._open[said.session_id] = Session(said)
+            session = self._open[registration.session_id] = Session(registration)
         else:
-            # It was asked where the worker may not be any more.
+            # The claim belongs to the previous connection.
             self.end_claim(session)
-            session.say(said)
+            session.update(registration)
         return session
 
-    def close(self, session: Session) -> list[Held]:
-        """It is gone; what it held."""
+    def close(self, session: Session) -> list[LeasedJob]:
+        """Close a session and return its leases."""
         self.end_claim(session)
         self._open.pop(session.session_id, None)
         return list(session.held.values())
 
-    # ------------------------------------------------------------ room
+    # ------------------------------------------------------------ capacity
 
-    def wanting(self) -> dict[tuple[str, ...], list[Session]]:
-        """Sessions that have room and a worker to hand jobs to, by what they serve."""
+    def with_capacity(self) -> dict[tuple[str, ...], list[Session]]:
+        """Group the connected sessions that have free slots by their job types."""
         found: dict[tuple[str, ...], list[Session]] = {}
         for session in self.present(self._open.values()):
-            if session.job_types and session.room:
+            if session.job_types and session.free_slots:
                 found.setdefault(session.job_types, []).append(session)
         return found
 
     def present(self, group: Iterable[Session]) -> list[Session]:
-        """Those of them that are open, with a worker to hand jobs to."""
+        """Filter to open, connected sessions."""
         return [
             session
             for session in group
-            if self._open.get(session.session_id) is session and self._roster.is_connected(session.session_id)
+            if self._open.get(session.session_id) is session
+            and self._registry.is_connected(session.session_id)
         ]
 
     def begin_claim(self, session: Session, claim: OpenClaim) -> None:
@@ -146,7 +148,7 @@ class Sessions:
         session.claim = claim
 
     def end_claim(self, session: Session, *tasks: Delivery) -> bool:
-        """Answer the open claim, if there is one, with these."""
+        """Reply to the pending claim, and return whether there was one."""
         claim, session.claim = session.claim, None
         if claim is None:
             return False
@@ -155,9 +157,9 @@ class Sessions:
         claim.answer(Claimed(tasks))
         return True
 
-    # ------------------------------------------------------------ what is held
+    # ------------------------------------------------------------ leases
 
-    def add(self, held: Held) -> None:
+    def add(self, held: LeasedJob) -> None:
         job_id = held.job.job_id
         before = self._held.get(job_id)
         if before is not None and not before.settling:
@@ -166,33 +168,33 @@ class Sessions:
         held.session.held[job_id] = held
         heapq.heappush(self._deadlines, (held.deadline_ms, job_id, held.token))
 
-    def extend(self, held: Held, deadline_ms: int) -> None:
+    def extend(self, held: LeasedJob, deadline_ms: int) -> None:
         held.deadline_ms = deadline_ms
         heapq.heappush(self._deadlines, (deadline_ms, held.job.job_id, held.token))
 
-    def excuse(self, ms: int) -> None:
-        """So long nobody could say that a run is over: it is no time of theirs."""
+    def extend_all(self, ms: int) -> None:
+        """Extend every lease by the length of a broker stall, during which workers could not settle."""
         for held in self._held.values():
             held.deadline_ms += ms
         self._deadlines = [(held.deadline_ms, job_id, held.token) for job_id, held in self._held.items()]
         heapq.heapify(self._deadlines)
 
-    def drop(self, held: Held) -> None:
+    def drop(self, held: LeasedJob) -> None:
         job_id = held.job.job_id
         if self._held.get(job_id) is held:
             del self._held[job_id]
         if held.session.held.get(job_id) is held:
             del held.session.held[job_id]
 
-    def find(self, session: Session | None, job_id: bytes, token: int) -> Held | None:
-        """What the session holds with this token, and is not being settled. token 0: whoever holds it."""
+    def find(self, session: Session | None, job_id: bytes, token: int) -> LeasedJob | None:
+        """Return the session's lease with this token, unless it is settling. Token 0 matches any lease."""
         held = self._held.get(job_id)
         if held is None or held.settling or (token and (held.token != token or held.session is not session)):
             return None
         return held
 
-    def overdue(self, now_ms: int) -> list[Held]:
-        """Those whose deadline has passed, each told once."""
+    def overdue(self, now_ms: int) -> list[LeasedJob]:
+        """Return expired leases, each only once."""
         found = []
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             _, job_id, token = heapq.heappop(self._deadlines)
@@ -201,33 +203,32 @@ class Sessions:
                 found.append(held)
         return found
 
-    # ------------------------------------------------------------ handing out
+    # ------------------------------------------------------------ delivery
 
-    def hand_out(self, session: Session, given: list[Held]) -> None:
-        """Tell the worker, as the answer to its claim or by push."""
+    def deliver(self, session: Session, given: list[LeasedJob]) -> None:
+        """Deliver jobs as the reply to a claim, or as a push."""
         tasks = tuple(
             delivery_of(held.job, token=held.token, timeout_ms=held.deadline_ms - held.started_ms)
             for held in given
         )
         if not self.end_claim(session, *tasks):
-            self._roster.push(session.session_id, Deliver(tasks))
+            self._registry.push(session.session_id, Deliver(tasks))
 
-    def lose(self, held: Held, reason: str) -> None:
-        """Somebody else has ended this run."""
+    def lose(self, held: LeasedJob, reason: str) -> None:
+        """Drop and abort an attempt that was ended elsewhere."""
         self.drop(held)
         self.abort(held, reason)
 
-    def abort(self, held: Held, reason: str) -> None:
-        """Tell the worker that the job is not its any more. To be called when its end is under way: some workers end what is taken
-        from them at once, as cancelled."""
+    def abort(self, held: LeasedJob, reason: str) -> None:
+        """Push Abort. Start the settle first: some workers immediately settle aborted jobs as cancelled."""
         item = (held.job.job_id, held.token, reason)
-        self._roster.push(held.session.session_id, Abort((item,)))
+        self._registry.push(held.session.session_id, Abort((item,)))
 
 
-def share_out(sessions: list[Session], count: int, room: Callable[[Session], int]) -> list[Session]:
-    """Whose turn each of `count` jobs is: one each in turn, until nobody has room."""
+def round_robin(sessions: list[Session], count: int, free_slots: Callable[[Session], int]) -> list[Session]:
+    """Assign up to `count` jobs round-robin, and return the session for each."""
     turns: list[Session] = []
-    left = {session.session_id: room(session) for session in sessions}
+    left = {session.session_id: free_slots(session) for session in sessions}
     while len(turns) < count:
         before = len(turns)
         for session in sessions:

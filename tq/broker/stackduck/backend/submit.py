@@ -1,6 +1,6 @@
-"""New jobs: into PostgreSQL, then onto the queue, then answered.
+"""Submits: insert into PostgreSQL, enqueue in Redis, then reply.
 
-With Redis away they wait in memory; with PostgreSQL away they are refused, because nothing else keeps them for good.
+If Redis is down, jobs are queued in memory. If PostgreSQL is down, submits fail, since only it is durable.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from tq.broker.backend import Answer, Peer
-from tq.broker.stackduck.backend.context import Parts
+from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.model.stored import StoredJob
 from tq.broker.stackduck.model.tasks import check_payload, is_rounded, job_of_task, ms_of, state_of
-from tq.broker.stackduck.stores.availability import StoreAway, StoreCut, outward
-from tq.broker.stackduck.stores.batching import PAGE, Lane, portion, weight_of, weight_of_all
+from tq.broker.stackduck.stores.availability import StoreInterrupted, StoreUnavailable, write_error
+from tq.broker.stackduck.stores.batching import PAGE, Batcher, first_batch, weight_of, weight_of_all
 from tq.broker.stackduck.stores.redis_connection import OnSent
 from tq.errors import TqError
 from tq.messages import Existing, Reply, Submit, Submitted
@@ -22,29 +22,29 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("stackduck")
 
 DOUBTFUL_MAX = 20_000
-"""Jobs whose insert was cut off, to be looked for when PostgreSQL is back. Beyond that the sweep finds them, later."""
+"""Jobs with an interrupted insert to recheck after the outage. The orphan scan finds any more."""
 
 
 class _Push(NamedTuple):
-    """told: called once these are on their way to Redis, or in memory: what becomes of that changes no answer."""
+    """`notify` runs once the jobs are sent to Redis or queued in memory; the reply waits for no more."""
 
     jobs: Sequence[StoredJob]
-    told: Callable[[], None]
+    notify: Callable[[], None]
 
     def weight(self) -> int:
         return weight_of_all(self.jobs)
 
 
-class Intake:
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._pushes: Lane[_Push, None] = Lane(self._push_batch, parts.on_fatal, weigh=_Push.weight)
-        self.under_way = 0
-        """Tasks that were asked for and are not answered yet."""
+class Submitter:
+    def __init__(self, context: BackendContext) -> None:
+        self._context = context
+        self._pushes: Batcher[_Push, None] = Batcher(self._push_batch, context.on_fatal, weigh=_Push.weight)
+        self.in_flight = 0
+        """Submitted tasks that have no reply yet."""
         self._doubtful: dict[bytes, StoredJob] = {}
 
     def submit(self, peer: Peer, request: Submit, answer: Answer) -> None:
-        now_us = self._parts.now_us
+        now_us = self._context.now_us
         try:
             jobs = [job_of_task(spec, now_us) for spec in request.tasks]
             for job in jobs:
@@ -53,128 +53,126 @@ class Intake:
             answer(error)
             return
         self._count_rounded(sum(map(is_rounded, request.tasks)))
-        # One after the other in the order they came: rows are listed by the time of their making.
+        # Distinct creation times keep lists in submit order.
         jobs = [_at(job, now_us + n) for n, job in enumerate(jobs)]
-        self.under_way += len(jobs)
+        self.in_flight += len(jobs)
 
         def finished(reply: Reply | TqError) -> None:
-            self.under_way -= len(jobs)
+            self.in_flight -= len(jobs)
             answer(reply)
 
         def inserted(new: set[bytes] | TqError) -> None:
             if isinstance(new, TqError):
-                if isinstance(new, StoreCut):
+                if isinstance(new, StoreInterrupted):
                     self._doubt(jobs)
-                finished(outward(new))
+                finished(write_error(new))
             else:
                 self._queue(jobs, new, finished_with=finished)
 
-        self._parts.rows.inserts.add(jobs, inserted)
+        self._context.rows.inserts.add(jobs, inserted)
 
     def put(self, jobs: Sequence[StoredJob]) -> None:
-        """Onto their queues, or into memory: jobs that have a row already."""
-        self._pushes.add(_Push(jobs, _nobody), _nobody)
+        """Enqueue jobs that already have a row."""
+        self._pushes.add(_Push(jobs, _ignore), _ignore)
 
-    async def settle_doubts(self) -> None:
-        """PostgreSQL is back: queue what it has of the jobs whose inserts were cut off. Raises StoreAway."""
-        while doubtful := portion(list(self._doubtful.values()), weight_of):
-            rows = await self._parts.rows.find(job.job_id for job in doubtful)
-            # Some may have come again meanwhile: they are queued already, or in doubt once more.
+    async def resolve_in_doubt(self) -> None:
+        """Enqueue the jobs whose interrupted insert committed. Raises StoreUnavailable."""
+        while doubtful := first_batch(list(self._doubtful.values()), weight_of):
+            rows = await self._context.rows.find(job.job_id for job in doubtful)
+            # Skip jobs resubmitted meanwhile: they are queued, or in doubt again.
             same = [job.job_id for job in doubtful if self._doubtful.get(job.job_id) is job]
             for job_id in same:
                 del self._doubtful[job_id]
             found = [rows[job_id] for job_id in same if job_id in rows]
-            # By way of memory: from there a job gets into Redis only if Redis does not know it.
-            self._parts.backlog.add(
-                [row for row in found if row.status.lower() == "queued"], self._parts.now_us
+            # The fallback queue pushes only jobs that Redis does not have.
+            self._context.fallback.add(
+                [row for row in found if row.status.lower() == "queued"], self._context.now_us
             )
-            if self._parts.redis.store.is_up:
-                await self.put_back()
-            self._parts.wake.set()
+            if self._context.redis.store.is_up:
+                await self.flush_fallback()
+            self._context.wake.set()
 
     async def stop(self) -> None:
-        """Jobs on their way into PostgreSQL get onto their queues, too, and are answered."""
-        await self._parts.rows.inserts.stop()
+        """Finish the submits in flight."""
+        await self._context.rows.inserts.stop()
         await self._pushes.stop()
 
-    async def put_back(self) -> None:
-        """Redis is back: give it what waited in memory, but for what it has already. Raises StoreAway."""
-        parts = self._parts
-        while jobs := parts.backlog.drain():
+    async def flush_fallback(self) -> None:
+        """Move the fallback queue to Redis, skipping known jobs. Raises StoreUnavailable."""
+        context = self._context
+        while jobs := context.fallback.drain():
             try:
-                await parts.redis.push(jobs, now_us=parts.now_us, only_unknown=True)
-            except StoreAway:
-                parts.backlog.add(jobs, parts.now_us)
+                await context.redis.push(jobs, now_us=context.now_us, only_unknown=True)
+            except StoreUnavailable:
+                context.fallback.add(jobs, context.now_us)
                 raise
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _count_rounded(self, rounded: int) -> None:
-        """Said once in the log, counted for the metrics; a task shows what it got."""
-        if rounded and not self._parts.tally.rounded:
-            _log.warning(
-                "rounded", "priorities are kept as their tier, and jitter is left out: StackDuck has neither"
-            )
-        self._parts.tally.rounded += rounded
+        """Count rounded tasks, and warn the first time."""
+        if rounded and not self._context.counters.rounded:
+            _log.warning("rounded", "StackDuck's stores round priorities to three tiers and ignore jitter")
+        self._context.counters.rounded += rounded
 
     def _doubt(self, jobs: Sequence[StoredJob]) -> None:
-        """Their rows may be there; nothing has queued them."""
-        room = max(DOUBTFUL_MAX - len(self._doubtful), 0)
-        self._doubtful |= {job.job_id: job for job in jobs[:room]}
+        """Remember jobs that may have a row but are not queued."""
+        free_slots = max(DOUBTFUL_MAX - len(self._doubtful), 0)
+        self._doubtful |= {job.job_id: job for job in jobs[:free_slots]}
 
     def _queue(self, jobs: Sequence[StoredJob], new: set[bytes], *, finished_with: Answer) -> None:
         added = {job.job_id: job for job in jobs if job.job_id in new}
         for job in added.values():
-            # Perhaps asked for again, and this time it is known that it is new.
+            # A resubmit that inserts the row resolves the doubt.
             self._doubtful.pop(job.job_id, None)
-            self._parts.tally.count("submitted", job.job_type)
+            self._context.counters.count("submitted", job.job_type)
 
-        def told() -> None:
-            self._parts.announce(added.values())
+        def notify() -> None:
+            self._context.publish(added.values())
             if len(added) == len(jobs):
                 finished_with(_submitted(jobs))
             else:
-                self._parts.spawn(self._answer_existing(jobs, added, finished_with))
+                self._context.spawn(self._answer_existing(jobs, added, finished_with))
 
         if added:
-            self._pushes.add(_Push(list(added.values()), told), _nobody)
+            self._pushes.add(_Push(list(added.values()), notify), _ignore)
         else:
-            told()
+            notify()
 
     async def _push_batch(self, pushes: Sequence[_Push]) -> list[None | TqError]:
-        parts = self._parts
+        context = self._context
         jobs = [job for push in pushes for job in push.jobs]
-        untold = [push.told for push in pushes]
+        callbacks = [push.notify for push in pushes]
 
-        def tell() -> None:
-            while untold:
-                untold.pop(0)()
+        def notify_all() -> None:
+            while callbacks:
+                callbacks.pop(0)()
 
         for start in range(0, len(jobs), PAGE):
             is_last = start + PAGE >= len(jobs)
-            await self._push_page(jobs[start : start + PAGE], tell if is_last else None)
-        tell()
-        parts.wake.set()
+            await self._push_page(jobs[start : start + PAGE], notify_all if is_last else None)
+        notify_all()
+        context.wake.set()
         return [None] * len(pushes)
 
     async def _push_page(self, jobs: Sequence[StoredJob], on_sent: OnSent) -> None:
-        parts = self._parts
-        now_us = parts.now_us
+        context = self._context
+        now_us = context.now_us
         try:
-            await parts.redis.push(jobs, now_us=now_us, on_sent=on_sent)
-        except StoreAway:
-            parts.backlog.add(jobs, now_us)
+            await context.redis.push(jobs, now_us=now_us, on_sent=on_sent)
+        except StoreUnavailable:
+            context.fallback.add(jobs, now_us)
 
     async def _answer_existing(
         self, jobs: Sequence[StoredJob], added: dict[bytes, StoredJob], answer: Answer
     ) -> None:
-        """Some were there already: say which, and what they are now."""
+        """Reply with the current state of the jobs that already existed."""
         try:
-            known = await self._parts.rows.find(job.job_id for job in jobs if job.job_id not in added)
+            known = await self._context.rows.find(job.job_id for job in jobs if job.job_id not in added)
         except TqError as error:
             answer(error)
             return
-        now_us = self._parts.now_us
+        now_us = self._context.now_us
         merged = [known.get(job.job_id, job) for job in jobs]
         existing = tuple(
             Existing(position, job.job_id, ms_of(known[job.job_id].created_us))
@@ -185,8 +183,8 @@ class Intake:
         answer(Submitted((jobs[0].created_us or 0) // 1000, states, existing))
 
 
-def _nobody(*_: object) -> None:
-    """Nobody waits for this."""
+def _ignore(*_: object) -> None:
+    """A callback that does nothing."""
 
 
 def _at(job: StoredJob, us: int) -> StoredJob:

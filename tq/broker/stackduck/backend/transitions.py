@@ -1,4 +1,4 @@
-"""What becomes of a job whose run ended: pure, by StackDuck's rules where it has some."""
+"""Pure state transitions at the end of an attempt, following StackDuck's rules where it has any."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tq.broker.stackduck.model.stored import (
 from tq.task import CRASH_LIMIT, Cause
 
 KEEP, FORGET, ONCE_MORE = 0, -1, 1
-"""What happens to the number of workers that a job lost."""
+"""Changes to a job's lost-worker count."""
 
 
-class Ending(NamedTuple):
-    """job: as it is now. letter: its entry for the dead-letter list, or empty."""
+class Transition(NamedTuple):
+    """The updated job and its dead-letter entry, if any."""
 
     job: StoredJob
     letter: str = ""
@@ -32,41 +32,41 @@ class Ending(NamedTuple):
         return self.job.status == QUEUED
 
 
-def conclude(
+def apply_outcome(
     job: StoredJob, *, cause: int, now_us: int, error: str = "", delay_ms: int = -1, lost: int = 0
-) -> Ending:
-    """job: as it was handed out. lost: how many workers it has lost before. delay_ms: as in `SettleItem`.
+) -> Transition:
+    """Apply an attempt's outcome. `lost` counts earlier lost workers; `delay_ms` is as in `SettleItem`.
 
-    Errors and time-outs spend retries. A lost worker spends none, and the third time dead-letters the job. What is
-    handed back or snoozes costs nothing; a snooze that names an error is StackDuck's RetryJob, which counts and has no
+    Errors and timeouts use retries. A lost worker does not, but the third dead-letters the job. Releases and
+    snoozes are free, except a snooze with an error: that is StackDuck's RetryJob, which counts but has no
     limit.
     """
     if cause == Cause.DONE:
-        return Ending(job._replace(status=COMPLETED, completed_us=now_us, updated_us=now_us), lost=FORGET)
+        return Transition(job._replace(status=COMPLETED, completed_us=now_us, updated_us=now_us), lost=FORGET)
     if cause == Cause.CANCELLED:
-        return Ending(job._replace(status=CANCELLED, completed_us=now_us, updated_us=now_us), lost=FORGET)
+        return Transition(job._replace(status=CANCELLED, completed_us=now_us, updated_us=now_us), lost=FORGET)
     if cause in (Cause.ERROR, Cause.TIMEOUT):
         if job.retries < job.retries_max:
-            return Ending(_again(job, now_us, _delay_ms(job, delay_ms), error))
-        return _bury(job, now_us, error, exhausted_reason(job, error))
+            return Transition(_retried(job, now_us, _delay_ms(job, delay_ms), error))
+        return _dead_lettered(job, now_us, error, exhausted_reason(job, error))
     if cause in (Cause.CRASH, Cause.LEASE_LOST):
         if lost + 1 >= CRASH_LIMIT:
             reason = f"it crashed or lost its worker {CRASH_LIMIT} times; the last time: {error or 'no text'}"
-            return _bury(job, now_us, reason, reason)
-        return Ending(_back(job, now_us), lost=ONCE_MORE)
+            return _dead_lettered(job, now_us, reason, reason)
+        return Transition(_requeued(job, now_us), lost=ONCE_MORE)
     if cause == Cause.SNOOZED:
         delay_ms = _delay_ms(job, delay_ms)
         if error:
-            return Ending(_again(job, now_us, delay_ms, error))
-        return Ending(_back(job, now_us)._replace(scheduled_us=now_us + delay_ms * 1000))
+            return Transition(_retried(job, now_us, delay_ms, error))
+        return Transition(_requeued(job, now_us)._replace(scheduled_us=now_us + delay_ms * 1000))
     if cause == Cause.RELEASED:
         later = now_us + delay_ms * 1000 if delay_ms > 0 else job.scheduled_us
-        return Ending(_back(job, now_us)._replace(scheduled_us=later))
-    return _bury(job, now_us, error, f"fatal: {error}")
+        return Transition(_requeued(job, now_us)._replace(scheduled_us=later))
+    return _dead_lettered(job, now_us, error, f"fatal: {error}")
 
 
 def revived(job: StoredJob, *, now_us: int, max_retries: int) -> StoredJob:
-    """One that has ended, to begin anew. max_retries: -1 keeps its own."""
+    """Reset a finished job for a manual retry. `max_retries` -1 keeps its value."""
     return job._replace(
         status=QUEUED,
         retry_count=0,
@@ -83,16 +83,16 @@ def _delay_ms(job: StoredJob, delay_ms: int) -> int:
     return delay_ms if delay_ms >= 0 else retry_delay_s(job.delay_s, job.retries) * 1000
 
 
-def _again(job: StoredJob, now_us: int, delay_ms: int, error: str) -> StoredJob:
-    return _back(job, now_us)._replace(
+def _retried(job: StoredJob, now_us: int, delay_ms: int, error: str) -> StoredJob:
+    return _requeued(job, now_us)._replace(
         retry_count=job.retries + 1, scheduled_us=now_us + delay_ms * 1000, error_message=error
     )
 
 
-def _back(job: StoredJob, now_us: int) -> StoredJob:
+def _requeued(job: StoredJob, now_us: int) -> StoredJob:
     return job._replace(status=QUEUED, started_us=None, updated_us=now_us)
 
 
-def _bury(job: StoredJob, now_us: int, error: str, reason: str) -> Ending:
+def _dead_lettered(job: StoredJob, now_us: int, error: str, reason: str) -> Transition:
     ended = job._replace(status=FAILED, error_message=error, completed_us=now_us, updated_us=now_us)
-    return Ending(ended, dead_letter(job, reason=reason, failed_us=now_us), FORGET)
+    return Transition(ended, dead_letter(job, reason=reason, failed_us=now_us), FORGET)

@@ -1,1 +1,1 @@
-"""The stores package."""
+"""Access to StackDuck's Redis keys and PostgreSQL tables."""

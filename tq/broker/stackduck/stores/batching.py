@@ -1,9 +1,7 @@
-"""Group commit: what arrives while a batch is on its way becomes the next batch.
+"""Batch size limits and group commit for the stores.
 
-How much goes to a store at once, or comes from it.
-
-A store that is silent for some seconds counts as away, and a payload may have megabytes: what is asked for at once is therefore
-counted in jobs and in bytes.
+A store that is silent for a few seconds counts as down, and a payload can be megabytes, so batches are
+bounded in both jobs and bytes.
 """
 
 from __future__ import annotations
@@ -21,13 +19,14 @@ from tq.errors import BrokerUnavailable, TqError
 T = TypeVar("T")
 
 PAGE = 500
-"""What shares one statement, by weight: enough to share a sync, few enough to hold nobody up, and so that while one batch
-is with PostgreSQL the one before it can be with Redis."""
+"""Maximum weight of a batch: large enough to share an fsync, and small enough to keep latency low and to
+pipeline PostgreSQL with Redis.
+"""
 PAGE_BYTES = 8 * 1024 * 1024
 
 
 def weight(size: int) -> int:
-    """Of one job with so many bytes; PAGE is the most that goes at once."""
+    """Return the weight of one job of `size` bytes."""
     return 1 + size * PAGE // PAGE_BYTES
 
 
@@ -39,8 +38,8 @@ def weight_of_all(jobs: Iterable[StoredJob]) -> int:
     return sum(map(weight_of, jobs))
 
 
-def portion(items: Sequence[T], weigh: Callable[[T], int]) -> Sequence[T]:
-    """The first of them, as many as go at once; at least one. A copy: items may grow meanwhile."""
+def first_batch(items: Sequence[T], weigh: Callable[[T], int]) -> Sequence[T]:
+    """Return a copy of the longest prefix that fits one batch, with at least one item."""
     left = PAGE
     for position, item in enumerate(items):
         left -= weigh(item)
@@ -49,10 +48,10 @@ def portion(items: Sequence[T], weigh: Callable[[T], int]) -> Sequence[T]:
     return items[:]
 
 
-def portions(items: Sequence[T], weigh: Callable[[T], int]) -> Iterator[Sequence[T]]:
-    """All of them, as many at a time as go at once."""
+def batches(items: Sequence[T], weigh: Callable[[T], int]) -> Iterator[Sequence[T]]:
+    """Split the items into batches."""
     while items:
-        some = portion(items, weigh)
+        some = first_batch(items, weigh)
         yield some
         items = items[len(some) :]
 
@@ -65,8 +64,8 @@ def _one(_: object) -> int:
     return 1
 
 
-class Lane(Generic[Item, Result]):
-    """Performs batches one after the other. Nothing runs while nothing waits."""
+class Batcher(Generic[Item, Result]):
+    """Runs one batch at a time. Items that arrive meanwhile form the next batch."""
 
     def __init__(
         self,
@@ -75,9 +74,9 @@ class Lane(Generic[Item, Result]):
         *,
         weigh: Callable[[Item], int] = _one,
     ) -> None:
-        """perform: gives one result an item, in order; it may raise a TqError for all of them.
+        """`perform` returns one result per item, or raises a TqError for all of them.
 
-        weigh: what an item weighs; one that weighs more than PAGE is a batch by itself.
+        An item heavier than PAGE gets its own batch.
         """
         self._perform = perform
         self._weigh = weigh
@@ -99,11 +98,11 @@ class Lane(Generic[Item, Result]):
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def ask(self, item: Item) -> Result:
-        """The same for those who await. Raises the item's TqError."""
+        """Add an item and await its result. Raises the item's TqError."""
         return await awaited(partial(self.add, item))
 
     async def stop(self) -> None:
-        """Perform what waits, take nothing more."""
+        """Reject new items and finish the queued ones."""
         self._is_closed = True
         if self._task is not None:
             await self._task
@@ -114,7 +113,7 @@ class Lane(Generic[Item, Result]):
                 batch = self._next_batch()
                 for (_, done), result in zip(batch, await self._results(batch), strict=True):
                     done(result)
-        except Exception as error:  # noqa: BLE001  a result that was promised would never come
+        except Exception as error:  # noqa: BLE001  callers would otherwise wait forever
             self._on_fatal(error)
         finally:
             self._task = None

@@ -1,12 +1,8 @@
-"""StackDuck's table: how it is read and written. Rows and jobs are the same thing here.
+"""Reads and writes of StackDuck's `jobs` table.
 
-Rules of the file:
-- A row that has ended is changed by nobody but an operator's retry, and by an earlier end that was acknowledged while
-  PostgreSQL was away: whoever comes second learns that it had ended. So a job is completed once in the record, however
-  often it ran.
-- Rows are marked by id. (StackDuck itself marks some row of the type as running; what it says is not trusted for that.)
-
-What `PostgresRows` says to StackDuck's table, as SQL. The rules stand there.
+- A finished row changes only through a manual retry, or an earlier outcome that was acknowledged during a
+  PostgreSQL outage. A job is therefore recorded as completed once, however often it ran.
+- Rows are marked running by id. StackDuck marks an arbitrary row of the type, so its marks are not trusted.
 """
 
 from __future__ import annotations
@@ -21,9 +17,9 @@ from tq.broker.stackduck.model import stored
 from tq.broker.stackduck.model.payloads import InvalidJson, normalise
 from tq.broker.stackduck.model.stored import ROW_STATUS, StoredJob
 from tq.broker.stackduck.model.tasks import wrapped
-from tq.broker.stackduck.stores.availability import Refused, Store, StoreAway
-from tq.broker.stackduck.stores.batching import Lane, portions, weight, weight_of, weight_of_all
-from tq.broker.stackduck.stores.postgres_connection import FIRST_US, Line
+from tq.broker.stackduck.stores.availability import StoreRefused, StoreStatus, StoreUnavailable
+from tq.broker.stackduck.stores.batching import Batcher, batches, weight, weight_of, weight_of_all
+from tq.broker.stackduck.stores.postgres_connection import FIRST_US, PostgresConnection
 from tq.broker.stackduck.stores.schema import prepare
 from tq.clock import Clock
 from tq.errors import BadRequest, TqError
@@ -34,29 +30,36 @@ COLUMNS = (
 )
 INSERT = f"""
 INSERT INTO jobs ({COLUMNS})
-SELECT u.id, u.job_type, u.payload::jsonb, u.status, u.priority, u.retry_count, u.max_retries, u.error_message, u.delay,
-       u.scheduled_at, u.started_at, u.completed_at, COALESCE(u.created_at, NOW()), COALESCE(u.updated_at, NOW())
-FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::int[], $6::int[], $7::int[], $8::text[], $9::int[],
-            $10::timestamptz[], $11::timestamptz[], $12::timestamptz[], $13::timestamptz[], $14::timestamptz[])
+SELECT u.id, u.job_type, u.payload::jsonb, u.status, u.priority, u.retry_count, u.max_retries,
+  u.error_message, u.delay,
+       u.scheduled_at, u.started_at, u.completed_at, COALESCE(u.created_at, NOW()),
+       COALESCE(u.updated_at, NOW())
+FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::int[], $6::int[], $7::int[], $8::text[],
+            $9::int[], $10::timestamptz[], $11::timestamptz[], $12::timestamptz[], $13::timestamptz[],
+             
+            $14::timestamptz[])
   AS u({COLUMNS})
 ON CONFLICT (id) DO NOTHING RETURNING id
 """
 INSERT_ONE = f"""
 INSERT INTO jobs ({COLUMNS})
-VALUES ($1, $2, $3::text::jsonb, $4, $5, $6, $7, $8, $9, $10, $11, $12, COALESCE($13, NOW()), COALESCE($14, NOW()))
+VALUES ($1, $2, $3::text::jsonb, $4, $5, $6, $7, $8, $9, $10, $11, $12, COALESCE($13, NOW()),
+        COALESCE($14, NOW()))
 ON CONFLICT (id) DO NOTHING RETURNING id
 """
-"""The same for one: it takes two thirds of the time, and jobs mostly come one by one."""
+"""The common single-row case, which takes two thirds of the time."""
 ENDED = "('" + "', '".join(stored.ENDED) + "')"
 _UPDATE = """
 UPDATE jobs SET status = CASE WHEN {runs_again} THEN jobs.status ELSE u.status END,
        retry_count = u.retry_count, max_retries = u.max_retries,
        error_message = u.error_message, scheduled_at = u.scheduled_at, completed_at = u.completed_at,
        started_at = CASE WHEN {runs_again} THEN jobs.started_at
-                         WHEN u.completed_at IS NULL THEN u.started_at ELSE COALESCE(jobs.started_at, u.started_at) END
+                         WHEN u.completed_at IS NULL THEN u.started_at
+                           ELSE COALESCE(jobs.started_at, u.started_at) END
 FROM unnest($1::uuid[], $2::text[], $3::int[], $4::int[], $5::text[], $6::timestamptz[], $7::timestamptz[],
             $8::timestamptz[], $9::timestamptz[], $10::bool[])
-  AS u(id, status, retry_count, max_retries, error_message, scheduled_at, started_at, completed_at, updated_at, revives)
+  AS u(id, status, retry_count, max_retries, error_message, scheduled_at, started_at, completed_at,
+    updated_at, revives)
 WHERE jobs.id = u.id
 """
 CHANGE = f"""{_UPDATE.format(runs_again="FALSE")}
@@ -64,20 +67,21 @@ CHANGE = f"""{_UPDATE.format(runs_again="FALSE")}
   AND (u.revives OR u.status = 'completed' OR u.retry_count >= COALESCE(jobs.retry_count, 0))
 RETURNING jobs.id
 """
-"""A retry may have been counted for somebody who had lost the lease: what is done is done all the same."""
+"""A completion applies even if a retry was already counted for the lost lease."""
 _REVIVED_SINCE = """COALESCE(jobs.retry_count, 0) = 0 AND jobs.scheduled_at > u.completed_at
       AND jobs.scheduled_at IS DISTINCT FROM u.scheduled_at"""
-"""As `revived` leaves a job. One that ended before its time, being cancelled, has the time that it had."""
+"""Matches a manually retried job. One cancelled before it was due keeps its original schedule."""
 _RUNS_AGAIN = "lower(u.status) = 'queued' AND jobs.status = 'running' AND jobs.started_at > u.updated_at"
-"""It was handed out after this end. The retries do not tell: a mark counts none, nor does a job that is handed back."""
-WRITE_DOWN = f"""{_UPDATE.format(runs_again=_RUNS_AGAIN)}
+"""Matches a job dispatched after this outcome. Retry counts cannot tell: dispatch and release add none."""
+APPLY_PENDING = f"""{_UPDATE.format(runs_again=_RUNS_AGAIN)}
   AND CASE WHEN lower(u.status) IN {ENDED}
       THEN lower(jobs.status) NOT IN ('completed', lower(u.status)) AND ({_REVIVED_SINCE}) IS NOT TRUE
       ELSE lower(jobs.status) NOT IN {ENDED} AND u.retry_count >= COALESCE(jobs.retry_count, 0) END
 RETURNING jobs.id
 """
-"""An end that was acknowledged while PostgreSQL was away: whoever ended the job otherwise meanwhile was not told so. Another broker
-may have written it down before, and an operator brought the job back."""
+"""Applies a pending write. It overrides a different outcome, which was never acknowledged, unless another
+broker has already applied it and the job was retried since.
+"""
 MARK = f"""
 UPDATE jobs SET status = 'running', started_at = $2
 WHERE id = ANY($1::uuid[]) AND lower(status) NOT IN {ENDED} AND (lower(status) = 'queued' OR NOT $3)
@@ -87,7 +91,7 @@ MARK_UNLOCKED = MARK.replace(
     "ANY($1::uuid[])",
     "ANY(ARRAY(SELECT id FROM jobs WHERE id = ANY($1::uuid[]) FOR NO KEY UPDATE SKIP LOCKED))",
 )
-"""The second try only: most locks are a broker's own, and over in a moment."""
+"""Used only on the second try, because most locks are a broker's own and brief."""
 OVER = f"""
 SELECT jobs.id FROM unnest($1::uuid[], $2::int[]) AS run(id, retries) JOIN jobs USING (id)
 WHERE lower(jobs.status) IN {ENDED} OR jobs.retry_count > run.retries
@@ -102,62 +106,66 @@ WHERE NOT EXISTS (SELECT FROM jobs WHERE jobs.id = given.id) ON CONFLICT (job_id
 
 
 OLDEST = (FIRST_US, bytes(16))
-"""Before the (created_at, id) of every row: where a walk through them begins."""
-FEW = 4
-"""So many rows are read at once, however large they are."""
-UNPACKED = 8
-"""How much larger a payload may be than what PostgreSQL makes of it on its disk; JSON is mostly less."""
+"""Sorts before the (created_at, id) of every row."""
+UNSIZED_ROWS_MAX = 4
+"""Rows that are fetched together without checking their size."""
+COMPRESSION_RATIO = 8
+"""Assumed upper bound on PostgreSQL's compression ratio for payloads."""
 
 
 class Change(NamedTuple):
-    """What a row is to become. revives: it is one that has ended; otherwise it must not have."""
+    """A row update. It applies only to a finished row if `revives` is set, else to an unfinished one."""
 
     job: StoredJob
     revives: bool = False
     result: bytes = b""
 
 
-class _Way(NamedTuple):
-    """How changes get into the table."""
+class _Writer(NamedTuple):
+    """A connection and the statement that applies changes on it."""
 
-    line: Line
+    connection: PostgresConnection
     statement: str
 
 
 class PostgresRows:
-    """Raises StoreAway wherever it awaits."""
+    """Async methods raise StoreUnavailable."""
 
     def __init__(
         self,
         url: str,
-        store: Store,
+        store: StoreStatus,
         on_fatal: Callable[[BaseException], None],
         clock: Clock,
         *,
         on_foreign: Callable[[bytes], None] = lambda job_id: None,
     ) -> None:
-        """on_foreign: told of every job read whose payload StackDuck cannot read."""
+        """`on_foreign` is called for each job read whose payload StackDuck cannot parse."""
         self.store = store
         self._on_foreign = on_foreign
         self._clock = clock
         self.commits = Histogram(DISK_BOUNDS_NS)
-        self._writing, self._reading = Line(url, store), Line(url, store)
-        self._changing = _Way(Line(url, store), CHANGE)
-        # A mark that is lost with the machine is found again: the job is in the running set then, or in its queue.
-        self._marking = Line(url, store, settings={"synchronous_commit": "off", "lock_timeout": "100ms"})
-        # What is owed is tried again and again while its row is locked, and new ends are not to wait behind that.
-        self._repaying = _Way(Line(url, store, settings={"lock_timeout": "100ms"}), WRITE_DOWN)
-        self.inserts: Lane[Sequence[StoredJob], set[bytes]] = Lane(
+        self._writing, self._reading = PostgresConnection(url, store), PostgresConnection(url, store)
+        self._changing = _Writer(PostgresConnection(url, store), CHANGE)
+        # A mark lost in a crash is recoverable, because Redis still has the job.
+        self._marking = PostgresConnection(
+            url, store, settings={"synchronous_commit": "off", "lock_timeout": "100ms"}
+        )
+        # Pending writes retry while a row is locked, so they must not block new outcomes.
+        self._replaying = _Writer(
+            PostgresConnection(url, store, settings={"lock_timeout": "100ms"}), APPLY_PENDING
+        )
+        self.inserts: Batcher[Sequence[StoredJob], set[bytes]] = Batcher(
             self._insert, on_fatal, weigh=weight_of_all
         )
-        """A verb's jobs, all or none -> the ids that were new."""
-        self.changes: Lane[Change, bool] = Lane(
+        """Inserts one request's jobs atomically and returns the new ids."""
+        self.changes: Batcher[Change, bool] = Batcher(
             self._change, on_fatal, weigh=lambda change: weight(len(change.result))
         )
-        """-> False when it had ended already (or, for one that revives, had not)."""
+        """Returns False for a change that did not apply."""
 
-    async def look(self, *, may_migrate: bool = True) -> None:
-        """See whether PostgreSQL is there, and bring its schema up. Raises StoreAway."""
+    async def probe(self, *, may_migrate: bool = True) -> None:
+        """Probe PostgreSQL, and migrate the schema after an outage or at startup."""
 
         async def probe(connection: asyncpg.Connection) -> None:
             await connection.fetchval("SELECT 1")
@@ -165,31 +173,31 @@ class PostgresRows:
                 await prepare(connection)
 
         await self._reading.run(probe, is_probe=True)
-        self.store.back()
+        self.store.mark_up()
 
     async def mark_running(self, ids: Sequence[bytes], *, at_us: int, is_strict: bool) -> set[bytes]:
-        """Those that were marked: not ended, nor locked by somebody. is_strict: nor running anywhere."""
+        """Mark unfinished, unlocked rows and return their ids. `is_strict` also skips running ones."""
         try:
             rows = await self._marking.run(lambda c: c.fetch(MARK, ids, at_us, is_strict))
-        except Refused:
+        except StoreRefused:
             rows = await self.fetch(MARK_UNLOCKED, ids, at_us, is_strict)
         except asyncpg.PostgresError as error:
             raise _refusal(error) from error
         return {row["id"] for row in rows}
 
     async def over(self, runs: Sequence[tuple[bytes, int]]) -> set[bytes]:
-        """Of these runs, (job id, retries before it), those that somebody has ended."""
+        """Return the ids of the attempts, given as (job id, earlier retries), that are already over."""
         return {row["id"] for row in await self.fetch(OVER, *zip(*runs, strict=True))}
 
     async def have_ended(self, ids: Sequence[bytes]) -> dict[bytes, bool]:
-        """Of those that have a row."""
+        """Jobs without a row are omitted."""
         statement = f"SELECT id, lower(status) IN {ENDED} AS has_ended FROM jobs WHERE id = ANY($1::uuid[])"
         return {row["id"]: row["has_ended"] for row in await self.fetch(statement, ids)}
 
     async def find(self, ids: Iterable[bytes]) -> dict[bytes, StoredJob]:
-        """Those that have a row."""
+        """Jobs without a row are omitted."""
         wanted = list(ids)
-        if len(wanted) > FEW:
+        if len(wanted) > UNSIZED_ROWS_MAX:
             return {job.job_id: job async for job in self.each("WHERE id = ANY($1::uuid[])", wanted)}
         return await self._find(wanted)
 
@@ -202,8 +210,8 @@ class PostgresRows:
         try:
             return job._replace(payload=normalise(job.payload))
         except InvalidJson:
-            # PostgreSQL takes longer numbers and deeper lists than serde_json. No row may stand in the way of the others,
-            # and wrapped this one can go through Redis.
+            # PostgreSQL accepts longer numbers and deeper nesting than serde_json. Wrap the payload so that
+            # this row can pass through Redis and does not block others.
             self._on_foreign(job.job_id)
             return job._replace(payload=wrapped(job.payload.encode()))
 
@@ -212,7 +220,7 @@ class PostgresRows:
         return bytes(rows[0]["result"]) if rows else None
 
     async def results_of(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Of those that have one."""
+        """Jobs without a result are omitted."""
         rows = await self.fetch("SELECT job_id, result FROM tq_results WHERE job_id = ANY($1::uuid[])", ids)
         return {row["job_id"]: bytes(row["result"]) for row in rows}
 
@@ -221,9 +229,9 @@ class PostgresRows:
         return [job async for job in self.each(where, *values)]
 
     async def each(self, where: str, *values: object) -> AsyncIterator[StoredJob]:
-        """The same one after the other, some megabytes at a time."""
+        """Like `list_jobs`, but fetch a few megabytes at a time."""
         rows = await self.fetch(f"SELECT id, pg_column_size(payload) AS size FROM jobs {where}", *values)
-        for some in portions(rows, lambda row: weight(UNPACKED * row["size"])):
+        for some in batches(rows, lambda row: weight(COMPRESSION_RATIO * row["size"])):
             found = await self._find([row["id"] for row in some])
             for row in some:
                 if row["id"] in found:
@@ -236,68 +244,79 @@ class PostgresRows:
             raise _refusal(error) from error
 
     async def insert_missing(self, jobs: Sequence[StoredJob]) -> dict[bytes, TqError]:
-        """Rows for jobs that are known to Redis only; those that PostgreSQL refuses, with its reason."""
-        return _refusals(await self._insert_apart(jobs))
+        """Insert rows for jobs that only Redis has, and return the errors of rejected ones."""
+        return _refusals(await self._insert_each(jobs))
 
-    async def write_down(self, changes: Sequence[Change]) -> dict[bytes, TqError]:
-        """Ends that the record missed, or has already; those that PostgreSQL refuses, with its reason."""
+    async def apply_pending(self, changes: Sequence[Change]) -> dict[bytes, TqError]:
+        """Apply pending writes idempotently, and return the errors of rejected ones."""
         try:
-            ends = await self._change_all(changes, self._repaying)
-        except Refused:
-            ends = await self._change_apart(changes, self._repaying)
-        locked = {job_id: end for job_id, end in ends.items() if isinstance(end, Refused)}
-        return {**_refusals({job_id: ends[job_id] for job_id in ends.keys() - locked.keys()}), **locked}
+            outcomes = await self._change_all(changes, self._replaying)
+        except StoreRefused:
+            outcomes = await self._change_each(changes, self._replaying)
+        locked = {
+            job_id: outcome for job_id, outcome in outcomes.items() if isinstance(outcome, StoreRefused)
+        }
+        return {
+            **_refusals({job_id: outcomes[job_id] for job_id in outcomes.keys() - locked.keys()}),
+            **locked,
+        }
 
     async def close(self) -> None:
         await self.inserts.stop()
         await self.changes.stop()
-        for line in (self._writing, self._changing.line, self._reading, self._marking, self._repaying.line):
-            await line.close()
+        for connection in (
+            self._writing,
+            self._changing.connection,
+            self._reading,
+            self._marking,
+            self._replaying.connection,
+        ):
+            await connection.close()
 
     # ------------------------------------------------------------ batches
 
-    async def _insert(self, verbs: Sequence[Sequence[StoredJob]]) -> list[set[bytes] | TqError]:
+    async def _insert(self, requests: Sequence[Sequence[StoredJob]]) -> list[set[bytes] | TqError]:
         try:
-            added = await self._insert_all([job for jobs in verbs for job in jobs])
-            return _shared_out(verbs, added)
+            added = await self._insert_all([job for jobs in requests for job in jobs])
+            return _ids_per_request(requests, added)
         except asyncpg.PostgresError as error:
-            if len(verbs) == 1:
+            if len(requests) == 1:
                 return [_refusal(error)]
-        # One of them is at fault; the others must not suffer for it. Nor for an outage that comes when they are in the table.
+        # Retry each request alone, so that a bad one, or an outage part-way, does not fail the others.
         results: list[set[bytes] | TqError] = []
-        for jobs in verbs:
+        for jobs in requests:
             try:
                 results.append(await self._insert_all(jobs))
             except asyncpg.PostgresError as error:
                 results.append(_refusal(error))
-            except StoreAway as error:
+            except StoreUnavailable as error:
                 results.append(error)
         return results
 
-    async def _insert_apart(self, jobs: Sequence[StoredJob]) -> dict[bytes, set[bytes] | TqError]:
-        """Each for itself, whatever becomes of the others."""
-        ends: dict[bytes, set[bytes] | TqError] = {}
-        for some in portions(jobs, weight_of):
+    async def _insert_each(self, jobs: Sequence[StoredJob]) -> dict[bytes, set[bytes] | TqError]:
+        """Insert jobs so that each succeeds or fails independently."""
+        outcomes: dict[bytes, set[bytes] | TqError] = {}
+        for some in batches(jobs, weight_of):
             try:
                 found = await self._insert([[job] for job in some])
-            except StoreAway as error:
+            except StoreUnavailable as error:
                 found = [error] * len(some)
-            ends |= zip([job.job_id for job in some], found, strict=True)
-        return ends
+            outcomes |= zip([job.job_id for job in some], found, strict=True)
+        return outcomes
 
     async def _insert_all(self, jobs: Sequence[StoredJob]) -> set[bytes]:
         began_ns = self._clock.monotonic_ns()
         if len(jobs) == 1:
             rows = await self._writing.run(lambda c: c.fetch(INSERT_ONE, *_row(jobs[0])))
         else:
-            # Of an id that comes twice the first counts.
+            # The first of duplicate ids wins.
             columns = zip(*({job.job_id: _row(job) for job in reversed(jobs)}).values(), strict=True)
             rows = await self._writing.run(lambda c: c.fetch(INSERT, *columns))
         self.commits.observe(self._clock.monotonic_ns() - began_ns)
         return {row["id"] for row in rows}
 
     async def _change(self, changes: Sequence[Change]) -> list[bool | TqError]:
-        ends: list[bool | TqError] = [False] * len(changes)
+        outcomes: list[bool | TqError] = [False] * len(changes)
         first: dict[bytes, int] = {}
         later: list[int] = []
         for position, change in enumerate(changes):
@@ -305,76 +324,78 @@ class PostgresRows:
                 later.append(position)
         done = await self._change_all([changes[position] for position in first.values()], self._changing)
         for job_id, position in first.items():
-            ends[position] = done.get(job_id, False)
-        # The second of two changes of one job sees what the first made of it.
+            outcomes[position] = done.get(job_id, False)
+        # Apply further changes to the same job one by one, in order.
         for position in later:
-            done = await self._change_apart([changes[position]], self._changing)
-            ends[position] = done.get(changes[position].job.job_id, False)
-        return ends
+            done = await self._change_each([changes[position]], self._changing)
+            outcomes[position] = done.get(changes[position].job.job_id, False)
+        return outcomes
 
-    async def _change_all(self, changes: Sequence[Change], way: _Way) -> dict[bytes, bool | TqError]:
-        """What became of each. A job that Redis knew and PostgreSQL did not is put on record as it ends."""
+    async def _change_all(self, changes: Sequence[Change], writer: _Writer) -> dict[bytes, bool | TqError]:
+        """Apply changes and return each one's outcome. A job without a row gets one."""
         try:
-            done = await self._update(changes, way)
+            done = await self._update(changes, writer)
         except asyncpg.PostgresError as error:
             if len(changes) == 1:
                 return {changes[0].job.job_id: _refusal(error)}
-            # One of them is at fault; the others must not suffer for it.
-            return await self._change_apart(changes, way)
-        ends: dict[bytes, bool | TqError] = dict.fromkeys(done, True)
+            # Retry each change alone, so that a bad one does not fail the others.
+            return await self._change_each(changes, writer)
+        outcomes: dict[bytes, bool | TqError] = dict.fromkeys(done, True)
         unknown = [each for each in changes if each.job.job_id not in done]
         results = {each.job.job_id: each.result for each in unknown if each.result}
         if results:
             try:
-                # Before the row: once that says that the job has ended, nobody brings its result again.
+                # Write the result first: once the row is finished, the result is never resent.
                 await self.fetch(RESULT_WITHOUT_ROW, list(results), list(results.values()))
             except TqError as error:
-                ends |= dict.fromkeys(results, error)
-        jobs = [each.job for each in unknown if each.job.job_id not in ends]
-        for job_id, end in (await self._insert_apart(jobs)).items():
-            ends[job_id] = end if isinstance(end, TqError) else bool(end)
-        return ends
+                outcomes |= dict.fromkeys(results, error)
+        jobs = [each.job for each in unknown if each.job.job_id not in outcomes]
+        for job_id, outcome in (await self._insert_each(jobs)).items():
+            outcomes[job_id] = outcome if isinstance(outcome, TqError) else bool(outcome)
+        return outcomes
 
-    async def _change_apart(self, changes: Sequence[Change], way: _Way) -> dict[bytes, bool | TqError]:
-        """Each for itself, whatever becomes of the others."""
-        ends: dict[bytes, bool | TqError] = {}
+    async def _change_each(self, changes: Sequence[Change], writer: _Writer) -> dict[bytes, bool | TqError]:
+        """Apply changes so that each succeeds or fails independently."""
+        outcomes: dict[bytes, bool | TqError] = {}
         for each in changes:
             try:
-                ends |= await self._change_all([each], way)
-            except StoreAway as error:
-                ends[each.job.job_id] = error
-        return ends
+                outcomes |= await self._change_all([each], writer)
+            except StoreUnavailable as error:
+                outcomes[each.job.job_id] = error
+        return outcomes
 
-    async def _update(self, changes: Sequence[Change], way: _Way) -> set[bytes]:
+    async def _update(self, changes: Sequence[Change], writer: _Writer) -> set[bytes]:
         columns = list(zip(*map(_change_row, changes), strict=True))
         results = [(change.job.job_id, change.result) for change in changes if change.result]
 
         async def use(connection: asyncpg.Connection) -> list[asyncpg.Record]:
             if not results:
-                return list(await connection.fetch(way.statement, *columns))
+                return list(await connection.fetch(writer.statement, *columns))
             async with connection.transaction():
-                rows = list(await connection.fetch(way.statement, *columns))
+                rows = list(await connection.fetch(writer.statement, *columns))
                 ids = {row["id"] for row in rows}
                 kept = [each for each in results if each[0] in ids]
                 if kept:
                     await connection.execute(RESULT, *zip(*kept, strict=True))
                 return rows
 
-        return {row["id"] for row in await way.line.run(use)}
+        return {row["id"] for row in await writer.connection.run(use)}
 
 
-def _refusals(ends: Mapping[bytes, object]) -> dict[bytes, TqError]:
-    """Those that PostgreSQL refuses. Raises StoreAway when it went before it had seen them all."""
-    refused = {job_id: end for job_id, end in ends.items() if isinstance(end, TqError)}
-    for end in refused.values():
-        if isinstance(end, StoreAway):
-            raise end
+def _refusals(outcomes: Mapping[bytes, object]) -> dict[bytes, TqError]:
+    """Return the rejections. Raises StoreUnavailable if an outage interrupted the batch."""
+    refused = {job_id: outcome for job_id, outcome in outcomes.items() if isinstance(outcome, TqError)}
+    for outcome in refused.values():
+        if isinstance(outcome, StoreUnavailable):
+            raise outcome
     return refused
 
 
-def _shared_out(verbs: Sequence[Sequence[StoredJob]], added: set[bytes]) -> list[set[bytes] | TqError]:
+def _ids_per_request(
+    requests: Sequence[Sequence[StoredJob]], added: set[bytes]
+) -> list[set[bytes] | TqError]:
     results: list[set[bytes] | TqError] = []
-    for jobs in verbs:
+    for jobs in requests:
         own = {job.job_id for job in jobs} & added
         added = added - own
         results.append(own)
@@ -385,7 +406,7 @@ def _row(job: StoredJob) -> tuple[object, ...]:
     return job._replace(
         status=ROW_STATUS.get(job.status, job.status),
         priority=job.rank,
-        error_message=_kept(job.error_message),
+        error_message=_without_nul(job.error_message),
     )
 
 
@@ -393,17 +414,25 @@ def _change_row(change: Change) -> tuple[object, ...]:
     job = change.job
     status = ROW_STATUS.get(job.status, job.status)
     return (
-        *(job.job_id, status, job.retries, job.retries_max, _kept(job.error_message)),
-        *(job.scheduled_us, job.started_us, job.completed_us, job.updated_us, change.revives),
+        job.job_id,
+        status,
+        job.retries,
+        job.retries_max,
+        _without_nul(job.error_message),
+        job.scheduled_us,
+        job.started_us,
+        job.completed_us,
+        job.updated_us,
+        change.revives,
     )
 
 
-def _kept(text: str | None) -> str | None:
-    """PostgreSQL keeps no NUL in a text."""
+def _without_nul(text: str | None) -> str | None:
+    """Replace NUL, which PostgreSQL text cannot hold."""
     return text.replace("\0", "\ufffd") if text and "\0" in text else text
 
 
 def _refusal(error: asyncpg.PostgresError) -> TqError:
     if isinstance(error, (asyncpg.DataError, asyncpg.IntegrityConstraintViolationError)):
-        return BadRequest(f"PostgreSQL does not take it: {str(error).splitlines()[0][:200]}")
+        return BadRequest(f"PostgreSQL rejected it: {str(error).splitlines()[0][:200]}")
     return TqError(f"PostgreSQL: {str(error).splitlines()[0][:200]}")

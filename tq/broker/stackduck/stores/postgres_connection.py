@@ -1,7 +1,7 @@
-"""One connection to PostgreSQL, made when it is needed and thrown away when anything is wrong with it.
+"""A PostgreSQL connection that opens on demand and is discarded after a connection error.
 
-What a URL for PostgreSQL asks for. StackDuck's library, sqlx, has other parameters than asyncpg, and passes over those it
-does not know; asyncpg takes them for settings of the server, which refuses the connection over them.
+URLs written for sqlx, StackDuck's driver, must work here. sqlx ignores unknown parameters, whereas asyncpg
+sends them as server settings and fails, so they are separated first.
 """
 
 from __future__ import annotations
@@ -13,16 +13,36 @@ from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 import asyncpg
 
-from tq.broker.stackduck.stores.availability import RETRY_MS, Refused, Store
+from tq.broker.stackduck.stores.availability import RETRY_MS, StoreRefused, StoreStatus
 from tq.telemetry.logs import get_logger
 
-_OWN = frozenset({
-    "host", "port", "user", "password", "passfile", "dbname", "database", "service", "options", "sslmode", "sslcert", "sslkey",
-    "sslrootcert", "sslcrl", "sslpassword", "sslnegotiation", "ssl_min_protocol_version", "ssl_max_protocol_version",
-    "target_session_attrs", "krbsrvname", "gsslib",
-})  # fmt: skip
-"""What asyncpg understands, and `options`, which the server reads with the first packet."""
-_OWN_NAME = {
+_DRIVER_PARAMETERS = frozenset(
+    {
+        "host",
+        "port",
+        "user",
+        "password",
+        "passfile",
+        "dbname",
+        "database",
+        "service",
+        "options",
+        "sslmode",
+        "sslcert",
+        "sslkey",
+        "sslrootcert",
+        "sslcrl",
+        "sslpassword",
+        "sslnegotiation",
+        "ssl_min_protocol_version",
+        "ssl_max_protocol_version",
+        "target_session_attrs",
+        "krbsrvname",
+        "gsslib",
+    }
+)
+"""Parameters of asyncpg, plus `options`, which the server reads from the startup packet."""
+_ALIASES = {
     "hostaddr": "host",
     "ssl-mode": "sslmode",
     "ssl-ca": "sslrootcert",
@@ -30,54 +50,53 @@ _OWN_NAME = {
     "ssl-cert": "sslcert",
     "ssl-key": "sslkey",
 }
-"""sqlx's other names for some of them."""
+"""sqlx's aliases for them."""
 
 
-class Asked(NamedTuple):
-    """url: for asyncpg. others: name -> value, settings of the server if it has them."""
+class DatabaseUrl(NamedTuple):
+    """A URL for asyncpg, and the other parameters, which may be server settings."""
 
     url: str
     others: dict[str, str]
 
 
-def read_url(url: str) -> Asked:
+def read_url(url: str) -> DatabaseUrl:
     parts = urlsplit(url)
     own, others = {}, {}
     for given, value in parse_qsl(parts.query):
-        name = _OWN_NAME.get(given, given)
-        if name in _OWN:
+        name = _ALIASES.get(given, given)
+        if name in _DRIVER_PARAMETERS:
             own[name] = value
         else:
             # `options[search_path]=duck` is sqlx's way to write a setting.
             others[name.removeprefix("options[").removesuffix("]")] = value
-    return Asked(urlunsplit(parts._replace(query=urlencode(own))), others)
+    return DatabaseUrl(urlunsplit(parts._replace(query=urlencode(own))), others)
 
 
 _log = get_logger("stackduck")
 R = TypeVar("R")
 
 CONNECT_S = 3.0
-ANSWER_S = 5.0
-"""StackDuck waits so long for a connection; here a server that is silent for so long counts as away."""
+REPLY_TIMEOUT_S = 5.0
+"""A server that is silent this long counts as down. Matches StackDuck's connection timeout."""
 LOCK_S = 2
-"""How long the server waits for what somebody else has locked. Less than ANSWER_S: a lock is no outage."""
+"""Lock timeout. Shorter than REPLY_TIMEOUT_S, so that a lock is not mistaken for an outage."""
 STATEMENT_S = 6
-"""When the server ends a statement that was given up here: while it works or waits it does not see its connection go."""
+"""Server-side timeout for abandoned statements: a busy server does not notice a closed connection."""
 _LOCKED = "another transaction holds a lock in PostgreSQL; try again"
 _2000_US = 946_684_800_000_000
 FIRST_US = _2000_US - 2**63
 """PostgreSQL's '-infinity'."""
-CUT = (
+INTERRUPTED_ERRORS = (
     OSError,
     TimeoutError,
     asyncpg.PostgresConnectionError,
     asyncpg.AdminShutdownError,
     asyncpg.CrashShutdownError,
 )
-"""Of a statement that was sent, what leaves open whether it was done. What the library finds wrong itself it finds before
-it sends anything."""
-AWAY = (
-    *CUT,
+"""Errors that leave a sent statement's outcome unknown. asyncpg's own checks fail before sending."""
+UNAVAILABLE_ERRORS = (
+    *INTERRUPTED_ERRORS,
     asyncpg.InterfaceError,
     asyncpg.InternalClientError,
     asyncpg.CannotConnectNowError,
@@ -89,18 +108,19 @@ AWAY = (
     asyncpg.DiskFullError,
     asyncpg.UndefinedTableError,
 )
-"""What says nothing about the statement: the same may succeed later."""
+"""Errors unrelated to the statement, which may succeed later."""
 _SET = """
 SELECT name, set_config(name, value, FALSE) FROM unnest($1::text[], $2::text[]) AS given(name, value)
-WHERE name LIKE '%.%' OR lower(name) IN (SELECT lower(name) FROM pg_settings WHERE context IN ('user', 'superuser'))
+WHERE name LIKE '%.%'
+  OR lower(name) IN (SELECT lower(name) FROM pg_settings WHERE context IN ('user', 'superuser'))
 """
 
 
-class Line:
-    """Statements one after the other. UUIDs are bytes, times microseconds since 1970, JSON text."""
+class PostgresConnection:
+    """Runs statements serially. UUIDs are bytes, timestamps are epoch microseconds and JSON is text."""
 
-    def __init__(self, url: str, store: Store, *, settings: dict[str, str] | None = None) -> None:
-        """settings: of the server; they count, whatever the URL says of them."""
+    def __init__(self, url: str, store: StoreStatus, *, settings: dict[str, str] | None = None) -> None:
+        """`settings` are server settings that override the URL's."""
         self._url, others = read_url(url)
         self._settings = {
             "statement_timeout": f"{STATEMENT_S}s",
@@ -110,45 +130,43 @@ class Line:
         }
         self._store = store
         self._connection: asyncpg.Connection | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._lockouts = 0
-        # What one line has noticed the others need not wait for.
-        store.on_gone.append(self._throw_away)
+        # When one connection detects an outage, the others need not wait for their own timeouts.
+        store.on_down.append(self._discard)
 
     async def run(self, use: Callable[[asyncpg.Connection], Awaitable[R]], *, is_probe: bool = False) -> R:
-        """Raises StoreAway, at once while PostgreSQL is known to be away, StoreCut when the statement may have been
-        done, Refused when somebody's lock was in its way or in that of one it waited behind; and asyncpg's errors about
-        the statement.
+        """Call `use` with the connection. Unless `is_probe` is set, fail fast during an outage.
 
-        is_probe: try even so.
+        Raises StoreUnavailable, StoreInterrupted (it may have run), StoreRefused (this statement or one ahead
+        of it hit a lock timeout), or asyncpg's error for the statement.
         """
         if not self._store.is_up and not is_probe:
-            raise self._store.away()
+            raise self._store.unavailable_error()
         lockouts = self._lockouts
-        async with self._turn:
+        async with self._lock:
             if not self._store.is_up and not is_probe:
-                raise self._store.away()  # it went while others were before us, and each would wait for it anew
+                raise self._store.unavailable_error()  # it went down while we were queued
             if lockouts != self._lockouts and not is_probe:
-                raise Refused(_LOCKED, retry_after_ms=RETRY_MS)  # and so would each for a table's lock
-            was_asked = False
+                raise StoreRefused(_LOCKED, retry_after_ms=RETRY_MS)  # do not wait for the same lock again
+            was_sent = False
             try:
                 connection = await self._connected()
-                was_asked = True
-                return await self._within(ANSWER_S, connection, use(connection))
-            except (*AWAY, asyncpg.PostgresError) as error:
+                was_sent = True
+                return await self._within(REPLY_TIMEOUT_S, connection, use(connection))
+            except (*UNAVAILABLE_ERRORS, asyncpg.PostgresError) as error:
                 is_locked = isinstance(error, asyncpg.LockNotAvailableError)
-                if is_locked and was_asked and not is_probe:
+                if is_locked and was_sent and not is_probe:
                     self._lockouts += 1
-                    raise Refused(_LOCKED, retry_after_ms=RETRY_MS) from error
-                if was_asked and not is_locked and not isinstance(error, AWAY):
+                    raise StoreRefused(_LOCKED, retry_after_ms=RETRY_MS) from error
+                if was_sent and not is_locked and not isinstance(error, UNAVAILABLE_ERRORS):
                     raise
-                self._throw_away()
-                was_asked = was_asked and isinstance(error, CUT)
-                raise self._store.gone(error, was_asked=was_asked) from error
+                self._discard()
+                was_sent = was_sent and isinstance(error, INTERRUPTED_ERRORS)
+                raise self._store.mark_down(error, was_sent=was_sent) from error
 
     async def _within(self, seconds: float, connection: Any, work: Awaitable[R]) -> R:
-        """The library asks the server to cancel what takes too long, and waits for it: a server that is dead or stopped
-        would hold us up for ever. So the connection goes first, and what waits for it ends with it."""
+        """Time out by closing the connection. asyncpg's own cancellation hangs on a frozen server."""
         is_late = False
 
         def give_up() -> None:
@@ -162,15 +180,15 @@ class Line:
         except asyncio.CancelledError:
             connection.terminate()
             raise
-        except (*AWAY, AttributeError) as error:
+        except (*UNAVAILABLE_ERRORS, AttributeError) as error:
             if is_late:
                 raise TimeoutError(f"no answer within {seconds:.0f} s") from error
             if isinstance(error, AttributeError) and connection.is_closed():
-                # Between the steps of a statement the library does not look whether its connection was thrown away.
-                raise asyncpg.ConnectionDoesNotExistError("its connection was thrown away") from error
+                # asyncpg does not check for a closed connection between the steps of a statement.
+                raise asyncpg.ConnectionDoesNotExistError("the connection was discarded") from error
             if isinstance(error, asyncpg.InternalClientError):
-                # The statement before this one was cut off, and nothing was sent of this one.
-                raise asyncpg.InternalClientError("its connection has to be made again") from error
+                # The previous statement was interrupted, and this one was not sent.
+                raise asyncpg.InternalClientError("the connection must be reopened") from error
             raise
         finally:
             timer.cancel()
@@ -180,7 +198,7 @@ class Line:
         if connection is None or connection.is_closed():
             connection = await asyncpg.connect(self._url, timeout=CONNECT_S)
             self._connection = connection
-            await self._within(ANSWER_S, connection, self._prepare(connection))
+            await self._within(REPLY_TIMEOUT_S, connection, self._prepare(connection))
         return connection
 
     async def _prepare(self, connection: Any) -> None:
@@ -188,14 +206,14 @@ class Line:
         rows = await connection.fetch(_SET, *zip(*self._settings.items(), strict=True))
         known = {row["name"] for row in rows}
         unknown = sorted(self._settings.keys() - known)
-        if unknown and not self._store.is_up:  # the first of the lines says so for all
+        if unknown and not self._store.is_up:  # only the first connection logs it
             names = ", ".join(unknown)
             _log.warning(
-                "parameters_left_out", f"database_url: PostgreSQL has no settings for {names}; left out"
+                "parameters_left_out", f"database_url: PostgreSQL has no settings for {names}; ignored"
             )
         self._settings = {name: value for name, value in self._settings.items() if name in known}
 
-    def _throw_away(self) -> None:
+    def _discard(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.terminate()
@@ -205,12 +223,12 @@ class Line:
         if connection is not None and not connection.is_closed():
             try:
                 await connection.close(timeout=CONNECT_S)
-            except AWAY:
+            except UNAVAILABLE_ERRORS:
                 connection.terminate()
 
 
 async def _set_codecs(connection: Any) -> None:
-    """Bytes and integers go through as they are: a datetime for each column costs more than the row."""
+    """Use raw bytes and integers: building datetimes would cost more than the rest of the row."""
     await connection.set_type_codec(
         "uuid", schema="pg_catalog", encoder=bytes, decoder=bytes, format="binary"
     )

@@ -1,15 +1,8 @@
-"""How Redis is asked, and what it means when it does not answer or refuses.
+"""Redis connections and the classification of their errors.
 
-Rules of the file:
-- Whatever Redis refuses it refuses for now: its disk is full, a replica is missing, this user may not. That is an outage like
-  any other, told in Redis' own words, and looked for again.
-- Only what it says of a single key concerns that key alone.
-- Nothing here is asked twice by itself.
-
-One connection to Redis that runs scripts, one after the other.
-
-The library's own way to run a script goes through a pool, retries, measurements and three time-outs: it costs ten times what
-Redis takes. So its connections are used here by themselves: they connect, authenticate and parse, and that is all.
+- A server-wide refusal (full disk, missing replica, missing permission) counts as an outage.
+- An error about one key affects only that key.
+- Nothing is retried automatically.
 """
 
 from __future__ import annotations
@@ -28,7 +21,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, ResponseError
 
-from tq.broker.stackduck.stores.availability import Refused, Store
+from tq.broker.stackduck.stores.availability import StoreRefused, StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES
 from tq.errors import BadRequest
 from tq.telemetry.logs import get_logger
@@ -36,70 +29,72 @@ from tq.urls import parse_redis_url
 
 Argument: TypeAlias = bytes | str | int
 OnSent: TypeAlias = Callable[[], None] | None
-"""Called when all of a command has left, so that whoever is told of it and asks Redis comes after it."""
+"""Called once a command is fully written, so that a notified client's own commands arrive after it."""
 
 
 class Script:
-    """Lua, and the name by which a server that has seen it knows it."""
+    """A Lua script and its SHA-1."""
 
     def __init__(self, text: str) -> None:
         self.text = text.encode()
         self.name = sha1(self.text, usedforsecurity=False).hexdigest().encode()
 
 
-class Wire:
-    """make: gives a connection that is not connected yet. answer_s: a Redis that is silent for so long is away. check: raises what
-    a script is answered whose turn has come in vain."""
+class ScriptConnection:
+    """Runs scripts serially on one bare redis-py connection.
+
+    redis-py's pool, retries and timeouts cost ten times as much as the script itself. `make` returns an
+    unconnected connection, and `check` can fail a queued script before it is sent.
+    """
 
     def __init__(
         self,
         make: Callable[[], AbstractConnection],
-        answer_s: float,
+        timeout_s: float,
         check: Callable[[], None] = lambda: None,
     ) -> None:
         self._make = make
-        self._answer_s = answer_s
+        self._timeout_s = timeout_s
         self._check = check
         self._connection: AbstractConnection | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._is_stale = False
 
     async def run(
         self, script: Script, keys: Sequence[str], args: Sequence[Argument], on_sent: OnSent = None
     ) -> Any:
-        """What the script returns, texts as bytes. Raises the library's errors, OSError and TimeoutError; nothing is tried
-        again."""
+        """Return the script's result, undecoded. Raises redis-py's errors, OSError or TimeoutError."""
         tail = (len(keys), *(key.encode(errors="surrogateescape") for key in keys), *args)
-        async with self._turn:
+        async with self._lock:
             self._check()
             if self._is_stale:
                 await self.close()
             try:
-                async with asyncio.timeout(self._answer_s):
+                async with asyncio.timeout(self._timeout_s):
                     try:
-                        return await self._ask(b"EVALSHA", script.name, *tail, on_sent=on_sent)
+                        return await self._execute(b"EVALSHA", script.name, *tail, on_sent=on_sent)
                     except NoScriptError:
-                        return await self._ask(b"EVAL", script.text, *tail)
+                        return await self._execute(b"EVAL", script.text, *tail)
             except ResponseError:
-                raise  # an answer: the connection is as good as before
+                raise  # an error reply; the connection is still usable
             except BaseException:
                 await self.close()
                 raise
 
     async def messages(self, channel: str) -> AsyncGenerator[bytes]:
-        """What is said on a channel, for ever; the connection is used for nothing else then."""
-        await self._ask(b"SUBSCRIBE", channel)
+        """Subscribe and yield messages indefinitely. This takes over the connection."""
+        await self._execute(b"SUBSCRIBE", channel)
         assert self._connection is not None
         try:
             while True:
-                said = await self._connection.read_response(disable_decoding=True, timeout=inf)
-                if said[0] == b"message":
-                    yield said[2]
+                message = await self._connection.read_response(disable_decoding=True, timeout=inf)
+                if message[0] == b"message":
+                    yield message[2]
         finally:
             await self.close()
 
     def renew(self) -> None:
-        """Begin with a new connection next time: Redis was away, so the one from before is dead and does not know it."""
+        """Reconnect on next use; after an outage the old connection is dead."""
         self._is_stale = True
 
     async def close(self) -> None:
@@ -108,14 +103,14 @@ class Wire:
         if connection is not None:
             await connection.disconnect(nowait=True)
 
-    async def _ask(self, *command: Argument, on_sent: OnSent = None) -> Any:
+    async def _execute(self, *command: Argument, on_sent: OnSent = None) -> Any:
         connection = self._connection
         if connection is None:
             connection = self._connection = self._make()
             await connection.connect()  # type: ignore[no-untyped-call]
-            # From here on there is one time-out for question and answer; the library's own cost a task and two more.
+            # `run` has one timeout for the round trip, which is cheaper than redis-py's.
             connection.socket_timeout = None
-        packed = hiredis.pack_command(command)  # type: ignore[arg-type]  # its stubs know tuples of one only
+        packed = hiredis.pack_command(command)  # type: ignore[arg-type]  # the stub is too narrow
         await connection.send_packed_command(packed, check_health=False)
         if on_sent is not None:
             on_sent()
@@ -125,112 +120,120 @@ class Wire:
 _log = get_logger("stackduck")
 R = TypeVar("R")
 
-ANSWER_S = 2.0
-QUESTIONS_MAX = 50
-"""At a time, each on a connection of its own. redis-py opens 100, and what it says of one more sounds like an outage."""
-FIRST = 20
-"""Entries of a key that are asked for before it is known how large they are."""
-AWAY = (exceptions.ConnectionError, exceptions.TimeoutError, OSError, TimeoutError, RuntimeError)
-"""The last is what uvloop says when a connection was closed a moment before something is written to it."""
-RIGHTS = "its user needs ~Stackduck:* ~tq:stackduck:* &tq:stackduck:*"
+REPLY_TIMEOUT_S = 2.0
+COMMANDS_MAX = 50
+"""Concurrent commands. Below redis-py's pool limit of 100, whose error looks like an outage."""
+FIRST_SCAN_COUNT = 20
+"""Size of the first scan step, before entry sizes are known."""
+UNAVAILABLE_ERRORS = (
+    exceptions.ConnectionError,
+    exceptions.TimeoutError,
+    OSError,
+    TimeoutError,
+    RuntimeError,
+)
+"""uvloop raises RuntimeError on a write to a connection that has just closed."""
+ACL_HINT = "its user needs ~Stackduck:* ~tq:stackduck:* &tq:stackduck:*"
 
 
-class RedisLine:
-    """Raises StoreAway wherever it awaits."""
+class RedisClient:
+    """Async methods raise StoreUnavailable."""
 
-    def __init__(self, url: str, store: Store) -> None:
-        """Raises BadRequest for a parameter in the URL whose value nobody understands."""
+    def __init__(self, url: str, store: StoreStatus) -> None:
+        """Raises BadRequest for an invalid URL parameter."""
         self._store = store
-        self._room = asyncio.Semaphore(QUESTIONS_MAX)
+        self._slots = asyncio.Semaphore(COMMANDS_MAX)
         address = parse_redis_url(url)
         if address.ignored_parameters:
             _log.warning(
                 "parameters_left_out",
-                f"redis_url: {', '.join(address.ignored_parameters)} not used here; left out",
+                f"redis_url: {', '.join(address.ignored_parameters)} not used here; ignored",
             )
-        # The library types every answer as bytes or str; this one only ever gives bytes.
+        # redis-py types replies as bytes or str; here they are always bytes.
         try:
             self.client = cast(Any, aioredis.Redis).from_url(
                 address.url,
-                socket_timeout=ANSWER_S,
-                socket_connect_timeout=ANSWER_S,
+                socket_timeout=REPLY_TIMEOUT_S,
+                socket_connect_timeout=REPLY_TIMEOUT_S,
                 retry=Retry(NoBackoff(), 0),
                 protocol=2,
                 encoding_errors="surrogateescape",
             )
-            self.client.connection_pool.make_connection()  # not opened: its parameters are looked at, and no sooner
+            self.client.connection_pool.make_connection()  # validates the parameters without connecting
         except (ValueError, exceptions.RedisError) as error:
             raise BadRequest(f"redis_url: {error}") from error
 
-    def wire(self) -> Wire:
-        """Another connection, for scripts or for listening."""
-        return Wire(self.client.connection_pool.make_connection, ANSWER_S, self._check)
+    def script_connection(self) -> ScriptConnection:
+        """Create a dedicated connection for scripts or a subscription."""
+        return ScriptConnection(self.client.connection_pool.make_connection, REPLY_TIMEOUT_S, self._check)
 
     async def run(
         self,
-        wire: Wire,
+        script_connection: ScriptConnection,
         script: Script,
         keys: Sequence[str],
         args: Sequence[Argument],
         on_sent: OnSent = None,
     ) -> Any:
-        """What the script returns. Scripts see to it themselves that no single key stands in their way."""
+        """Run a script. Scripts handle keys of the wrong type themselves."""
         self._check()
         try:
-            return await wire.run(script, keys, args, on_sent)
-        except (*AWAY, exceptions.ResponseError) as error:
-            raise self._store.gone(_said(error)) from error
+            return await script_connection.run(script, keys, args, on_sent)
+        except (*UNAVAILABLE_ERRORS, exceptions.ResponseError) as error:
+            raise self._store.mark_down(_clean_error(error)) from error
 
-    async def ask(self, question: Awaitable[R], *, is_probe: bool = False) -> R:
-        """is_probe: even while Redis is known to be away, and before all who wait: it is this broker's sign of life, too. Raises
-        Refused for a key that holds something else."""
+    async def ask(self, command: Awaitable[R], *, is_probe: bool = False) -> R:
+        """Await a command. Raises StoreRefused for a key of the wrong type.
+
+        is_probe: run during an outage and skip the queue, since the probe is also this broker's heartbeat.
+        """
         try:
             if is_probe:
-                return await self._answer(question)
-            async with self._room:
+                return await self._await_reply(command)
+            async with self._slots:
                 self._check()
-                return await self._answer(question)
+                return await self._await_reply(command)
         finally:
-            close = getattr(question, "close", None)
+            close = getattr(command, "close", None)
             if close is not None:
-                close()  # one that was never put would be warned of
+                close()  # avoid a "never awaited" warning
 
     def _check(self) -> None:
-        """Again when one's turn has come: Redis may have gone while others were before, and each would wait for it anew."""
+        """Fail fast during an outage, including one that began while the caller was queued."""
         if not self._store.is_up:
-            raise self._store.away()
+            raise self._store.unavailable_error()
 
-    async def _answer(self, question: Awaitable[R]) -> R:
+    async def _await_reply(self, command: Awaitable[R]) -> R:
         try:
-            async with asyncio.timeout(2 * ANSWER_S):
-                return await question
-        except (*AWAY, exceptions.ResponseError) as error:
+            async with asyncio.timeout(2 * REPLY_TIMEOUT_S):
+                return await command
+        except (*UNAVAILABLE_ERRORS, exceptions.ResponseError) as error:
             if "WRONGTYPE" in str(error):
-                raise Refused(f"Redis: {error}") from error
-            raise self._store.gone(_said(error)) from error
+                raise StoreRefused(f"Redis: {error}") from error
+            raise self._store.mark_down(_clean_error(error)) from error
 
     async def listen(self, channel: str) -> AsyncIterator[bytes]:
-        """What is said there. Ends by raising StoreAway, or Refused when this user may not listen."""
+        """Yield a channel's messages until StoreUnavailable, or StoreRefused if not permitted."""
         self._check()
-        messages = self.wire().messages(channel)
+        messages = self.script_connection().messages(channel)
         try:
             async for message in messages:
                 yield message
         except exceptions.ResponseError as error:
-            raise Refused(f"Redis: {_said(error)}") from error
-        except AWAY as error:
-            raise self._store.gone(error) from error
+            raise StoreRefused(f"Redis: {_clean_error(error)}") from error
+        except UNAVAILABLE_ERRORS as error:
+            raise self._store.mark_down(error) from error
         finally:
             await messages.aclose()
 
     async def each(self, scan: Any, key: str, **options: object) -> AsyncIterator[Any]:
-        """All that this kind of scan finds in a key."""
-        cursor, count = 0, FIRST
+        """Yield every entry of an HSCAN or ZSCAN."""
+        cursor, count = 0, FIRST_SCAN_COUNT
         while True:
             try:
                 cursor, found = await self.ask(scan(key, cursor, count=count, **options))
-            except Refused as error:
-                raise Refused(f"{key}: {error.text}") from error
+            except StoreRefused as error:
+                raise StoreRefused(f"{key}: {error.text}") from error
             entries = list(found.items() if isinstance(found, dict) else found)
             for one in entries:
                 yield one
@@ -239,7 +242,7 @@ class RedisLine:
             count = _count_after(entries)
 
     async def kinds(self, prefix: str) -> dict[str, str]:
-        """What every key that begins so holds (`zset`, `list`, ...), by the rest of its name."""
+        """Return the Redis type of each key with this prefix, by the rest of its name."""
         kinds: dict[str, str] = {}
         cursor = 0
         while True:
@@ -248,21 +251,21 @@ class RedisLine:
             for key in found:
                 pipe.type(key)
             for key, kind in zip(found, await self.ask(pipe.execute()) if found else (), strict=True):
-                if kind != b"none":  # the last was taken out of it meanwhile
+                if kind != b"none":  # emptied since the scan
                     kinds[key.decode(errors="surrogateescape")[len(prefix) :]] = kind.decode()
             if not cursor:
                 return kinds
 
 
 def _count_after(entries: Sequence[tuple[bytes, bytes | float]]) -> int:
-    """How many to ask for next, if those are as large as these."""
+    """Choose the next scan count from the size of these entries."""
     size = sum(len(part) for entry in entries for part in entry if isinstance(part, bytes))
     return min(max(PAGE_BYTES * len(entries) // size, 1), PAGE) if size else PAGE
 
 
-def _said(error: Exception) -> Exception:
-    """The same in Redis' own words: without the place in a script, and with what to do where this user may not."""
+def _clean_error(error: Exception) -> Exception:
+    """Strip the script location from an error, and add the remedy for a missing permission."""
     text = str(error).partition(" script: ")[0]
     if isinstance(error, exceptions.NoPermissionError):
-        return exceptions.NoPermissionError(f"NOPERM {text}; {RIGHTS}")
+        return exceptions.NoPermissionError(f"NOPERM {text}; {ACL_HINT}")
     return type(error)(text) if isinstance(error, exceptions.ResponseError) else error

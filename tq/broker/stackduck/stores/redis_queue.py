@@ -1,7 +1,7 @@
-"""StackDuck's Redis: queues, running set, caches and dead letters, and the leases that tq keeps beside them.
+"""StackDuck's queues, running set, caches and dead letters in Redis, plus tq's leases.
 
-Raises StoreAway whenever Redis cannot be reached, refuses, or does not answer in time; what was asked for may have happened
-then. Nothing here is asked twice by itself.
+Methods raise StoreUnavailable if Redis is unreachable, refuses or times out; the operation may then have
+taken effect. Nothing is retried automatically.
 """
 
 from __future__ import annotations
@@ -25,34 +25,40 @@ from tq.broker.stackduck.model.stored import (
     write_job,
 )
 from tq.broker.stackduck.stores import redis_scripts
-from tq.broker.stackduck.stores.availability import Store
-from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES, portions, weight
-from tq.broker.stackduck.stores.pending_writes import Owed
-from tq.broker.stackduck.stores.redis_cleanup import Remains
-from tq.broker.stackduck.stores.redis_connection import AWAY, Argument, OnSent, RedisLine, Script
+from tq.broker.stackduck.stores.availability import StoreStatus
+from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES, batches, weight
+from tq.broker.stackduck.stores.pending_writes import PendingWrites
+from tq.broker.stackduck.stores.redis_cleanup import RedisCleanup
+from tq.broker.stackduck.stores.redis_connection import (
+    UNAVAILABLE_ERRORS,
+    Argument,
+    OnSent,
+    RedisClient,
+    Script,
+)
 from tq.ids import to_text
 
-PUSH, TAKE, FINISH, HOLD, LET_GO, PICTURE, RESCORE, DROP = (
+PUSH, TAKE, FINISH, HOLD, RELEASE, CACHE_RUNNING, RESCORE, DROP = (
     Script(text)
     for text in (
-        *(
-            redis_scripts.PUSH,
-            redis_scripts.TAKE,
-            redis_scripts.FINISH,
-            redis_scripts.HOLD,
-            redis_scripts.LET_GO,
-        ),
-        *(redis_scripts.PICTURE, redis_scripts.RESCORE, redis_scripts.DROP),
+        redis_scripts.PUSH,
+        redis_scripts.TAKE,
+        redis_scripts.FINISH,
+        redis_scripts.HOLD,
+        redis_scripts.RELEASE,
+        redis_scripts.CACHE_RUNNING,
+        redis_scripts.RESCORE,
+        redis_scripts.DROP,
     )
 )
 
 
 TAKE_BYTES = 1024 * 1024
-"""In one step: reading so much JSON takes the loop long enough."""
+"""Bytes leased per step, which bounds JSON parsing on the event loop."""
 
 
 class Lease(NamedTuple):
-    """One entry of the leases, as Redis has it."""
+    """An entry of the lease hash."""
 
     job_id: bytes
     token: int
@@ -65,7 +71,7 @@ class Lease(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """lost: how often its worker was lost before. queued: its text in the queue."""
+    """A leased job: its token, its number of lost workers, and its JSON as it was queued."""
 
     token: int
     lost: int
@@ -73,19 +79,21 @@ class Taken(NamedTuple):
 
 
 class Keys(NamedTuple):
-    """Job types whose key is what it should be, and what the others hold."""
+    """Job types whose key has the expected Redis type, and the actual type of the others."""
 
     fit: list[str]
     misused: dict[str, str]
 
 
 class Finish(NamedTuple):
-    """The end of a run, as Redis is to be told.
+    """The Redis update that ends an attempt.
 
-    job: as it is now. token: 0 = whoever has it. member: of the running set, empty = it has none. requeues: it is to run
-    again. letter: for the dead-letter list. lost: 1 = its worker was lost once more, -1 = forget how often. is_new: Redis
-    never heard of the job, which came and ran while it was away. is_owed: PostgreSQL is away and still to be told, of what the job
-    returned, too.
+    token: 0 matches any lease.
+    member: its entry in the running set, if any.
+    letter: an entry for the dead-letter list.
+    lost: 1 increments the lost-worker count and -1 resets it.
+    is_new: the job was submitted and ran during a Redis outage.
+    is_pending_write: PostgreSQL is down, so also keep the job and its result for it.
     """
 
     job: StoredJob
@@ -95,65 +103,74 @@ class Finish(NamedTuple):
     letter: str = ""
     lost: int = 0
     is_new: bool = False
-    is_owed: bool = False
+    is_pending_write: bool = False
     result: bytes = b""
 
 
 class RedisQueue:
-    def __init__(self, url: str, store: Store, *, broker: str, alive_ms: int) -> None:
-        """broker: this broker's name among those that share the deployment, new for each start."""
+    def __init__(self, url: str, store: StoreStatus, *, broker: str, alive_ms: int) -> None:
+        """`broker` identifies this process among the brokers that share the stores."""
         self.store = store
         self.broker = broker
         self._alive_ms = alive_ms
-        self._line = line = RedisLine(url, store)
-        self.owed = Owed(line)
-        self.remains = Remains(line)
-        self._some = line.client.register_script(redis_scripts.SOME)
-        self._members = line.client.register_script(redis_scripts.MEMBERS)
-        # New jobs, runs that begin and runs that end do not wait for each other.
-        self._in, self._out, self._back, self._rest = wires = tuple(line.wire() for _ in range(4))
-        store.on_gone += [wire.renew for wire in wires]
+        self._redis = redis = RedisClient(url, store)
+        self.pending_writes = PendingWrites(redis)
+        self.cleanup = RedisCleanup(redis)
+        self._read_page = redis.client.register_script(redis_scripts.READ_PAGE)
+        self._members = redis.client.register_script(redis_scripts.MEMBERS)
+        # Separate connections, so that submits, leases and settles do not wait for each other.
+        self._push_connection, self._take_connection, self._finish_connection, self._other_connection = (
+            connections
+        ) = tuple(redis.script_connection() for _ in range(4))
+        store.on_down += [script_connection.renew for script_connection in connections]
 
-    async def look(self) -> None:
-        """See whether Redis is there, and tell the other brokers that this one is. Raises StoreAway."""
+    async def probe(self) -> None:
+        """Probe Redis and renew this broker's liveness key."""
         keys = (redis_scripts.ALIVE_PREFIX + self.broker, RUNNING_KEY, QUEUE_PREFIX, CACHE_PREFIX, DLQ_PREFIX)
-        question = self._line.client.eval(redis_scripts.SHOW, len(keys), *keys, self._alive_ms)
-        await self._line.ask(question, is_probe=True)
-        self.store.back()
+        command = self._redis.client.eval(redis_scripts.HEARTBEAT, len(keys), *keys, self._alive_ms)
+        await self._redis.ask(command, is_probe=True)
+        self.store.mark_up()
 
     async def reach(self) -> None:
-        """See whether Redis is there, and write nothing. Raises StoreAway."""
-        await self._line.ask(self._line.client.exists(RUNNING_KEY), is_probe=True)
-        self.store.back()
+        """Probe Redis without writing."""
+        await self._redis.ask(self._redis.client.exists(RUNNING_KEY), is_probe=True)
+        self.store.mark_up()
 
     async def close(self, *, leaves_leases: bool = False) -> None:
-        """leaves_leases: the others are to believe this broker alive for as long as after a crash, and take none of them."""
+        """With `leaves_leases`, let the liveness key expire, so that workers can resume their leases."""
         if not leaves_leases:
-            with suppress(*AWAY, RedisError):
-                await self._line.client.delete(redis_scripts.ALIVE_PREFIX + self.broker)
-        for wire in (self._in, self._out, self._back, self._rest):
-            await wire.close()
-        await self._line.client.aclose()
+            with suppress(*UNAVAILABLE_ERRORS, RedisError):
+                await self._redis.client.delete(redis_scripts.ALIVE_PREFIX + self.broker)
+        for script_connection in (
+            self._push_connection,
+            self._take_connection,
+            self._finish_connection,
+            self._other_connection,
+        ):
+            await script_connection.close()
+        await self._redis.client.aclose()
 
     # ------------------------------------------------------------ jobs in and out
 
     async def push(
         self, jobs: Sequence[StoredJob], *, now_us: int, only_unknown: bool = False, on_sent: OnSent = None
     ) -> int:
-        """Put jobs on their queues and into the cache; how many. only_unknown: not those whose cache is there."""
+        """Enqueue and cache jobs, and return the count. `only_unknown` skips cached ones."""
         keys: list[str] = []
-        args: list[Argument] = ["1" if only_unknown else "0", redis_scripts.NEWS]
+        args: list[Argument] = ["1" if only_unknown else "0", redis_scripts.CHANNEL]
         for job in jobs:
             text = write_job(job)
             keys += (QUEUE_PREFIX + job.job_type, cache_key(job.job_id))
             args += (text, repr(score_of(job, now_us)), text, job.cache_s)
-        return int(await self._line.run(self._in, PUSH, keys, args, on_sent))
+        return int(await self._redis.run(self._push_connection, PUSH, keys, args, on_sent))
 
     async def take(
         self, job_types: Iterable[str], limit: int, *, now_ms: int, deadline_ms: int, now_text: str
     ) -> tuple[int, bool, list[Taken]]:
-        """Up to `limit` due jobs in order of priority, leased to this broker; before them how many members left their queues,
-        those that were set aside counted in, and whether more may be due: fewer are taken when they are large."""
+        """Lease up to `limit` due jobs by priority, or fewer if they are large.
+
+        Returns the number dequeued (including those set aside), whether more may be due, and the jobs.
+        """
         keys = [
             RUNNING_KEY,
             redis_scripts.LEASES,
@@ -173,97 +190,101 @@ class RedisQueue:
             now_text,
             TAKE_BYTES,
         ]
-        found = await self._line.run(self._out, TAKE, keys, args)
+        found = await self._redis.run(self._take_connection, TAKE, keys, args)
         taken = [Taken(int(found[n]), int(found[n + 1]), found[n + 2]) for n in range(2, len(found), 3)]
         return int(found[0]), bool(found[1]), taken
 
     async def finish(self, items: Sequence[Finish], *, now_us: int, now_text: str) -> list[bool]:
-        """End runs; False where somebody else had the job by now, and nothing was changed."""
+        """End attempts. False means that the lease was lost and nothing changed."""
         keys = [
             RUNNING_KEY,
             redis_scripts.LEASES,
             redis_scripts.LOST,
-            redis_scripts.OWED,
+            redis_scripts.PENDING_WRITES,
             redis_scripts.ASIDE,
-            redis_scripts.OWED_RESULTS,
+            redis_scripts.PENDING_RESULTS,
         ]
-        args: list[Argument] = [redis_scripts.NEWS, now_text]
+        args: list[Argument] = [redis_scripts.CHANNEL, now_text]
         for item in items:
             job, text = item.job, write_job(item.job)
             keys += (QUEUE_PREFIX + job.job_type, DLQ_PREFIX + job.job_type, cache_key(job.job_id))
             args += (to_text(job.job_id), str(item.token or ""), item.member, text, job.cache_s)
             args += (text if item.requeues else "", repr(score_of(job, now_us)), item.letter, item.lost)
-            args += (int(item.is_owed), item.result)
-        return [bool(done) for done in await self._line.run(self._back, FINISH, keys, args)]
+            args += (int(item.is_pending_write), item.result)
+        return [bool(done) for done in await self._redis.run(self._finish_connection, FINISH, keys, args)]
 
     async def hold(self, held: Iterable[tuple[Lease, bytes]], *, are_new: bool = False) -> None:
-        """Leases with their members of the running set: taken over or extended. are_new: Redis may not know them, or no more;
-        what ends after this call ends after this in Redis too."""
-        wire = self._back if are_new else self._rest
-        for some in portions(list(held), lambda one: weight(len(one[1]))):
+        """Take over or extend leases, each with its running-set member.
+
+        are_new: Redis may not have them. They are then written on the connection of `finish`, to keep order.
+        """
+        script_connection = self._finish_connection if are_new else self._other_connection
+        for some in batches(list(held), lambda one: weight(len(one[1]))):
             args: list[Argument] = [int(are_new)]
             for lease, member in some:
                 args += (to_text(lease.job_id), lease.text, member, lease.deadline_ms // 1000)
-            await self._line.run(wire, HOLD, [RUNNING_KEY, redis_scripts.LEASES], args)
+            await self._redis.run(script_connection, HOLD, [RUNNING_KEY, redis_scripts.LEASES], args)
 
     async def let_go(self, runs: Sequence[tuple[bytes, int, bytes]]) -> list[bool]:
-        """Forget the leases of these jobs, which others have ended: (job id, token, member of the running set). False where the
-        member is still there."""
+        """Delete leases, as (id, token, member), of jobs finished elsewhere. False if the member remains."""
         gone: list[bool] = []
-        for some in portions(runs, lambda run: weight(len(run[2]))):
+        for some in batches(runs, lambda run: weight(len(run[2]))):
             args: list[Argument] = []
             for job_id, token, member in some:
                 args += (to_text(job_id), token, member)
             gone += map(
-                bool, await self._line.run(self._rest, LET_GO, [RUNNING_KEY, redis_scripts.LEASES], args)
+                bool,
+                await self._redis.run(
+                    self._other_connection, RELEASE, [RUNNING_KEY, redis_scripts.LEASES], args
+                ),
             )
         return gone
 
-    async def picture(self, jobs: Sequence[StoredJob]) -> None:
-        """Show these as running in the cache, those that still are."""
+    async def cache_running(self, jobs: Sequence[StoredJob]) -> None:
+        """Cache the jobs that are still leased as running."""
         keys, args = [redis_scripts.LEASES], list[Argument]()
         for job in jobs:
             keys.append(cache_key(job.job_id))
             args += (to_text(job.job_id), write_job(job), job.cache_s)
-        await self._line.run(self._rest, PICTURE, keys, args)
+        await self._redis.run(self._other_connection, CACHE_RUNNING, keys, args)
 
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ reads
 
     async def cached(self, job_id: bytes) -> bytes | None:
-        return cast("bytes | None", await self._line.ask(self._line.client.get(cache_key(job_id))))
+        return cast("bytes | None", await self._redis.ask(self._redis.client.get(cache_key(job_id))))
 
     async def lease_of(self, ids: Sequence[bytes]) -> list[Lease | None]:
-        found = await self._line.ask(
-            self._line.client.hmget(redis_scripts.LEASES, [to_text(each) for each in ids])
+        found = await self._redis.ask(
+            self._redis.client.hmget(redis_scripts.LEASES, [to_text(each) for each in ids])
         )
         return [
             None if text is None else lease_of(job_id, text) for job_id, text in zip(ids, found, strict=True)
         ]
 
     async def leases(self) -> AsyncIterator[Lease]:
-        async for job_id, text in self._line.each(self._line.client.hscan, redis_scripts.LEASES):
+        async for job_id, text in self._redis.each(self._redis.client.hscan, redis_scripts.LEASES):
             lease = lease_of(id_of(job_id), text)
             if lease is not None:
                 yield lease
 
     async def running(self) -> AsyncIterator[tuple[bytes, float]]:
-        """(member, score) of the whole running set; one that moves meanwhile may come twice or not."""
-        async for found in self._line.each(self._line.client.zscan, RUNNING_KEY):
+        """Yield (member, score) for the running set. Concurrent changes may be missed or repeated."""
+        async for found in self._redis.each(self._redis.client.zscan, RUNNING_KEY):
             yield found
 
     async def running_member_of(self, job_id: bytes) -> bytes:
         """Empty when it is not running."""
         pattern = to_text(job_id) + ":*"
-        async for member, _ in self._line.each(self._line.client.zscan, RUNNING_KEY, match=pattern):
+        async for member, _ in self._redis.each(self._redis.client.zscan, RUNNING_KEY, match=pattern):
             return cast(bytes, member)
         return b""
 
     async def running_members_of(self, ids: Iterable[bytes]) -> AsyncIterator[dict[bytes, bytes]]:
-        """Job id -> member, some megabytes at a time; those that are not running are left out."""
+        """Yield batches that map each running job's id to its member."""
         left = set(ids)
         while left:
             args = [PAGE_BYTES, *map(to_text, left)]
-            found = await self._line.ask(self._members(keys=[RUNNING_KEY], args=args))
+            found = await self._redis.ask(self._members(keys=[RUNNING_KEY], args=args))
             if not found:
                 return
             members = {id_of(member[:36]): member for member in found}
@@ -271,11 +292,13 @@ class RedisQueue:
             left -= members.keys()
 
     async def queued_members_of(self, job_type: str, job_id: bytes) -> list[bytes]:
-        """More than one, if it was retried while it waited."""
+        """A job retried while queued has several members."""
         pattern = f'{{"id":"{to_text(job_id)}"*'
         return [
             m
-            async for m, _ in self._line.each(self._line.client.zscan, QUEUE_PREFIX + job_type, match=pattern)
+            async for m, _ in self._redis.each(
+                self._redis.client.zscan, QUEUE_PREFIX + job_type, match=pattern
+            )
         ]
 
     async def is_queued(self, job_type: str, job_id: bytes) -> bool:
@@ -283,69 +306,71 @@ class RedisQueue:
         key = QUEUE_PREFIX + job_type
         if (
             text is not None
-            and await self._line.ask(self._line.client.zscore(key, cast(Any, text))) is not None
+            and await self._redis.ask(self._redis.client.zscore(key, cast(Any, text))) is not None
         ):
-            return True  # the cache is mostly what is in the queue, and spares a walk over all of it
+            return True  # the cached text usually equals the member, which avoids a scan
         return bool(await self.queued_members_of(job_type, job_id))
 
     async def withdraw(self, job_type: str, job_id: bytes) -> None:
-        """Take it off its queue."""
+        """Remove a job from its queue."""
         members = await self.queued_members_of(job_type, job_id)
         if members:
-            await self._line.ask(self._line.client.zrem(QUEUE_PREFIX + job_type, *members))
+            await self._redis.ask(self._redis.client.zrem(QUEUE_PREFIX + job_type, *members))
 
     async def overdue(self, now_s: int) -> list[bytes]:
-        """Members of the running set whose half hour is over, the first of them."""
+        """Return one batch of running-set members whose 30 minutes have passed."""
         return await self._first(RUNNING_KEY, "-inf", now_s)
 
     async def alive(self, brokers: Sequence[str]) -> set[str]:
-        """Which of these brokers live."""
-        found = await self._line.ask(
-            self._line.client.mget([redis_scripts.ALIVE_PREFIX + each for each in brokers])
+        """Return the brokers whose liveness key exists."""
+        found = await self._redis.ask(
+            self._redis.client.mget([redis_scripts.ALIVE_PREFIX + each for each in brokers])
         )
         return {broker for broker, value in zip(brokers, found, strict=True) if value is not None}
 
     async def queues(self) -> Keys:
         """The types that have a queue."""
-        kinds = await self._line.kinds(QUEUE_PREFIX)
+        kinds = await self._redis.kinds(QUEUE_PREFIX)
         return Keys(
             sorted(name for name, kind in kinds.items() if kind == "zset"),
             {name: kind for name, kind in kinds.items() if kind != "zset"},
         )
 
     async def dead_letter_lists(self) -> Keys:
-        """The types that have dead letters. Beside each list stands its counter, which nobody reads."""
-        kinds = await self._line.kinds(DLQ_PREFIX)
+        """The types that have dead letters. The counter key next to each list is ignored."""
+        kinds = await self._redis.kinds(DLQ_PREFIX)
         return Keys(
             sorted(name for name, kind in kinds.items() if kind == "list"),
             {name: kind for name, kind in kinds.items() if kind != "list" and not name.endswith(":count")},
         )
 
     async def queue_page(self, job_type: str, low: int, high: int, offset: int = 0) -> list[bytes]:
-        """Some members with scores above `low` and up to `high`; none only when there are no more."""
+        """Return a batch of members with `low < score <= high`. Empty only at the end."""
         return await self._first(QUEUE_PREFIX + job_type, f"({low}", high, offset)
 
     async def members(self, job_type: str) -> AsyncIterator[bytes]:
-        async for member, _ in self._line.each(self._line.client.zscan, QUEUE_PREFIX + job_type):
+        async for member, _ in self._redis.each(self._redis.client.zscan, QUEUE_PREFIX + job_type):
             yield member
 
     async def _first(self, key: str, low: str, high: Argument, offset: int = 0) -> list[bytes]:
-        return list(await self._line.ask(self._some(keys=[key], args=[low, high, offset, PAGE, PAGE_BYTES])))
+        return list(
+            await self._redis.ask(self._read_page(keys=[key], args=[low, high, offset, PAGE, PAGE_BYTES]))
+        )
 
     async def depths(self, job_types: Sequence[str]) -> list[int]:
-        pipe = self._line.client.pipeline(transaction=False)
+        pipe = self._redis.client.pipeline(transaction=False)
         for job_type in job_types:
             pipe.zcard(QUEUE_PREFIX + job_type)
-        return [int(each) for each in await self._line.ask(pipe.execute())]
+        return [int(each) for each in await self._redis.ask(pipe.execute())]
 
-    # ------------------------------------------------------------ keeping house
+    # ------------------------------------------------------------ maintenance
 
     async def rescore(self, job_type: str, scored: Sequence[tuple[float, bytes]]) -> None:
         args: list[Argument] = [part for score, member in scored for part in (repr(score), member)]
-        await self._line.run(self._rest, RESCORE, [QUEUE_PREFIX + job_type], args)
+        await self._redis.run(self._other_connection, RESCORE, [QUEUE_PREFIX + job_type], args)
 
     async def set_aside(self, key: str, member: bytes, *, reason: str, now_text: str) -> bool:
-        """Move a member out of a set, into the list of what nobody can run. False: it was not there any more."""
+        """Move an unusable member to the set-aside list. Returns False if it is gone."""
         entry = {
             "at": now_text,
             "from": key,
@@ -354,20 +379,22 @@ class RedisQueue:
         }
         keys = [key, redis_scripts.ASIDE, redis_scripts.LEASES]
         return bool(
-            await self._line.run(self._rest, DROP, keys, [member, json.dumps(entry), _lease_key(member)])
+            await self._redis.run(
+                self._other_connection, DROP, keys, [member, json.dumps(entry), _lease_key(member)]
+            )
         )
 
-    async def be_sweeper(self, ms: int) -> bool:
-        """Whether this broker looks after the others' leavings for the next so many milliseconds."""
-        if await self._line.ask(self._line.client.set(redis_scripts.SWEEPER, self.broker, nx=True, px=ms)):
+    async def try_become_reaper(self, ms: int) -> bool:
+        """Try to become the one broker that runs the reaper for the next `ms`."""
+        if await self._redis.ask(self._redis.client.set(redis_scripts.SWEEPER, self.broker, nx=True, px=ms)):
             return True
         return bool(
-            await self._line.ask(self._line.client.get(redis_scripts.SWEEPER)) == self.broker.encode()
+            await self._redis.ask(self._redis.client.get(redis_scripts.SWEEPER)) == self.broker.encode()
         )
 
     async def listen(self) -> AsyncIterator[str]:
-        """What other brokers, and this one, say. Ends by raising StoreAway."""
-        async for message in self._line.listen(redis_scripts.NEWS):
+        """Yield notifications from all brokers, including this one."""
+        async for message in self._redis.listen(redis_scripts.CHANNEL):
             yield message.decode(errors="replace")
 
 
@@ -376,7 +403,7 @@ def cache_key(job_id: bytes) -> str:
 
 
 def lease_of(job_id: bytes, text: bytes) -> Lease | None:
-    """None for what is none: anybody can write to Redis."""
+    """Parse a lease, or return None if another Redis client wrote something else."""
     token, _, rest = text.decode(errors="replace").partition(":")
     deadline, _, broker = rest.partition(":")
     if len(job_id) != 16 or not (token.isdecimal() and deadline.isdecimal()):
@@ -385,7 +412,7 @@ def lease_of(job_id: bytes, text: bytes) -> Lease | None:
 
 
 def id_of(text: bytes) -> bytes:
-    """Empty when it is no UUID in its usual form."""
+    """Parse a UUID, or return empty bytes."""
     try:
         return bytes.fromhex(text.decode().replace("-", ""))
     except ValueError:
@@ -393,7 +420,7 @@ def id_of(text: bytes) -> bytes:
 
 
 def _lease_key(member: bytes) -> bytes:
-    """The job id that a member of the running set begins with; of one of a queue nothing that has a lease."""
+    """Return the job id of a running-set member. A queue member matches no lease."""
     return member.partition(b":")[0].lower()
 
 

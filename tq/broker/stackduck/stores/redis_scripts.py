@@ -1,29 +1,28 @@
-"""What is done to StackDuck's Redis in one step each, as Lua.
+"""Lua scripts for atomic changes to StackDuck's Redis keys.
 
-Rules of the file:
-- A queue and the running set change together or not at all, so a job is never in neither of them, or in both.
-- Beside StackDuck's keys stand tq's own, all under `tq:stackduck:`. A lease is `<token>:<deadline ms>:<broker>`, by job id.
-- A member that cannot be a job is moved aside with the reason, not popped and lost.
-- Anybody can write to Redis, and a queue or a dead-letter list may be something else: `x:count` is a job type too, and the key
-  of its dead letters counts those of `x`. What a key holds is asked before anything is changed, so that each job is
-  done whole, and the others of its batch do not suffer for it.
+- A queue and the running set change together, so a job is always in exactly one of them.
+- tq's own keys start with `tq:stackduck:`. A lease is `<token>:<deadline ms>:<broker>`, by job id.
+- A malformed member is set aside with the reason, never dropped.
+- A key may have the wrong type: the dead-letter list of type `x:count` is also the counter of type `x`.
+  Scripts check types first, so that no job is half updated and the rest of the batch succeeds.
 """
 
 LEASES = "tq:stackduck:leases"
 TOKEN = "tq:stackduck:token"
 LOST = "tq:stackduck:lost"
-"""job id -> how often its worker was lost."""
+"""Hash of job id to its number of lost workers."""
 ASIDE = "tq:stackduck:aside"
 """List of {at, from, reason, member}."""
-OWED = "tq:stackduck:owed"
-"""job id -> the job as PostgreSQL is still to be told."""
-OWED_RESULTS = "tq:stackduck:owed_results"
-"""job id -> what it returned, of those that returned something."""
+PENDING_WRITES = "tq:stackduck:owed"
+"""Hash of job id to the job as it must still be written to PostgreSQL."""
+PENDING_RESULTS = "tq:stackduck:owed_results"
+"""Hash of job id to the result of that pending write."""
 ALIVE_PREFIX = "tq:stackduck:broker:"
 SWEEPER = "tq:stackduck:sweeper"
-NEWS = "tq:stackduck:news"
-"""The channel on which brokers tell each other: `ready`, or `ended <job id> ...`. Each listens, and while there is one only
-nothing is said: it knows, and would be woken by its own words just when it waits for an answer."""
+CHANNEL = "tq:stackduck:news"
+"""Pub/sub channel for `ready` and `ended <job id> ...`. A sole broker does not publish, since it would only
+wake itself.
+"""
 
 _TELL = """
 local function tell(channel, text)
@@ -39,13 +38,15 @@ end
 """
 _SET_ASIDE = """
 local function set_aside(list, at, from, reason, member)
-  local text = string.gsub(member, '[\\128-\\255]', function(c) return string.format('\\\\x%02x', string.byte(c)) end)
+  local text = string.gsub(member, '[\\128-\\255]', function(c)
+    return string.format('\\\\x%02x', string.byte(c))
+  end)
   redis.call('RPUSH', list, cjson.encode({at = at, from = from, reason = reason, member = text}))
 end
 """
 
-SHOW = """
--- KEYS: this broker's sign of life; then one of each sort that it writes, so that a user who may not is found out here.
+HEARTBEAT = """
+-- KEYS: this broker's liveness key, then one of each kind that it writes, to detect missing permissions.
 -- ARGV: milliseconds.
 redis.call('SET', KEYS[1], '1', 'PX', ARGV[1])
 return 1
@@ -55,9 +56,9 @@ PUSH = (
     _TELL
     + _HOLDS
     + """
--- KEYS: queue, cache for each job. ARGV: 1 if those already known are to be left alone, channel;
--- member, score, cache text, cache seconds for each job. Returns how many were put in. Those whose queue is none stay in
--- PostgreSQL until it is one.
+-- KEYS: queue and cache for each job. ARGV: 1 to skip known jobs, channel, then for each job: member, score,
+-- cache text, cache seconds. Returns the number enqueued. A job whose queue key has the wrong type stays in
+-- PostgreSQL until that is fixed.
 local ended = {completed = true, failed = true, cancelled = true}
 local function changed(job) return (string.gsub(tostring(job.updated_at), 'Z$', '')) end
 local function is_known(key, text)
@@ -65,7 +66,7 @@ local function is_known(key, text)
   if not cached then return false end
   local fine, was = pcall(cjson.decode, cached)
   if not fine or type(was) ~= 'table' or not ended[string.lower(tostring(was.status))] then return true end
-  -- It had ended, and was brought back since.
+  -- A finished job is unknown if it has been retried since.
   return changed(was) >= changed(cjson.decode(text))
 end
 local put = 0
@@ -86,14 +87,14 @@ TAKE = (
     _HOLDS
     + _SET_ASIDE
     + """
--- KEYS: running, leases, token, aside, lost, then queues. ARGV: now s, score of a running job, least token, deadline ms,
--- broker, most jobs, time as text, most bytes. Returns how many left their queues, 1 if more may be due, then
--- token, how often lost, queued text for each that is leased.
+-- KEYS: running, leases, token, aside, lost, then queues. ARGV: now s, running score, minimum token,
+-- deadline ms, broker, job limit, time as text, byte limit. Returns the number dequeued, 1 if more may be
+-- due, then token, lost count and queued text for each leased job.
 local now, most = tonumber(ARGV[1]), tonumber(ARGV[6])
 local room = tonumber(ARGV[8])
 local found, left_out = {}, math.huge
 local function look(key)
-  -- Some at a time, and not many: what comes next may be large.
+  -- Read in small steps, because the next members may be large.
   local first, step, bytes = 0, 1, 0
   while first < most do
     local heads = redis.call('ZRANGE', key, first, math.min(first + step, most) - 1, 'WITHSCORES')
@@ -121,12 +122,14 @@ end
 local function refuse(one, reason) set_aside(KEYS[4], ARGV[7], one[3], reason, one[2]) end
 local running
 local function runs(id)
-  -- A lease alone does not say so: a StackDuck server that ends a job takes only its running entry away. Such a lease is rare,
-  -- and the look through all that runs is what StackDuck does at every end.
+  -- A lease alone is not proof: a StackDuck server that finishes a job removes only its running entry. That
+  -- is rare, and StackDuck itself scans the running set for every job.
   if redis.call('HEXISTS', KEYS[2], id) == 0 then return false end
   if not running then
     running = {}
-    for _, member in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do running[string.lower(string.sub(member, 1, 36))] = true end
+    for _, member in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do
+      running[string.lower(string.sub(member, 1, 36))] = true
+    end
   end
   return running[id]
 end
@@ -167,16 +170,18 @@ return out
 """
 )
 
-SOME = """
--- KEYS: a set with scores, or a list. ARGV: lowest score, or '' for a list; highest, or 'back' to read a list from its end;
--- first entry, most entries, most bytes. Returns the entries from the first on; at least one, if there is one.
+READ_PAGE = """
+-- KEYS: a sorted set or list. ARGV: minimum score ('' for a list), maximum score ('back' to read a list from
+-- its end), offset, entry limit, byte limit. Returns at least one entry if there is any.
 local first, last, step, bytes, out = tonumber(ARGV[3]), tonumber(ARGV[3]) + tonumber(ARGV[4]), 1, 0, {}
 while first < last do
   local some = math.min(step, last - first)
   local found
   if ARGV[2] == 'back' then
     found = {}
-    for _, entry in ipairs(redis.call('LRANGE', KEYS[1], -first - some, -first - 1)) do table.insert(found, 1, entry) end
+    for _, entry in ipairs(redis.call('LRANGE', KEYS[1], -first - some, -first - 1)) do
+      table.insert(found, 1, entry)
+    end
   elseif ARGV[1] == '' then found = redis.call('LRANGE', KEYS[1], first, first + some - 1)
   else found = redis.call('ZRANGEBYSCORE', KEYS[1], ARGV[1], ARGV[2], 'LIMIT', first, some) end
   for _, entry in ipairs(found) do
@@ -191,7 +196,7 @@ return out
 """
 
 MEMBERS = """
--- KEYS: running. ARGV: most bytes, then job ids. Returns the members of these jobs, as many as fit; at least one, if there is one.
+-- KEYS: running. ARGV: byte limit, then job ids. Returns the members that fit, at least one if there is any.
 local wanted, room, out = {}, tonumber(ARGV[1]), {}
 for i = 2, #ARGV do wanted[ARGV[i]] = true end
 for first = 0, redis.call('ZCARD', KEYS[1]) - 1, 100 do
@@ -211,10 +216,10 @@ FINISH = (
     + _HOLDS
     + _SET_ASIDE
     + """
--- KEYS: running, leases, lost, owed, aside, owed results; queue, dead letters and cache for each job. ARGV: channel, time as
--- text; for each job: id, token or '', running member or '', cache text, cache seconds, queued text or '', score, dead letter
--- or '', lost: 1, 0, or -1 = forget, 1 = PostgreSQL is still to be told, its result for that or ''.
--- Returns 1 for each that was done, 0 where somebody else had the job by now.
+-- KEYS: running, leases, lost, pending writes, aside, pending results, then for each job: queue, dead
+-- letters, cache. ARGV: channel, time as text, then for each job: id, token or '', running member or '',
+-- cache text, cache seconds, queued text or '', score, dead letter or '', lost (1, 0, or -1 to reset),
+-- 1 to keep a pending write, its result or ''. Returns 1 per applied job, or 0 if its lease was lost.
 local out, ended, ready = {}, {}, false
 local function displace(key, text) set_aside(KEYS[5], ARGV[2], key, 'this key holds something else', text) end
 for i = 7, #KEYS, 3 do
@@ -225,7 +230,7 @@ for i = 7, #KEYS, 3 do
     local lease = redis.call('HGET', KEYS[2], id)
     mine = lease and string.match(lease, '^(%d+):') == token
   elseif ARGV[a + 9] == '1' then
-    -- Without a lease it may be that the job has ended already, and PostgreSQL does not know.
+    -- Without a lease, a pending write may already have finished the job.
     local owed = redis.call('HGET', KEYS[4], id)
     local fine, job = pcall(cjson.decode, owed or '{"status":"Queued"}')
     mine = fine and job.status == 'Queued'
@@ -251,7 +256,7 @@ for i = 7, #KEYS, 3 do
     if ARGV[a + 7] ~= '' then
       if holds(KEYS[i + 1], 'list') then redis.call('LPUSH', KEYS[i + 1], ARGV[a + 7])
       else displace(KEYS[i + 1], ARGV[a + 7]) end
-      redis.pcall('INCR', KEYS[i + 1] .. ':count')  -- nobody reads it, and it may be another type's list
+      redis.pcall('INCR', KEYS[i + 1] .. ':count')  -- unused, and may be another type's list
     end
     if ARGV[a + 8] == '1' then redis.call('HINCRBY', KEYS[3], id, 1)
     elseif ARGV[a + 8] == '-1' then redis.call('HDEL', KEYS[3], id) end
@@ -264,9 +269,8 @@ return out
 """
 )
 
-REPAY = """
--- KEYS: owed, owed results. ARGV: for each job that PostgreSQL was told of: id, SHA-1 of what it was told. What has become of a
--- job since stays.
+REMOVE_PENDING = """
+-- KEYS: pending writes, pending results. ARGV: id and SHA-1 of each applied write. Changed entries stay.
 for i = 1, #ARGV, 2 do
   local owed = redis.call('HGET', KEYS[1], ARGV[i])
   if owed and redis.sha1hex(owed) == ARGV[i + 1] then
@@ -278,16 +282,16 @@ return 1
 """
 
 HOLD = """
--- KEYS: running, leases. ARGV: 1 for leases that Redis may not know, which stand unless somebody has a newer one, or has taken
--- this one over; 0 for those that are taken over or extended, which stand only while the same run goes on. For each job: id,
--- lease, running member, score.
+-- KEYS: running, leases. ARGV: mode, then for each job: id, lease, running member, score. Mode 1 restores a
+-- lease unless it was superseded or taken over. Mode 0 takes over or extends a lease that is still running.
 local function token(lease) return tonumber(string.match(lease, '^%d+') or '0') end
 local function broker(lease) return string.match(lease, '[^:]*$') end
 for i = 2, #ARGV, 4 do
   local lease, mine = redis.call('HGET', KEYS[2], ARGV[i]), ARGV[i + 1]
   local is_same = lease and token(lease) == token(mine)
   local stands
-  if ARGV[1] == '1' then stands = not lease or token(lease) < token(mine) or is_same and broker(lease) == broker(mine)
+  if ARGV[1] == '1' then stands = not lease or token(lease) < token(mine)
+    or is_same and broker(lease) == broker(mine)
   else stands = is_same and redis.call('ZSCORE', KEYS[1], ARGV[i + 2]) end
   if stands then
     redis.call('HSET', KEYS[2], ARGV[i], ARGV[i + 1])
@@ -297,9 +301,9 @@ end
 return 1
 """
 
-LET_GO = """
--- KEYS: running, leases. ARGV: for each job that the record says is over: id, token, running member. Returns 1 for each whose
--- lease is no more; 0 while its running entry stands: whoever ended it is about to take both.
+RELEASE = """
+-- KEYS: running, leases. ARGV: id, token and running member of each job that PostgreSQL shows as over.
+-- Returns 1 if the lease is gone, or 0 while the member remains: the finishing broker will remove both.
 local out = {}
 for i = 1, #ARGV, 3 do
   local lease = redis.call('HGET', KEYS[2], ARGV[i])
@@ -313,23 +317,24 @@ end
 return out
 """
 
-PICTURE = """
--- KEYS: leases, then cache of each job. ARGV: id, text, seconds for each. Jobs that have ended meanwhile stay as they are.
+CACHE_RUNNING = """
+-- KEYS: leases, then each job's cache. ARGV: id, text and seconds for each. Skips finished jobs.
 for i = 2, #KEYS do
   local a = (i - 2) * 3 + 1
-  if redis.call('HEXISTS', KEYS[1], ARGV[a]) == 1 then redis.call('SETEX', KEYS[i], ARGV[a + 2], ARGV[a + 1]) end
+  if redis.call('HEXISTS', KEYS[1], ARGV[a]) == 1 then redis.call('SETEX', KEYS[i], ARGV[a + 2],
+    ARGV[a + 1]) end
 end
 return 1
 """
 
 RESCORE = """
--- KEYS: queue. ARGV: score, member, ... Those that were taken meanwhile stay taken.
+-- KEYS: queue. ARGV: score, member, ... Members dequeued meanwhile are not added back.
 for i = 1, #ARGV, 2 do redis.call('ZADD', KEYS[1], 'XX', ARGV[i], ARGV[i + 1]) end
 return 1
 """
 
 DROP = """
--- KEYS: set, list, leases. ARGV: member, entry, job id of a lease that goes too. 0 when the member was not there any more.
+-- KEYS: set, list, leases. ARGV: member, entry, job id of a lease to delete. Returns 0 if the member is gone.
 if redis.call('ZREM', KEYS[1], ARGV[1]) == 0 then return 0 end
 redis.call('RPUSH', KEYS[2], ARGV[2])
 redis.call('HDEL', KEYS[3], ARGV[3])

@@ -1,10 +1,8 @@
-"""StackDuck's table and its migration ledger, made as its own server makes them, so that either may come first.
+"""Creates StackDuck's table and migration ledger as its server does, so that either can start first.
 
-Rules of the file:
-- sqlx refuses to start on a version it does not know, so tq writes no row of its own into its ledger. What tq adds is a
-  table beside: results, for which StackDuck has no place.
-- Only what is missing is made: whoever may not create tables can use those that are there.
-- Everything happens under the session advisory lock that sqlx takes, so that servers of both kinds may start at once.
+- sqlx refuses unknown versions, so tq adds no migration of its own. Results go in a separate table.
+- Only missing objects are created, so existing tables need no CREATE privilege.
+- Migration takes sqlx's advisory lock, so both kinds of server can start concurrently.
 """
 
 from __future__ import annotations
@@ -60,7 +58,8 @@ _ERROR_MESSAGE = "ALTER TABLE jobs ADD COLUMN error_message TEXT DEFAULT ''"
 _RESULTS = "CREATE TABLE tq_results (job_id UUID PRIMARY KEY, result BYTEA NOT NULL)"
 _RIGHTS = """
 SELECT string_agg(needed || ' on ' || name, ', ')
-FROM unnest(ARRAY['jobs', 'tq_results']) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS needed
+FROM unnest(ARRAY['jobs', 'tq_results']) AS name,
+  unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS needed
 WHERE NOT has_table_privilege(name, needed)
 """
 
@@ -78,7 +77,7 @@ MIGRATIONS = (
         _ERROR_MESSAGE,
     ),
 )
-"""version, description, SHA-384 of StackDuck's file, and what it does."""
+"""Version, description, SHA-384 of StackDuck's migration file, and statements."""
 
 
 def lock_key(database: str) -> int:
@@ -87,13 +86,16 @@ def lock_key(database: str) -> int:
 
 
 async def prepare(connection: asyncpg.Connection) -> None:
-    """See to it that the tables are there and may be written. Raises asyncpg's errors; one about rights says what to grant."""
+    """Ensure that the tables exist and are writable. A privilege error says what to grant."""
     if await connection.fetchval("SELECT current_setting('transaction_read_only')") == "on":
         raise asyncpg.ReadOnlySQLTransactionError("it is read-only")
     try:
         await migrate(connection)
     except asyncpg.InsufficientPrivilegeError as error:
-        text = f"{error}; grant its user SELECT on _sqlx_migrations, and CREATE on the schema if a table is missing"
+        text = (
+            f"{error}; grant its user SELECT on _sqlx_migrations, "
+            "and CREATE on the schema if a table is missing"
+        )
         raise asyncpg.InsufficientPrivilegeError(text) from error
     missing = await connection.fetchval(_RIGHTS)
     if missing:
@@ -101,7 +103,7 @@ async def prepare(connection: asyncpg.Connection) -> None:
 
 
 async def migrate(connection: asyncpg.Connection) -> list[int]:
-    """Bring the schema to what StackDuck 0.1.3 knows; the versions that were missing. Raises asyncpg's errors."""
+    """Migrate to the schema of StackDuck 0.1.3 and return the applied versions."""
     database = await connection.fetchval("SELECT current_database()")
     key = lock_key(database)
     await connection.execute("SELECT pg_advisory_lock($1)", key)
@@ -126,6 +128,6 @@ async def migrate(connection: asyncpg.Connection) -> list[int]:
 
 
 async def _create(connection: asyncpg.Connection, table: str, statement: str) -> None:
-    """Unless it is there: `IF NOT EXISTS` asks for the right to create even then."""
+    """Create a missing table. `IF NOT EXISTS` needs the CREATE privilege even if the table exists."""
     if await connection.fetchval("SELECT to_regclass($1)", table) is None:
         await connection.execute(statement)

@@ -1,1 +1,1 @@
-"""The recovery package."""
+"""Recovery from store outages, dead brokers and lost queue entries."""

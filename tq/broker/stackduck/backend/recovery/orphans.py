@@ -1,17 +1,15 @@
-"""Rows that wait, or run, and that Redis does not know: an enqueue or an end went wrong, or Redis has lost its data.
+"""Requeues unfinished rows that Redis lacks, after a failed submit or settle or a loss of Redis data.
 
-Rules of the file:
-- One is put back when it was found twice in a row.
-- So many rows are looked at at a time, oldest first. The next look begins behind them when nothing was amiss: jobs that are due in a
-  year must not hide those behind them.
+A row is requeued when two consecutive scans find it. Each scan covers ROWS_MAX rows, oldest first, and moves
+on when it finds none, so that jobs scheduled far ahead do not hide later ones.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from tq.broker.stackduck.backend.context import Parts
-from tq.broker.stackduck.backend.submit import Intake
+from tq.broker.stackduck.backend.context import BackendContext
+from tq.broker.stackduck.backend.submit import Submitter
 from tq.broker.stackduck.model.stored import QUEUED, BadJob, read_job
 from tq.broker.stackduck.stores.postgres import OLDEST
 from tq.broker.stackduck.stores.redis_queue import RedisQueue, id_of
@@ -21,7 +19,7 @@ _log = get_logger("stackduck")
 
 ROWS_MAX = 10_000
 _WAITING = """lower(status) IN ('queued', 'running') AND updated_at < $1"""
-_LOOK = f"""
+_SCAN = f"""
 SELECT id, job_type, created_at FROM jobs
 WHERE {_WAITING} AND job_type <> ALL($2::text[]) AND (created_at, id) > ($3::timestamptz, $4::uuid)
 ORDER BY created_at, id LIMIT $5
@@ -29,24 +27,24 @@ ORDER BY created_at, id LIMIT $5
 
 
 class Orphans:
-    def __init__(self, parts: Parts, intake: Intake) -> None:
-        self._parts = parts
-        self._intake = intake
+    def __init__(self, context: BackendContext, submitter: Submitter) -> None:
+        self._context = context
+        self._submitter = submitter
         self._after = OLDEST
         self.suspects: Collection[bytes] = ()
-        """Found once."""
+        """Orphans found by the previous scan."""
         self._has_found = False
-        """In this walk through the rows. As long as there is more to find the next look need not wait."""
+        """Whether this pass found any. If so, its remaining scans run without delay."""
 
     @property
     def is_urgent(self) -> bool:
         return bool(self.suspects) or self._has_found
 
-    async def look(self, *, but: Sequence[str]) -> int:
-        """Put back those that are found again; how many. but: types that are left out. Raises StoreAway."""
-        parts = self._parts
-        before_us = (parts.clock.now_ms() - parts.pace.orphan_ms) * 1000
-        rows = await parts.rows.fetch(_LOOK, before_us, but, *self._after, ROWS_MAX)
+    async def scan(self, *, but: Sequence[str]) -> int:
+        """Requeue confirmed orphans, except of the types in `but`, and return their number."""
+        context = self._context
+        before_us = (context.clock.now_ms() - context.intervals.orphan_ms) * 1000
+        rows = await context.rows.fetch(_SCAN, before_us, but, *self._after, ROWS_MAX)
         lost = await self._lost({row["id"]: row["job_type"] for row in rows})
         again = [job_id for job_id in lost if job_id in self.suspects]
         self.suspects = set(lost)
@@ -57,23 +55,23 @@ class Orphans:
         else:
             self._after = (rows[-1]["created_at"], rows[-1]["id"])
         count = 0
-        async for job in parts.rows.each(f"WHERE {_WAITING} AND id = ANY($2::uuid[])", before_us, again):
-            self._intake.put([job._replace(status=QUEUED, started_us=None)])
+        async for job in context.rows.each(f"WHERE {_WAITING} AND id = ANY($2::uuid[])", before_us, again):
+            self._submitter.put([job._replace(status=QUEUED, started_us=None)])
             count += 1
         if count:
-            parts.tally.requeued += count
+            context.counters.requeued += count
             _log.warning("rows_requeued", f"{count} jobs were in no queue", count=count)
         return count
 
     async def _lost(self, types: dict[bytes, str]) -> list[bytes]:
-        """Those in neither queue nor running set nor memory. One whose end is still to be written down is none."""
+        """Return the jobs that are not queued, running, leased here or awaiting a pending write."""
         if not types:
             return []
-        known = await known_to_redis(self._parts.redis, sorted(set(types.values())))
-        held = self._parts.sessions.held
+        known = await known_to_redis(self._context.redis, sorted(set(types.values())))
+        held = self._context.sessions.held
         lost = [job_id for job_id in types if job_id not in known and job_id not in held]
-        owed = await self._parts.redis.owed.among(lost)
-        return [job_id for job_id in lost if job_id not in owed]
+        pending_writes = await self._context.redis.pending_writes.among(lost)
+        return [job_id for job_id in lost if job_id not in pending_writes]
 
 
 async def known_to_redis(redis: RedisQueue, job_types: Sequence[str]) -> set[bytes]:
@@ -88,7 +86,7 @@ async def known_to_redis(redis: RedisQueue, job_types: Sequence[str]) -> set[byt
 
 
 def _id_in(member: bytes) -> bytes:
-    """For one whose keys are in another order. Empty for what is no job."""
+    """Parse a member whose first key is not the id. Returns empty bytes if it is malformed."""
     try:
         return read_job(member.decode()).job_id
     except (BadJob, UnicodeDecodeError):
