@@ -1,7 +1,7 @@
-# Three nodes that ask everybody for a key and speak TLS, to clients and to each other. docs/production.md explains it.
-# The same file on every host; the environment says which one it is:
+# Three nodes with API keys, and TLS for clients and peers. See docs/production.md.
+# The same file on every host; the environment identifies the node:
 #   TQ_NODE_ID=node1 ADVERTISE=host1:7379 TQ_RAFT_SECRET=... tq-broker --config config/cluster-secure.yaml
-# `kill -HUP` makes it read keys and certificates again.
+# `kill -HUP` reloads API keys and certificates.
 persistence:
   data_dir: ${DATA_DIR:-/var/lib/tq}
 raft:
@@ -13,7 +13,7 @@ raft:
     node1: host1:7379
     node2: host2:7379
     node3: host3:7379
-  # A node needs both: a certificate that the authority signed, and this.
+  # A peer needs both this secret and a certificate signed by the CA.
   secret: ${TQ_RAFT_SECRET}
   tls_ca: ${CA_PATH:-/etc/tq/ca.pem}
   tls_cert: ${CERT_PATH:-/etc/tq/broker.pem}
@@ -24,7 +24,7 @@ api:
   tls_key_path: ${KEY_PATH:-/etc/tq/broker.key}
 auth:
   enabled: true
-  # Write the hashes here, in quotes: then a reload is enough to change them. `tq-admin hash-key` makes them.
+  # Paste the output of `tq-admin hash-key` here, in quotes, so that a reload can change the keys.
   api_keys:
     - name: shop
       key_hash: ${KEY_HASH_SHOP}
@@ -32,10 +32,13 @@ auth:
       rate_limit_per_second: 1000
     - name: workers
       key_hash: ${KEY_HASH_WORKERS}
-      permissions: [work_tasks]
+      # Cron schedules and subtasks need submit_tasks; reading subtask results needs read_tasks.
+      permissions: [work_tasks, submit_tasks, read_tasks]
+      rate_limit_per_second: null
     - name: prometheus
       key_hash: ${KEY_HASH_PROMETHEUS}
       permissions: [read_tasks]
+      rate_limit_per_second: 100
     - name: operator
       key_hash: ${KEY_HASH_OPERATOR}
       permissions: [admin]

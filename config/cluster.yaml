@@ -1,4 +1,4 @@
-# Three nodes, one file: each node names itself, and all name the same members.
+# Three nodes that share this file. The environment identifies the node:
 #   TQ_NODE_ID=node2 ADVERTISE=host2:7379 TQ_RAFT_SECRET=... tq-broker --config config/cluster.yaml
 broker:
   host: 0.0.0.0
@@ -10,12 +10,12 @@ raft:
   node_id: ${TQ_NODE_ID:-node1}
   bind: 0.0.0.0:7379
   advertise: ${ADVERTISE:-host1:7379}
-  # A node that finds itself here is not its own peer.
+  # Each node ignores its own entry.
   peers:
     node1: host1:7379
     node2: host2:7379
     node3: host3:7379
-  # A node that comes later: TQ_JOIN=true, and `tq-admin add-node node4 host4:7379` once it runs.
+  # To add a node, start it with TQ_JOIN=true and run `tq-admin add-node node4 host4:7379`.
   join: ${TQ_JOIN:-false}
   election_timeout_ms: 1000
   heartbeat_interval_ms: 100

@@ -1,4 +1,4 @@
-# One broker on this machine only, with logs for people.
+# One broker on loopback, with human-readable logs.
 #   tq-broker --config config/development.yaml
 broker:
   host: 127.0.0.1

@@ -1,8 +1,8 @@
-# One broker that asks everybody for a key and a certificate, at every door. docs/security.md explains each line.
+# One broker that requires an API key and a client certificate. See docs/security.md.
 #   TLS_CERT_PATH=/etc/tq/broker.crt TLS_KEY_PATH=/etc/tq/broker.key TLS_CLIENT_CA_PATH=/etc/tq/clients.pem \
 #   KEY_HASH_CI='...' KEY_HASH_WORKERS='...' KEY_HASH_PROMETHEUS='...' KEY_HASH_OPERATOR='...' \
 #   tq-broker --config config/secure.yaml
-# `kill -HUP` makes it read keys and certificates again.
+# `kill -HUP` reloads API keys and certificates.
 broker:
   host: 0.0.0.0
   port: 6379
@@ -14,7 +14,7 @@ api:
   enable_tls: true
   tls_cert_path: ${TLS_CERT_PATH}
   tls_key_path: ${TLS_KEY_PATH}
-  # Whose clients are let in. Leave the line out, and clients need no certificate.
+  # The CAs of client certificates. Remove this line to disable mutual TLS.
   tls_client_ca_path: ${TLS_CLIENT_CA_PATH}
 auth:
   enabled: true
@@ -23,14 +23,17 @@ auth:
     - name: ci
       key_hash: ${KEY_HASH_CI}
       permissions: [submit_tasks, read_tasks]
-      # 100 when left out. Each task of a batch counts.
+      # Default: 100. Each task of a batch counts.
       rate_limit_per_second: 500
     - name: workers
       key_hash: ${KEY_HASH_WORKERS}
-      permissions: [work_tasks]
+      # Cron schedules and subtasks need submit_tasks; reading subtask results needs read_tasks.
+      permissions: [work_tasks, submit_tasks, read_tasks]
+      rate_limit_per_second: null
     - name: prometheus
       key_hash: ${KEY_HASH_PROMETHEUS}
       permissions: [read_tasks]
+      rate_limit_per_second: 100
     - name: operator
       key_hash: ${KEY_HASH_OPERATOR}
       permissions: [admin]

@@ -1,4 +1,4 @@
-# One durable broker for a whole site: keys asked for, everything synced before it is acknowledged.
+# One durable broker with API keys.
 #   TQ_KEY_HASH_CI='...' TQ_KEY_HASH_WORKERS='...' TQ_KEY_HASH_OPERATOR='...' tq-broker --config config/standalone.yaml
 # tq-admin hash-key makes the hashes.
 broker:
@@ -15,7 +15,7 @@ persistence:
 api:
   rest_port: 8080
   grpc_port: 9090
-  # For TLS at every door:
+  # To enable TLS:
   # enable_tls: true
   # tls_cert_path: /etc/tq/broker.crt
   # tls_key_path: /etc/tq/broker.key
@@ -28,10 +28,13 @@ auth:
       rate_limit_per_second: 100
     - name: workers
       key_hash: ${TQ_KEY_HASH_WORKERS}
-      permissions: [work_tasks]
+      # Cron schedules and subtasks need submit_tasks; reading subtask results needs read_tasks.
+      permissions: [work_tasks, submit_tasks, read_tasks]
+      rate_limit_per_second: null
     - name: operator
       key_hash: ${TQ_KEY_HASH_OPERATOR}
       permissions: [admin]
+      rate_limit_per_second: null
 monitoring:
   prometheus_port: 9108
   log_level: info

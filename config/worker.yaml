@@ -1,4 +1,4 @@
-# A worker: which brokers, which queues, how much at a time.
+# A worker with its brokers, queues and concurrency.
 #   TQ_API_KEY=... tq-worker --config config/worker.yaml shop.tasks:app
 worker:
   broker_addrs:

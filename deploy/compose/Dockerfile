@@ -7,6 +7,6 @@ USER tq
 ENV TQ_DATA_DIR=/var/lib/tq
 VOLUME /var/lib/tq
 EXPOSE 6379 7379 8080 9090
-# Signals go to the program itself: SIGTERM hands over the lead and drains.
+# On SIGTERM, a broker transfers leadership and drains.
 STOPSIGNAL SIGTERM
 CMD ["tq-broker"]

@@ -1,9 +1,9 @@
 # Three brokers and two workers. From this directory:
 #   echo "TQ_RAFT_SECRET=$(openssl rand -hex 24)" > .env     # once
 #   docker compose up --build
-# REST and dashboard of the three: ports 8081, 8082, 8083; clients: localhost:6381,localhost:6382,localhost:6383, all
-# three of them, because the brokers name each other by names that only containers know.
-# For trying out and for tests: three brokers on one machine share its fate.
+# REST and dashboard: ports 8081-8083. Clients must list localhost:6381,localhost:6382,localhost:6383, because
+# redirects use host names that resolve only inside the containers.
+# For evaluation and tests only: the host is a single point of failure.
 x-broker: &broker
   image: tq
   build: {context: ../.., dockerfile: deploy/compose/Dockerfile}
