@@ -1,15 +1,15 @@
-"""Makes the Python modules of the gRPC interfaces out of `tq/proto/*.proto`, so that there is one source.
+"""Generate the Python modules from `tq/proto/*.proto`.
 
     python scripts/protos.py           write the files
-    python scripts/protos.py --check   exit 1 if a file is not what would be written
+    python scripts/protos.py --check   exit 1 if they are out of date
 
-The compiler is grpcio-tools, pinned in constraints.txt: another version may write other bytes. What it writes is
-packed serialised descriptors, not code for people, and is left out of style, type and size checks.
+The output depends on the version of grpcio-tools, which constraints.txt pins.
 """
 
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -19,19 +19,27 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCES = ("tq/proto/stackduck.proto", "tq/proto/taskqueue.proto")
-ENDINGS = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py")
-"""What is made of one .proto: messages, their types, and stubs for clients in Python."""
+SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py")
+VERSION_CHECKS = re.compile(
+    r"^from google.protobuf import runtime_version[^\n]*\n"
+    r"|^_runtime_version.ValidateProtobufRuntimeVersion\(.*?^\)\n"
+    r"|^if _version_not_supported:.*?^    \)\n",
+    re.MULTILINE | re.DOTALL,
+)
+"""The compiler makes its own version the minimum, which would force an upgrade on every application.
+
+The generated code also runs on the lower bounds in pyproject.toml; `make test-grpc-range` checks that.
+"""
 
 
 def main() -> int:
-    """0 = written, or all as it should be; 1 = --check found files that are not; they are named."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
         "--check", action="store_true", help="change nothing, exit 1 if something would change"
     )
     check = parser.parse_args().check
     stale = []
-    for name, text in made().items():
+    for name, text in generate().items():
         path = ROOT / name
         if path.exists() and path.read_text() == text:
             continue
@@ -39,21 +47,21 @@ def main() -> int:
         if not check:
             path.write_text(text)
     if check and stale:
-        sys.stdout.write(f"not what scripts/protos.py makes: {', '.join(stale)}; run it\n")
+        sys.stdout.write(f"out of date: {', '.join(stale)}; run scripts/protos.py\n")
         return 1
     return 0
 
 
-def made() -> dict[str, str]:
-    """path below the root -> what must stand there."""
+def generate() -> dict[str, str]:
+    """Return each generated file's path and contents."""
     included = Path(grpc_tools.__file__).parent / "_proto"
     with tempfile.TemporaryDirectory() as directory:
         outputs = [f"--{kind}_out={directory}" for kind in ("python", "pyi", "grpc_python")]
         code = protoc.main(["protoc", f"--proto_path={ROOT}", f"--proto_path={included}", *outputs, *SOURCES])
         if code:
-            raise SystemExit(f"protoc ended with {code}; its complaints stand above")
-        names = [source.removesuffix(".proto") + ending for source in SOURCES for ending in ENDINGS]
-        return {name: Path(directory, name).read_text() for name in names}
+            raise SystemExit(f"protoc exited with {code}")
+        names = [source.removesuffix(".proto") + suffix for source in SOURCES for suffix in SUFFIXES]
+        return {name: VERSION_CHECKS.sub("", Path(directory, name).read_text()) for name in names}
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""The gRPC interfaces: two .proto files, and the modules `scripts/protos.py` makes of them."""
+"""The gRPC service definitions, and the modules that scripts/protos.py generates from them."""

@@ -256,6 +256,24 @@ class CancelTaskResponse(_message.Message):
     status: TaskStatus
     def __init__(self, task_id: _Optional[str] = ..., status: _Optional[_Union[TaskStatus, str]] = ...) -> None: ...
 
+class UpdateTaskRequest(_message.Message):
+    __slots__ = ("task_id", "priority", "run_now")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    RUN_NOW_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    priority: int
+    run_now: bool
+    def __init__(self, task_id: _Optional[str] = ..., priority: _Optional[int] = ..., run_now: _Optional[bool] = ...) -> None: ...
+
+class UpdateTaskResponse(_message.Message):
+    __slots__ = ("task_id", "status")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    status: TaskStatus
+    def __init__(self, task_id: _Optional[str] = ..., status: _Optional[_Union[TaskStatus, str]] = ...) -> None: ...
+
 class ListTasksRequest(_message.Message):
     __slots__ = ("status", "task_type", "queue", "limit", "offset", "cursor", "consistency")
     STATUS_FIELD_NUMBER: _ClassVar[int]

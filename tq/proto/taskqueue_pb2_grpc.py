@@ -15,14 +15,6 @@ try:
 except ImportError:
     _version_not_supported = True
 
-if _version_not_supported:
-    raise RuntimeError(
-        f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in tq/proto/taskqueue_pb2_grpc.py depends on'
-        + f' grpcio>={GRPC_GENERATED_VERSION}.'
-        + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
-        + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
-    )
 
 
 class TaskQueueStub:
@@ -54,6 +46,11 @@ class TaskQueueStub:
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskResponse.FromString,
                 _registered_method=True)
+        self.UpdateTask = channel.unary_unary(
+                '/taskqueue.v1.TaskQueue/UpdateTask',
+                request_serializer=tq_dot_proto_dot_taskqueue__pb2.UpdateTaskRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_taskqueue__pb2.UpdateTaskResponse.FromString,
+                _registered_method=True)
         self.ListTasks = channel.unary_unary(
                 '/taskqueue.v1.TaskQueue/ListTasks',
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.ListTasksRequest.SerializeToString,
@@ -80,29 +77,35 @@ class TaskQueueServicer:
     """Missing associated documentation comment in .proto file."""
 
     def SubmitTask(self, request, context):
-        """Puts one task on its queue. Answered when it is on disk (in a cluster: on a majority of disks).
-        A task_id that exists gives the task that exists, so a call may always be repeated.
+        """Submits a task and responds once it is durable. Idempotent: a known task_id returns the existing task.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SubmitTasks(self, request, context):
-        """The same for up to 10,000 tasks, all or none.
+        """Submits up to 10,000 tasks atomically.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTaskStatus(self, request, context):
-        """One task as it is now or, with wait_seconds, as soon as it has ended.
+        """Returns a task. With wait_seconds, first waits for it to finish.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelTask(self, request, context):
-        """Ends a task that waits; with force, one that runs too. FAILED_PRECONDITION when its state does not allow it.
+        """Cancels a waiting task or, with force, a running one. Otherwise FAILED_PRECONDITION.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateTask(self, request, context):
+        """Changes a waiting task's priority or makes it due now. FAILED_PRECONDITION if it is running or finished.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -123,9 +126,7 @@ class TaskQueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def StreamTaskUpdates(self, request, context):
-        """The task as it is now, then again at each change of its status; ends with OK after the message of its end. What
-        happens faster than it can be sent is told together, so a status that lasted for an instant may be skipped, the end
-        never.
+        """Streams a task's current state and each change until it finishes. Rapid changes are coalesced.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -160,6 +161,11 @@ def add_TaskQueueServicer_to_server(servicer, server):
                     servicer.CancelTask,
                     request_deserializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.FromString,
                     response_serializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskResponse.SerializeToString,
+            ),
+            'UpdateTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateTask,
+                    request_deserializer=tq_dot_proto_dot_taskqueue__pb2.UpdateTaskRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_taskqueue__pb2.UpdateTaskResponse.SerializeToString,
             ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
@@ -290,6 +296,33 @@ class TaskQueue:
             '/taskqueue.v1.TaskQueue/CancelTask',
             tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.SerializeToString,
             tq_dot_proto_dot_taskqueue__pb2.CancelTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.TaskQueue/UpdateTask',
+            tq_dot_proto_dot_taskqueue__pb2.UpdateTaskRequest.SerializeToString,
+            tq_dot_proto_dot_taskqueue__pb2.UpdateTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,

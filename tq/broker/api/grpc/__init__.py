@@ -1,7 +1,11 @@
-"""The gRPC door: `taskqueue.v1.TaskQueue`, reflection and health, and a place for other services on the same port."""
+"""The gRPC API: `taskqueue.v1.TaskQueue`, health, reflection and additional services on the same port."""
 
 import os
+from importlib.metadata import version
 
-os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")
-"""Let those who wait for events read the sockets, too (docs/grpc.md has the figures). grpcio looks at this once, when it is
-first imported, which is by the modules of this package."""
+GRPCIO_RELEASE = ".".join(version("grpcio").split(".")[:2])
+
+# Reading sockets on the polling thread saves a thread handoff per call. grpcio reads this variable when it is
+# first imported, and later releases have removed the experiment.
+if GRPCIO_RELEASE == "1.85":
+    os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")

@@ -1,4 +1,4 @@
-"""Streams that need no key: only so many at a time, and none outlasts the door."""
+"""Limit concurrent unauthenticated streams, and end them at shutdown."""
 
 from __future__ import annotations
 
@@ -10,41 +10,39 @@ from tq.errors import RateLimited, TqError
 
 
 class Strangers:
-    """Those of one kind at one door; so many at a time."""
-
     def __init__(self, calls: Calls, count_max: int) -> None:
         self._calls = calls
         self._count_max = count_max
         self._count = 0
 
     async def serve(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Do it until it is done or the door closes. Raises RateLimited, and what the work or the door ends with."""
+        """Run `work` until it finishes or the server closes. Raises RateLimited at the limit."""
         if self._count >= self._count_max:
-            text = f"{self._count_max} streams that need no key are open, the limit"
+            text = f"the limit of {self._count_max} unauthenticated streams is reached"
             raise RateLimited(text, retry_after_ms=OVERLOAD_RETRY_MS)
-        stay = _Stay()
-        self._calls.hold(stay, None)
+        stream = _OpenStream()
+        self._calls.hold(stream, None)
         self._count += 1
         working = asyncio.ensure_future(work())
         try:
-            await asyncio.wait([working, stay.over], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([working, stream.ended], return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
-                stay.over.result()
+                stream.ended.result()
             await working
         finally:
             self._count -= 1
-            self._calls.release(stay)
-            stay.over.cancel()
+            self._calls.release(stream)
+            stream.ended.cancel()
             working.cancel()
             await asyncio.gather(working, return_exceptions=True)
 
 
-class _Stay:
+class _OpenStream:
     """One stream."""
 
     def __init__(self) -> None:
-        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def end(self, error: TqError) -> None:
-        if not self.over.done():
-            self.over.set_exception(error)
+        if not self.ended.done():
+            self.ended.set_exception(error)

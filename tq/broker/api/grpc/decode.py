@@ -1,13 +1,4 @@
-"""From messages to verbs: what clients send. Pure, but that a large batch lets others have their turn.
-
-What is out of bounds is found by `check_request`, not here.
-
-From messages to verbs: what workers send. Pure. All raise BadRequest that names each wrong field.
-
-Reads the fields of one message that need reading, and remembers what is wrong with each: the caller is told all of it.
-
-Ids as gRPC has them: UUID text in messages, 16 bytes inside.
-"""
+"""Convert protobuf messages to requests. Invalid input raises BadRequest naming each wrong field."""
 
 from __future__ import annotations
 
@@ -61,7 +52,7 @@ from tq.telemetry.tracing import with_trace_headers
 
 
 def read_id(text: str, field: str) -> bytes:
-    """The id in this field. Raises BadRequest that names the field."""
+    """Parse a UUID. Raises BadRequest naming the field."""
     try:
         return ids.from_text(text)
     except BadRequest as error:
@@ -69,34 +60,34 @@ def read_id(text: str, field: str) -> bytes:
 
 
 NUMBER_MAX = 2.0**53
-"""From here on arithmetic loses whole numbers; no bound is anywhere near."""
+"""Floats lose integer precision here, far beyond every limit."""
 
 R = TypeVar("R", bound=Request)
 Item = TypeVar("Item")
 
 
-def bounded(items: Sequence[Item], field: str, most: int) -> Sequence[Item]:
-    """The same items. Raises BadRequest when there are too many: they are counted before any is looked at."""
-    if len(items) > most:
-        raise BadRequest(f"{field}: {len(items)} items; 0 to {most}")
+def bounded(items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
+    """Return `items`, or raise BadRequest if there are too many."""
+    if len(items) > limit:
+        raise BadRequest(f"{field}: {len(items)} items; 0 to {limit}")
     return items
 
 
-class Findings:
-    """A field that is wrong is noted and read as something harmless, until `tell` or `check`."""
+class FieldErrors:
+    """Collects errors, substituting harmless values, so that all of them are reported together."""
 
     def __init__(self) -> None:
-        self._wrong: list[str] = []
+        self._errors: list[str] = []
 
-    def wrong(self, field: str, text: str) -> None:
+    def add(self, field: str, text: str) -> None:
         self._note(f"{field}: {text}")
 
     def _note(self, fault: str) -> None:
-        if len(self._wrong) < ERRORS_SHOWN_MAX:
-            self._wrong.append(fault)
+        if len(self._errors) < ERRORS_SHOWN_MAX:
+            self._errors.append(fault)
 
     def id(self, text: str, field: str) -> bytes:
-        """The 16 bytes of an id; none when the text is no id."""
+        """Parse a UUID; b"" if it is invalid."""
         try:
             return read_id(text, field)
         except BadRequest as error:
@@ -104,46 +95,45 @@ class Findings:
             return b""
 
     def ms(self, number: float, field: str, high_ms: int, *, low_ms: int = 0) -> int:
-        """Seconds as whole milliseconds, or anything else as thousandths."""
+        """Convert seconds to milliseconds, or a factor to thousandths."""
         # The first comparison is false for NaN; rounding infinity would raise.
-        if -NUMBER_MAX < number < NUMBER_MAX and low_ms <= (found := round(number * 1000)) <= high_ms:
-            return found
-        self.wrong(field, f"{number:g} is out of range; {low_ms / 1000:g} to {high_ms / 1000:g}")
+        if -NUMBER_MAX < number < NUMBER_MAX and low_ms <= (ms := round(number * 1000)) <= high_ms:
+            return ms
+        self.add(field, f"{number:g} is out of range; {low_ms / 1000:g} to {high_ms / 1000:g}")
         return low_ms
 
-    def moment(self, moment: Timestamp, field: str) -> int:
-        """Wall time in milliseconds; up to a millisecond earlier than said."""
-        ms = moment.seconds * 1000 + moment.nanos // 1_000_000
+    def timestamp(self, timestamp: Timestamp, field: str) -> int:
+        """Convert a timestamp to epoch milliseconds, rounding down."""
+        ms = timestamp.seconds * 1000 + timestamp.nanos // 1_000_000
         if 0 < ms <= TIME_MS_MAX:
             return ms
-        self.wrong(field, "not between 1970 and 9999")
+        self.add(field, "not between 1970 and 9999")
         return 0
 
-    def tell(self) -> None:
-        """Raises BadRequest when anything was wrong."""
-        if self._wrong:
-            raise BadRequest("; ".join(self._wrong))
+    def raise_if_any(self) -> None:
+        if self._errors:
+            raise BadRequest("; ".join(self._errors))
 
     def check(self, request: R, name: Callable[[str], str] = str) -> R:
-        """The request with its bounds checked, too. Raises BadRequest, PayloadTooLarge when that is all that is wrong.
+        """Validate the request's bounds and return it, or raise with all errors.
 
-        name: from a field of the verb to that of the message.
+        `name` maps a field of the request to the field of the protobuf message.
         """
         try:
             checked = check_request(request)
         except TqError as error:
             raise self.error(renamed(error, name)) from None
-        self.tell()
+        self.raise_if_any()
         return checked
 
     def error(self, further: TqError) -> TqError:
-        """What was found, and what somebody else found further."""
-        return BadRequest("; ".join([*self._wrong, further.text])) if self._wrong else further
+        """Combine the collected errors with another one."""
+        return BadRequest("; ".join([*self._errors, further.text])) if self._errors else further
 
 
 LIST_LIMIT = 100
 TASKS_PER_TURN = 1_000
-"""Read in one turn of the event loop: some 10 ms."""
+"""Tasks decoded per event loop iteration: about 10 ms."""
 _LEVELS: dict[int, int] = {
     pb.CONSISTENCY_LEADER: LEADER,
     pb.CONSISTENCY_LOCAL: LOCAL,
@@ -152,76 +142,73 @@ _LEVELS: dict[int, int] = {
 
 
 def submit_of(tasks: Sequence[pb.TaskSpec], *, new_id: Callable[[], bytes], batch: bool) -> Submit:
-    """One submit of these tasks. batch: whether errors name the task's place.
-
-    Raises BadRequest that names each wrong field, PayloadTooLarge.
-    """
-    found = Findings()
+    """With `batch`, errors include the task's position. Raises BadRequest or PayloadTooLarge."""
+    problems = FieldErrors()
     specs = []
     for position, task in enumerate(bounded(tasks, "tasks", BATCH_ITEMS_MAX)):
         place = f"tasks[{position}]." if batch else "task."
-        specs.append(_spec_of(task, place, new_id, found))
-    return _checked(specs, found, batch=batch)
+        specs.append(_spec_of(task, place, new_id, problems))
+    return _checked(specs, problems, batch=batch)
 
 
 async def submit_of_many(tasks: Sequence[pb.TaskSpec], *, new_id: Callable[[], bytes]) -> Submit | TqError:
-    """The same for a batch that takes long; others have their turn in between. The error is returned."""
-    found = Findings()
+    """Decode a large batch, yielding to the event loop. Errors are returned, not raised."""
+    problems = FieldErrors()
     specs = []
     try:
         for position, task in enumerate(bounded(tasks, "tasks", BATCH_ITEMS_MAX)):
             if position % TASKS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            specs.append(_spec_of(task, f"tasks[{position}].", new_id, found))
+            specs.append(_spec_of(task, f"tasks[{position}].", new_id, problems))
         await asyncio.sleep(0)
-        return _checked(specs, found, batch=True)
+        return _checked(specs, problems, batch=True)
     except TqError as error:
         return error
 
 
-def _checked(specs: Sequence[TaskSpec], found: Findings, *, batch: bool) -> Submit:
+def _checked(specs: Sequence[TaskSpec], problems: FieldErrors, *, batch: bool) -> Submit:
     try:
         checked = check_tasks(specs)
     except TqError as fault:
         error = renamed(fault, lambda path: path.replace("delays_ms", "delays_seconds"))
-        raise found.error(error if batch else of_one(error)) from None
-    found.tell()
+        raise problems.error(error if batch else of_one(error)) from None
+    problems.raise_if_any()
     return Submit(checked)
 
 
 def traced(submit: Submit, headers: Mapping[str, str]) -> Submit:
-    """The submit with the trace context of its call. headers: the call's metadata."""
+    """Add the trace context from the call's metadata to each task."""
     if TRACEPARENT not in headers:
         return submit
     return Submit(with_trace_headers(submit.tasks, headers[TRACEPARENT], headers.get(TRACESTATE, "")))
 
 
 def of_one(error: TqError) -> TqError:
-    """An error about the only task of a submit, as SubmitTask has it."""
+    """Rename `tasks[0]` to `task` in an error, for SubmitTask."""
     return renamed(error, lambda path: path.replace("tasks[0]", "task"))
 
 
-def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], found: Findings) -> TaskSpec:
+def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problems: FieldErrors) -> TaskSpec:
     timeout_ms = DEFAULT_TIMEOUT_MS
     if task.HasField("timeout_seconds"):
-        timeout_ms = found.ms(task.timeout_seconds, place + "timeout_seconds", TIMEOUT_MS_MAX, low_ms=1)
+        timeout_ms = problems.ms(task.timeout_seconds, place + "timeout_seconds", TIMEOUT_MS_MAX, low_ms=1)
     unique_ttl_ms = 0
     if task.unique_ttl_seconds:
-        unique_ttl_ms = found.ms(task.unique_ttl_seconds, place + "unique_ttl_seconds", DELAY_MS_MAX)
+        unique_ttl_ms = problems.ms(task.unique_ttl_seconds, place + "unique_ttl_seconds", DELAY_MS_MAX)
         if not task.unique_key:
             unique_ttl_ms = 0
-            found.wrong(place + "unique_ttl_seconds", "is given without a unique_key")
+            problems.add(place + "unique_ttl_seconds", "is given without a unique_key")
     schedule_at_ms = (
-        found.moment(task.schedule_at, place + "schedule_at") if task.HasField("schedule_at") else 0
+        problems.timestamp(task.schedule_at, place + "schedule_at") if task.HasField("schedule_at") else 0
     )
     delay_ms = (
-        found.ms(task.delay_seconds, place + "delay_seconds", DELAY_MS_MAX) if task.delay_seconds else 0
+        problems.ms(task.delay_seconds, place + "delay_seconds", DELAY_MS_MAX) if task.delay_seconds else 0
     )
     if schedule_at_ms and delay_ms:
         delay_ms = 0
-        found.wrong(place + "schedule_at", "and delay_seconds are both given; one of them says when")
+        problems.add(place + "schedule_at", "and delay_seconds are both given; use only one")
     return TaskSpec(
-        (found.id(task.task_id, place + "task_id") if task.task_id else b"") or new_id(),
+        (problems.id(task.task_id, place + "task_id") if task.task_id else b"") or new_id(),
         task.task_type,
         task.payload,
         task.queue or DEFAULT_QUEUE,
@@ -230,9 +217,9 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], found: 
         delay_ms,
         timeout_ms,
         task.max_retries if task.HasField("max_retries") else DEFAULT_MAX_RETRIES,
-        _policy_of(task.retry, place + "retry.", found) if task.HasField("retry") else None,
-        _ids_of(task.dependencies, place + "dependencies", found),
-        found.moment(task.expires_at, place + "expires_at") if task.HasField("expires_at") else 0,
+        _policy_of(task.retry, place + "retry.", problems) if task.HasField("retry") else None,
+        _ids_of(task.dependencies, place + "dependencies", problems),
+        problems.timestamp(task.expires_at, place + "expires_at") if task.HasField("expires_at") else 0,
         task.unique_key,
         unique_ttl_ms,
         _metadata_of(task, place),
@@ -247,54 +234,56 @@ def _metadata_of(task: pb.TaskSpec, place: str) -> dict[str, str]:
     return dict(task.metadata)
 
 
-def _ids_of(texts: Sequence[str], field: str, found: Findings) -> tuple[bytes, ...]:
+def _ids_of(texts: Sequence[str], field: str, problems: FieldErrors) -> tuple[bytes, ...]:
     if not texts:
         return ()
     bounded(texts, field, DEPENDENCIES_MAX)
-    ids = (found.id(text, f"{field}[{place}]") for place, text in enumerate(texts))
+    ids = (problems.id(text, f"{field}[{place}]") for place, text in enumerate(texts))
     return tuple(each for each in ids if each)
 
 
-def _policy_of(policy: pb.RetryPolicy, place: str, found: Findings) -> RetryPolicy:
-    """Factors are thousandths as seconds are milliseconds, so all numbers are read alike."""
-    made = DEFAULT_RETRY._replace(strategy=policy.strategy)
+def _policy_of(policy: pb.RetryPolicy, place: str, problems: FieldErrors) -> RetryPolicy:
+    decoded = DEFAULT_RETRY._replace(strategy=policy.strategy)
     if policy.HasField("base_seconds"):
-        made = made._replace(base_ms=found.ms(policy.base_seconds, place + "base_seconds", DELAY_MS_MAX))
+        decoded = decoded._replace(
+            base_ms=problems.ms(policy.base_seconds, place + "base_seconds", DELAY_MS_MAX)
+        )
     if policy.HasField("factor"):
-        permille = found.ms(policy.factor, place + "factor", FACTOR_PERMILLE_MAX, low_ms=1000)
-        made = made._replace(factor_permille=permille)
+        permille = problems.ms(policy.factor, place + "factor", FACTOR_PERMILLE_MAX, low_ms=1000)
+        decoded = decoded._replace(factor_permille=permille)
     if policy.HasField("cap_seconds"):
-        made = made._replace(cap_ms=found.ms(policy.cap_seconds, place + "cap_seconds", DELAY_MS_MAX))
+        decoded = decoded._replace(
+            cap_ms=problems.ms(policy.cap_seconds, place + "cap_seconds", DELAY_MS_MAX)
+        )
     if policy.HasField("jitter"):
-        made = made._replace(jitter_permille=found.ms(policy.jitter, place + "jitter", 1000))
+        decoded = decoded._replace(jitter_permille=problems.ms(policy.jitter, place + "jitter", 1000))
     field = place + "delays_seconds"
-    return made._replace(
+    return decoded._replace(
         delays_ms=tuple(
-            found.ms(each, f"{field}[{number}]", DELAY_MS_MAX)
+            problems.ms(each, f"{field}[{number}]", DELAY_MS_MAX)
             for number, each in enumerate(bounded(policy.delays_seconds, field, CUSTOM_DELAYS_MAX))
         )
     )
 
 
-def look_of(request: pb.GetTaskStatusRequest) -> tuple[bytes, int]:
-    """(task id, milliseconds to wait). Raises BadRequest that names each wrong field."""
-    found = Findings()
-    task_id = found.id(request.task_id, "task_id")
-    wait_ms = found.ms(request.wait_seconds, "wait_seconds", GET_WAIT_MS_MAX)
-    found.tell()
+def status_query_of(request: pb.GetTaskStatusRequest) -> tuple[bytes, int]:
+    """Return (task id, milliseconds to wait)."""
+    problems = FieldErrors()
+    task_id = problems.id(request.task_id, "task_id")
+    wait_ms = problems.ms(request.wait_seconds, "wait_seconds", GET_WAIT_MS_MAX)
+    problems.raise_if_any()
     return task_id, wait_ms
 
 
 def list_of(request: pb.ListTasksRequest) -> ListTasks:
-    """Raises BadRequest that names each wrong field."""
-    found = Findings()
+    problems = FieldErrors()
     cursor = 0
     if request.cursor:
         if request.cursor.isascii() and request.cursor.isdigit() and len(request.cursor) < 20:
             cursor = int(request.cursor)
         else:
-            found.wrong("cursor", f"{request.cursor[:40]!r} is not the next_cursor of a page")
-    return found.check(
+            problems.add("cursor", f"{request.cursor[:40]!r} is not the next_cursor of a page")
+    return problems.check(
         ListTasks(
             request.status,
             request.task_type,
@@ -309,84 +298,84 @@ def list_of(request: pb.ListTasksRequest) -> ListTasks:
 
 
 def level_of(consistency: int) -> int:
-    """A Consistency of the .proto as the verbs' own. Raises BadRequest."""
     level = _LEVELS.get(consistency)
     if level is None:
-        raise BadRequest(f"consistency: {consistency} is no Consistency")
+        raise BadRequest(f"consistency: {consistency} is not a Consistency value")
     return level
 
 
-def register_of(asked: pb.Register) -> Register:
-    found = Findings()
+def register_of(message: pb.Register) -> Register:
+    problems = FieldErrors()
     heartbeat_ms = HEARTBEAT_MS_ADVISED
-    if asked.heartbeat_seconds:
+    if message.heartbeat_seconds:
         field = "register.heartbeat_seconds"
-        heartbeat_ms = found.ms(asked.heartbeat_seconds, field, HEARTBEAT_MS_MAX, low_ms=HEARTBEAT_MS_MIN)
-    session_id = found.id(asked.session_id, "register.session_id")
+        heartbeat_ms = problems.ms(
+            message.heartbeat_seconds, field, HEARTBEAT_MS_MAX, low_ms=HEARTBEAT_MS_MIN
+        )
+    session_id = problems.id(message.session_id, "register.session_id")
     holds = [
-        (found.id(held.task_id, f"register.holds[{place}].task_id"), held.token)
-        for place, held in enumerate(bounded(asked.holds, "register.holds", BATCH_ITEMS_MAX))
+        (problems.id(held.task_id, f"register.holds[{place}].task_id"), held.token)
+        for place, held in enumerate(bounded(message.holds, "register.holds", BATCH_ITEMS_MAX))
     ]
-    found.tell()
-    return found.check(
+    problems.raise_if_any()
+    return problems.check(
         Register(
             session_id,
-            asked.worker_id,
-            tuple(asked.queues) or (DEFAULT_QUEUE,),
-            tuple(asked.task_types),
-            asked.capacity,
+            message.worker_id,
+            tuple(message.queues) or (DEFAULT_QUEUE,),
+            tuple(message.task_types),
+            message.capacity,
             tuple(holds),
             heartbeat_ms,
-            asked.host,
-            asked.pid,
-            asked.version,
+            message.host,
+            message.pid,
+            message.version,
         ),
         lambda path: f"register.{path}",
     )
 
 
 def settle_of(request: pb.WorkRequest) -> Settle:
-    found = Findings()
+    problems = FieldErrors()
     items = []
     for place, each in enumerate(bounded(request.settlements, "settlements", BATCH_ITEMS_MAX)):
         delay_ms = -1
         if each.HasField("delay_seconds"):
-            delay_ms = found.ms(each.delay_seconds, f"settlements[{place}].delay_seconds", DELAY_MS_MAX)
-        task_id = found.id(each.task_id, f"settlements[{place}].task_id")
+            delay_ms = problems.ms(each.delay_seconds, f"settlements[{place}].delay_seconds", DELAY_MS_MAX)
+        task_id = problems.id(each.task_id, f"settlements[{place}].task_id")
         items.append(SettleItem(task_id, each.token, each.cause, each.result, each.error, delay_ms))
-    found.tell()
-    return found.check(Settle(tuple(items)), lambda path: path.replace("items", "settlements", 1))
+    problems.raise_if_any()
+    return problems.check(Settle(tuple(items)), lambda path: path.replace("items", "settlements", 1))
 
 
 def extend_of(request: pb.WorkRequest) -> Extend:
-    found = Findings()
+    problems = FieldErrors()
     items = [
         (
-            found.id(each.task_id, f"extensions[{place}].task_id"),
+            problems.id(each.task_id, f"extensions[{place}].task_id"),
             each.token,
-            found.ms(each.seconds, f"extensions[{place}].seconds", TIMEOUT_MS_MAX, low_ms=1),
+            problems.ms(each.seconds, f"extensions[{place}].seconds", TIMEOUT_MS_MAX, low_ms=1),
         )
         for place, each in enumerate(bounded(request.extensions, "extensions", BATCH_ITEMS_MAX))
     ]
-    found.tell()
-    return found.check(Extend(tuple(items)), lambda path: path.replace("items", "extensions", 1))
+    problems.raise_if_any()
+    return problems.check(Extend(tuple(items)), lambda path: path.replace("items", "extensions", 1))
 
 
 def capacity_of(request: pb.WorkRequest) -> SetCapacity:
     return check_request(SetCapacity(request.capacity))
 
 
-def heartbeat_of(beat: pb.Heartbeat) -> Heartbeat:
-    found = Findings()
+def heartbeat_of(heartbeat: pb.Heartbeat) -> Heartbeat:
+    problems = FieldErrors()
     progress = [
         (
-            found.id(each.task_id, f"heartbeat.progress[{place}].task_id"),
-            found.ms(each.fraction, f"heartbeat.progress[{place}].fraction", 1000),
+            problems.id(each.task_id, f"heartbeat.progress[{place}].task_id"),
+            problems.ms(each.fraction, f"heartbeat.progress[{place}].fraction", 1000),
             each.text,
         )
-        for place, each in enumerate(bounded(beat.progress, "heartbeat.progress", BATCH_ITEMS_MAX))
+        for place, each in enumerate(bounded(heartbeat.progress, "heartbeat.progress", BATCH_ITEMS_MAX))
     ]
-    found.tell()
-    verb = Heartbeat(beat.running, beat.cpu_percent, beat.memory_bytes, tuple(progress))
-    found.tell()
-    return found.check(verb, lambda path: f"heartbeat.{path}")
+    problems.raise_if_any()
+    request = Heartbeat(heartbeat.running, heartbeat.cpu_percent, heartbeat.memory_bytes, tuple(progress))
+    return problems.check(request, lambda path: f"heartbeat.{path}")

@@ -1,15 +1,10 @@
-"""What every gRPC call goes through: bytes to a message, metadata to a caller, errors to a status.
+"""Steps shared by all gRPC calls: parsing, authentication, memory accounting and error statuses.
 
-Rules of the file:
-- Messages are parsed here and not by grpc, which would answer bytes that are none with INTERNAL.
-- A TqError becomes the status of `status_map` with its code, outcome and advice in trailing metadata. Anything else
-  that is raised is a defect: it is logged, and the caller learns no more than INTERNAL.
-- Bytes of requests under way count from the moment they are parsed until the call is over.
+Messages are parsed here because grpcio would report malformed bytes as INTERNAL. A TqError becomes a status
+with trailing metadata. Any other exception is logged and reported as INTERNAL.
 
-A call that is one verb, there and back, in callbacks: the way of most calls, and of all that come by the thousand.
-
-A task, two futures and their turns of the loop are a third of what a submit costs here, and a good part of how long a
-single one takes. What waits or streams is a coroutine (`calls`).
+Calls that map to one request use callbacks (`unary_handler`), because a task and its futures would add a
+third to the cost of a submit. Calls that wait or stream are coroutines.
 """
 
 from __future__ import annotations
@@ -26,7 +21,15 @@ from google.protobuf.message import DecodeError, Message
 from tq.broker.admission import Admission
 from tq.broker.api.auth import bearer_of, recognise
 from tq.broker.api.errors import status_of, with_task_ids
-from tq.broker.api.grpc.runtime.call import Call, CallOver, Handler, Prompt, TwoWay, UnaryRequestHandler
+from tq.broker.api.grpc.runtime.call import (
+    INTERNAL_ERROR,
+    Call,
+    CallOver,
+    Handler,
+    Prompt,
+    TwoWay,
+    UnaryRequestHandler,
+)
 from tq.broker.auth.permissions import Principal, denial
 from tq.broker.backend import Peer
 from tq.broker.metrics.request_counters import Observer
@@ -46,13 +49,12 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("grpc")
 
 MESSAGE_BYTES_MAX = FRAME_BYTES_MAX
-"""Longest message the door reads: one task of the largest payload with all its fields, as on the wire of TCP."""
+"""The same limit as for a TCP frame."""
 DETAILS_CHARS_MAX = 1_000
-"""The text of a status travels in a header, and headers are small."""
+"""The status text is sent in a header, so it must be short."""
 IDS_TOLD_MAX = 100
-"""Of a submit whose outcome is unknown: with more than 8 KiB of metadata a client may lose the status itself."""
+"""Task ids reported for an unknown outcome. Clients may drop a status with over 8 KiB of metadata."""
 OVERLOAD_RETRY_MS = 1_000
-"""What a caller is told to wait when the door has no room: for its bytes, its call or its stream."""
 
 Context = Call
 M = TypeVar("M", bound=Message)
@@ -60,19 +62,19 @@ Unary = Callable[[Context, bytes], Awaitable[Message]]
 
 
 class Ending(Protocol):
-    """Something that lasts and is told when the door closes: a stream, a wait."""
+    """A stream or long poll, which must end at shutdown."""
 
     def end(self, error: TqError) -> None:
-        """Come to an end soon, with this error. Calling it twice is allowed."""
+        """End the call soon with this error. Idempotent."""
         ...
 
 
 class Unread(Exception):
-    """The client does not read, and nothing more can be told to it on this stream."""
+    """The client has stopped reading the stream."""
 
 
 class Calls:
-    """The part of the door that its services share. All methods run on the event loop."""
+    """The state shared by the server's services. Use it only on the event loop."""
 
     def __init__(self, service: Service, admission: Admission, observer: Observer) -> None:
         self.service = service
@@ -80,20 +82,20 @@ class Calls:
         self.observer = observer
         self.silent = Silent()
         self._bytes_in_flight = 0
-        self._lasting: dict[Ending, Caller | None] = {}
+        self._open_calls: dict[Ending, Caller | None] = {}
         self._ended: TqError | None = None
 
-    # ------------------------------------------------------------ who is it
+    # Authentication
 
     def admit(self, context: Context, then: Callable[[], None]) -> None:
-        """Find out who makes a call by its metadata alone, at once when the key is known, and go on; or refuse it."""
+        """Authenticate a call from its metadata and call `then`, or reject it."""
         address = address_of(context)
 
-        def known(who: Principal | TqError) -> None:
-            if isinstance(who, TqError):
-                self.refuse(context, who)
+        def known(principal: Principal | TqError) -> None:
+            if isinstance(principal, TqError):
+                self.refuse(context, principal)
             else:
-                context.caller = Caller(self.silent, who, address)
+                context.caller = Caller(self.silent, principal, address)
                 then()
 
         try:
@@ -106,24 +108,24 @@ class Calls:
             self.service.authenticate(token, known, address)
 
     async def caller(self, context: Context, peer: Peer | None = None) -> Caller:
-        """Who makes this call. peer: who is pushed to; None when nobody can be.
+        """Authenticate the call. `peer` receives its pushes.
 
-        Raises AuthenticationFailed, and BrokerUnavailable when too many keys are being checked.
+        Raises AuthenticationFailed, or BrokerUnavailable if the key check queue is full.
         """
         if context.caller is not None:
             return context.caller._replace(peer=peer or self.silent)
         address = address_of(context)
-        who = await recognise(self.service, token_of(headers_of(context)), address)
-        return Caller(peer or self.silent, who, address)
+        principal = await recognise(self.service, token_of(headers_of(context)), address)
+        return Caller(peer or self.silent, principal, address)
 
-    async def permit(self, context: Context, verb: type[Request], peer: Peer | None = None) -> Caller:
-        """The same, once they may send this verb. Raises PermissionDenied, too."""
+    async def permit(self, context: Context, request: type[Request], peer: Peer | None = None) -> Caller:
+        """Like `caller`, but raises PermissionDenied unless it may send this type of request."""
         caller = await self.caller(context, peer)
-        if verb not in caller.principal.verbs:
-            raise denial(caller.principal, verb)
+        if request not in caller.principal.verbs:
+            raise denial(caller.principal, request)
         return caller
 
-    # ------------------------------------------------------------ one call
+    # Handlers
 
     def unary(self, method: Unary) -> Handler:
         """A handler that answers with what the method returns, or with the error it raises."""
@@ -134,7 +136,7 @@ class Calls:
                 context.answer((await method(context, data)).SerializeToString())
             except TqError as error:
                 self.refuse(context, error)
-            except Exception as error:  # noqa: BLE001  the top of a call
+            except Exception as error:  # noqa: BLE001  fail only this call
                 self.confess(context, error)
             finally:
                 self.give_back(len(data))
@@ -144,7 +146,7 @@ class Calls:
     def streaming(
         self, method: Callable[[Context, bytes], Awaitable[None]], *, needs_key: bool = True
     ) -> Handler:
-        """A handler of one request that writes what it has to say to the context."""
+        """A server-streaming handler."""
 
         async def serve(context: Context, data: bytes) -> None:
             await self.guard(context, method(context, data))
@@ -152,7 +154,7 @@ class Calls:
         return UnaryRequestHandler(serve, needs_key)
 
     def two_way(self, method: Callable[[Context], Awaitable[None]]) -> Handler:
-        """A handler that reads from the context and writes to it."""
+        """A bidirectional streaming handler."""
 
         async def serve(context: Context) -> None:
             await self.guard(context, method(context))
@@ -160,7 +162,7 @@ class Calls:
         return TwoWay(serve)
 
     async def guard(self, context: Context, work: Awaitable[None]) -> None:
-        """Do it; what it raises becomes the status of the call."""
+        """Await `work` and convert its exception to the call's status."""
         try:
             await work
         except Unread as error:
@@ -168,11 +170,11 @@ class Calls:
             raise CallOver from error
         except TqError as error:
             self.refuse(context, error)
-        except Exception as error:  # noqa: BLE001  the top of a call
+        except Exception as error:  # noqa: BLE001  fail only this call
             self.confess(context, error)
 
     async def write(self, context: Context, data: bytes) -> None:
-        """Send one message of a stream. Raises Unread when the client takes nothing for `unread_ms`."""
+        """Write a message. Raises if the client does not read it within `unread_ms`."""
         seconds = self.limits.unread_ms / 1000
         try:
             async with asyncio.timeout(seconds):
@@ -181,7 +183,7 @@ class Calls:
             raise Unread(f"a message of {len(data)} bytes was not read in {seconds:g} s") from None
 
     def note_unread(self, context: Context, text: str) -> None:
-        """A call is cut because its caller does not read."""
+        """Count and log a call that is reset because its client does not read."""
         self.observer.rejections[BrokerUnavailable.code] += 1
         _log.warning("stream_cut", text, peer=context.peer())
 
@@ -193,97 +195,94 @@ class Calls:
         context.end(status, error.text[:DETAILS_CHARS_MAX], trailing_metadata_of(error))
 
     def confess(self, context: Context, error: Exception) -> None:
-        """End the call for a defect of ours: the caller learns no more than that."""
+        """Log an internal error and end the call without details."""
         if isinstance(error, CallOver):
             raise error
-        _log.error("call_failed", f"a defect in the gRPC door: {type(error).__name__}", exc_info=error)
-        self.refuse(context, TqError("a defect in the broker; its log says more"))
+        _log.error("call_failed", f"a gRPC handler raised {type(error).__name__}", exc_info=error)
+        self.refuse(context, TqError(INTERNAL_ERROR))
 
     def take(self, size: int) -> None:
-        """So many bytes of a request are under way."""
+        """Count bytes against the in-flight limit."""
         self._bytes_in_flight += size
 
     def give_back(self, size: int) -> None:
-        """They are not any more."""
         self._bytes_in_flight -= size
 
     @property
     def is_full(self) -> bool:
-        """Whether all calls together hold more bytes than they may."""
+        """Whether the bytes in flight exceed their limit."""
         return self._bytes_in_flight > self.limits.bytes_in_flight_total_max
 
     def check_room(self) -> None:
-        """Raises BrokerUnavailable when the door is full."""
+        """Raise BrokerUnavailable if the in-flight limit is exceeded."""
         if self.is_full:
             raise BrokerUnavailable(
-                "requests under way take as much memory as they may; try again",
+                "requests in flight have reached the broker's memory limit; try again",
                 retry_after_ms=OVERLOAD_RETRY_MS,
             )
 
     def charged(self, caller: Caller, error: TqError) -> TqError:
-        """What the caller is told of an error in its request, before that became a verb: RateLimited, when it cannot pay."""
+        """Count a malformed request against the rate limit, and return the error to send."""
         if isinstance(error, BadRequest | PayloadTooLarge):
             return self.service.charge(caller) or error
         return error
 
-    # ------------------------------------------------------------ what lasts
+    # Streams and long polls
 
-    def hold(self, lasting: Ending, caller: Caller | None) -> None:
-        """Tell it when the door closes, or the caller's key is withdrawn. Raises BrokerUnavailable once it closes.
+    def hold(self, open_call: Ending, caller: Caller | None) -> None:
+        """Register a call to be ended at shutdown or when its key is revoked.
 
-        caller: None for what needs no key.
+        `caller` is None if it needs no key. Raises BrokerUnavailable during shutdown.
         """
         if self._ended is not None:
             raise self._ended
-        self._lasting[lasting] = caller
+        self._open_calls[open_call] = caller
 
-    def release(self, lasting: Ending) -> None:
-        self._lasting.pop(lasting, None)
+    def release(self, open_call: Ending) -> None:
+        self._open_calls.pop(open_call, None)
 
     @property
     def lasting_count(self) -> int:
         """Streams and waits that are open."""
-        return len(self._lasting)
+        return len(self._open_calls)
 
     def sweep(self) -> None:
-        """End what lasts with a key that does not hold any more."""
-        for lasting, caller in list(self._lasting.items()):
+        """End the calls whose key has been revoked."""
+        for open_call, caller in list(self._open_calls.items()):
             if caller is not None and not self.service.knows(caller):
                 name = caller.principal.name
-                lasting.end(
-                    AuthenticationFailed(
-                        f"the key {name!r} was withdrawn or changed; call again with another"
-                    )
+                open_call.end(
+                    AuthenticationFailed(f"API key {name!r} was revoked or changed; call again with another")
                 )
 
     def announce(self, push: Push) -> None:
-        """Push to whatever lasts and can be pushed to."""
-        for caller in list(self._lasting.values()):
+        """Send a push to every open stream and long poll."""
+        for caller in list(self._open_calls.values()):
             if caller is not None:
                 caller.peer.push(push)
 
     def end_all(self, error: TqError) -> None:
-        """End whatever lasts, and let nothing more begin that would."""
+        """End all streams and long polls, and reject new ones."""
         self._ended = error
-        for lasting in list(self._lasting):
-            lasting.end(error)
+        for open_call in list(self._open_calls):
+            open_call.end(error)
 
 
 def parse(kind: type[M], data: bytes, calls: Calls | None = None) -> M:
-    """The message in these bytes. Raises BadRequest; with `calls`, BrokerUnavailable when too much is under way."""
+    """Parse a message, or raise BadRequest. With `calls`, first check the in-flight limit."""
     if calls is not None:
         calls.check_room()
     try:
         return kind.FromString(data)
     except DecodeError as error:
-        raise BadRequest(f"{len(data)} bytes that are no {kind.DESCRIPTOR.full_name}") from error
+        raise BadRequest(f"{len(data)} bytes are not a valid {kind.DESCRIPTOR.full_name}") from error
 
 
 def trailing_metadata_of(error: TqError) -> tuple[tuple[str, str], ...]:
-    """What a client can act on without reading the text. Values are ASCII, as metadata must be."""
+    """The machine-readable fields of an error, as ASCII metadata."""
     found = [("tq-code", error.code), ("tq-outcome", str(error.outcome))]
     if error.retry_after_ms:
-        # The second is what the retry policies of gRPC's own clients look at.
+        # gRPC's built-in retry policies read the second name.
         found += [
             (name, str(error.retry_after_ms)) for name in ("tq-retry-after-ms", "grpc-retry-pushback-ms")
         ]
@@ -295,7 +294,7 @@ def trailing_metadata_of(error: TqError) -> tuple[tuple[str, str], ...]:
 
 
 def headers_of(context: Context) -> dict[str, str]:
-    """The call's metadata; names are in lower case. Each look builds them anew, so look once."""
+    """The call's metadata by lower-case name. It is rebuilt on every call of this function."""
     return {str(name): str(value) for name, value in context.invocation_metadata()}
 
 
@@ -312,8 +311,7 @@ def address_of(context: Context) -> str:
 
 
 class Errand(NamedTuple):
-    """What takes more than one verb, or one of another peer. begin: gets the caller, and tells once how it ended, at once
-    or later; it must not raise."""
+    """A call that needs more than one request. `begin` reports the result once and must not raise."""
 
     begin: Callable[[Caller, Callable[[Any], None]], None]
 
@@ -322,54 +320,55 @@ R = TypeVar("R", bound="Request | Errand")
 
 Known: TypeAlias = "R | Message"
 Late: TypeAlias = "Known[R] | TqError"
-"""An error that a task raised would hold the task and the call until they are collected."""
+"""Errors are returned, because a raised one would keep the task and the call alive until collected."""
 Asked: TypeAlias = "Known[R] | asyncio.Future[Late[R]]"
-Ask: TypeAlias = "Callable[[M, Mapping[str, str]], Asked[R]]"
-Tell: TypeAlias = "Callable[[R, Any], Message]"
-Excuse: TypeAlias = Callable[[TqError], "Message | TqError | None"]
+Decoder: TypeAlias = "Callable[[M, Mapping[str, str]], Asked[R]]"
+Encoder: TypeAlias = "Callable[[R, Any], Message]"
+ErrorMapper: TypeAlias = Callable[[TqError], "Message | TqError | None"]
 
 
 def exchange(
     calls: Calls,
     kind: type[M],
-    ask: Ask[M, R],
-    tell: Tell[R],
+    decode: Decoder[M, R],
+    encode: Encoder[R],
     *,
     needs: type[Request] | None = None,
-    excuse: Excuse | None = None,
+    excuse: ErrorMapper | None = None,
 ) -> Prompt:
-    """The handler.
+    """Build a callback-based handler for a unary method.
 
-    ask: from the message and the call's metadata to the verb or errand, or to the answer if that is known already; raises
-    TqError. A future of one of these, the error too, when it takes long. tell: from the verb and its reply to the answer.
-    needs: a verb that the caller may send, or the call is refused before `ask`. excuse: what is told of a failure of the verb:
-    an answer, status OK, or another error; None: as it is.
+    decode: maps the message and metadata to a request, an operation or the final response, or to a future of
+    one. Raises TqError.
+    encode: maps the request and its reply to the response.
+    needs: the request type whose permission is checked before decoding.
+    map_error: may replace a failure with a response or another error.
     """
 
     def begin(call: Call, data: bytes) -> None:
-        _Exchange(calls, call, len(data), ask, tell, needs, excuse).begin(kind, data)
+        _UnaryCall(calls, call, len(data), decode, encode, needs, excuse).begin(kind, data)
 
     return Prompt(begin)
 
 
-class _Exchange(Generic[M, R]):
+class _UnaryCall(Generic[M, R]):
     """One call."""
 
-    __slots__ = ("_ask", "_call", "_calls", "_excuse", "_needs", "_size", "_tell", "_verb")
+    __slots__ = ("_decode", "_call", "_calls", "_map_error", "_needs", "_size", "_encode", "_request")
 
     def __init__(
         self,
         calls: Calls,
         call: Call,
         size: int,
-        ask: Ask[M, R],
-        tell: Tell[R],
+        decode: Decoder[M, R],
+        encode: Encoder[R],
         needs: type[Request] | None,
-        excuse: Excuse | None,
+        excuse: ErrorMapper | None,
     ) -> None:
         self._calls, self._call, self._size = calls, call, size
-        self._ask, self._tell, self._needs, self._excuse = ask, tell, needs, excuse
-        self._verb: R
+        self._decode, self._encode, self._needs, self._map_error = decode, encode, needs, excuse
+        self._request: R
 
     def begin(self, kind: type[M], data: bytes) -> None:
         self._calls.take(self._size)
@@ -379,57 +378,57 @@ class _Exchange(Generic[M, R]):
             self._refuse(error)
             return
         caller = self._call.caller
-        assert caller is not None, "nobody is asked for a request before it is known who they are"
-        self._go_on(caller, partial(self._read, kind, data, caller.principal))
+        assert caller is not None, "the request is read only after authentication"
+        self._execute(caller, partial(self._read, kind, data, caller.principal))
 
-    def _read(self, kind: type[M], data: bytes, who: Principal) -> Asked[R]:
-        if self._needs is not None and self._needs not in who.verbs:
-            raise denial(who, self._needs)
-        return self._ask(parse(kind, data), self._call.headers)
+    def _read(self, kind: type[M], data: bytes, principal: Principal) -> Asked[R]:
+        if self._needs is not None and self._needs not in principal.verbs:
+            raise denial(principal, self._needs)
+        return self._decode(parse(kind, data), self._call.headers)
 
-    def _go_on(self, caller: Caller, asked: Callable[[], Asked[R] | TqError]) -> None:
-        """Do what was asked for, once that is known."""
+    def _execute(self, caller: Caller, decoded: Callable[[], Asked[R] | TqError]) -> None:
+        """Execute the decoded request."""
         try:
-            verb = asked()
+            request = decoded()
         except TqError as error:
             self._refuse(self._calls.charged(caller, error))
             return
-        except Exception as error:  # noqa: BLE001  the top of a call
-            self._confess(error)
+        except Exception as error:  # noqa: BLE001  fail only this call
+            self._fail(error)
             return
-        if isinstance(verb, TqError):
-            self._refuse(self._calls.charged(caller, verb))
+        if isinstance(request, TqError):
+            self._refuse(self._calls.charged(caller, request))
             return
-        if isinstance(verb, Message):
-            self._answer(verb)
+        if isinstance(request, Message):
+            self._answer(request)
             return
-        if isinstance(verb, asyncio.Future):
-            verb.add_done_callback(
-                lambda done: None if done.cancelled() else self._go_on(caller, done.result)
+        if isinstance(request, asyncio.Future):
+            request.add_done_callback(
+                lambda done: None if done.cancelled() else self._execute(caller, done.result)
             )
             return
-        self._verb = verb
-        if isinstance(verb, Errand):
-            verb.begin(caller, self._replied)
+        self._request = request
+        if isinstance(request, Errand):
+            request.begin(caller, self._replied)
         else:
-            self._calls.service.handle(caller, verb, self._replied)
+            self._calls.service.handle(caller, request, self._replied)
 
     def _replied(self, reply: Reply | Exception) -> None:
-        """Called by the engine, which takes what is raised for its own defect."""
+        """Must not raise, because the engine treats an exception here as fatal."""
         try:
             if not isinstance(reply, Exception):
-                self._answer(self._tell(self._verb, reply))
+                self._answer(self._encode(self._request, reply))
                 return
             if not isinstance(reply, TqError):
-                self._confess(reply)
+                self._fail(reply)
                 return
-            told = self._excuse(reply) if self._excuse is not None else None
-            if isinstance(told, Message):
-                self._answer(told)
+            mapped = self._map_error(reply) if self._map_error is not None else None
+            if isinstance(mapped, Message):
+                self._answer(mapped)
             else:
-                self._refuse(with_task_ids(told or reply, self._verb))
-        except Exception as error:  # noqa: BLE001  the top of a call
-            self._confess(error)
+                self._refuse(with_task_ids(mapped or reply, self._request))
+        except Exception as error:  # noqa: BLE001  fail only this call
+            self._fail(error)
 
     def _answer(self, message: Message) -> None:
         data = message.SerializeToString()
@@ -440,6 +439,6 @@ class _Exchange(Generic[M, R]):
         self._calls.give_back(self._size)
         self._calls.refuse(self._call, error)
 
-    def _confess(self, error: Exception) -> None:
+    def _fail(self, error: Exception) -> None:
         self._calls.give_back(self._size)
         self._calls.confess(self._call, error)

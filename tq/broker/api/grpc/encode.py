@@ -1,4 +1,4 @@
-"""From replies to messages: what clients are told. Pure."""
+"""Convert replies to protobuf messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tq.task import Attempt, TaskView
 
 
 def submitted(request: Submit, reply: Submitted) -> list[pb.SubmitTaskResponse]:
-    """One answer for each task of the request, in order."""
+    """One response per submitted task, in order."""
     created_at = stamp(reply.created_ms)
     answers = [
         pb.SubmitTaskResponse(task_id=to_text(spec.task_id), status=state, created_at=created_at)  # type: ignore[arg-type]
@@ -32,8 +32,7 @@ def cancelled(ref: TaskRef) -> pb.CancelTaskResponse:
 
 
 def task(view: TaskView) -> pb.Task:
-    """Everything that is known of one task."""
-    made = pb.Task(
+    message = pb.Task(
         task_id=to_text(view.task_id),
         task_type=view.task_type,
         queue=view.queue,
@@ -56,22 +55,22 @@ def task(view: TaskView) -> pb.Task:
         unique_key=view.unique_key,
         metadata=view.metadata,
     )
-    _add_moments(made, view)
+    _add_timestamps(message, view)
     if view.progress is not None:
-        made.progress.fraction, made.progress.text = view.progress[0] / 1000, view.progress[1]
-    return made
+        message.progress.fraction, message.progress.text = view.progress[0] / 1000, view.progress[1]
+    return message
 
 
-def _add_moments(made: pb.Task, view: TaskView) -> None:
-    """Times that a task may not have; absent is how a message says so."""
+def _add_timestamps(message: pb.Task, view: TaskView) -> None:
+    """Set the optional timestamps that the task has."""
     if view.started_ms:
-        made.started_at.CopyFrom(stamp(view.started_ms))
+        message.started_at.CopyFrom(stamp(view.started_ms))
     if view.ended_ms:
-        made.ended_at.CopyFrom(stamp(view.ended_ms))
+        message.ended_at.CopyFrom(stamp(view.ended_ms))
     if view.schedule_at_ms:
-        made.schedule_at.CopyFrom(stamp(view.schedule_at_ms))
+        message.schedule_at.CopyFrom(stamp(view.schedule_at_ms))
     if view.expires_at_ms:
-        made.expires_at.CopyFrom(stamp(view.expires_at_ms))
+        message.expires_at.CopyFrom(stamp(view.expires_at_ms))
 
 
 def _attempt(attempt: Attempt) -> pb.Attempt:
@@ -97,29 +96,29 @@ def _policy(policy: RetryPolicy) -> pb.RetryPolicy:
     )
 
 
-def page(found: TaskPage) -> pb.ListTasksResponse:
+def page(reply: TaskPage) -> pb.ListTasksResponse:
     return pb.ListTasksResponse(
-        tasks=[task(view) for view in found.tasks],
-        total=found.total,
-        limit=found.limit,
-        offset=found.offset,
-        next_cursor=str(found.next_cursor) if found.next_cursor else "",
+        tasks=[task(view) for view in reply.tasks],
+        total=reply.total,
+        limit=reply.limit,
+        offset=reply.offset,
+        next_cursor=str(reply.next_cursor) if reply.next_cursor else "",
     )
 
 
-def stats(found: Stats) -> pb.Stats:
-    fields = found._asdict()
+def stats(reply: Stats) -> pb.Stats:
+    fields = reply._asdict()
     depths = {tier: fields.pop(f"depth_{tier}") for tier in ("high", "normal", "low")}
-    fields["queues"] = [_queue(each) for each in found.queues]
+    fields["queues"] = [_queue(each) for each in reply.queues]
     return pb.Stats(**fields, queue_depth_by_priority=pb.PriorityDepths(**depths))
 
 
-def _queue(found: QueueStats) -> pb.QueueStats:
-    fields = {name: value for name, value in found._asdict().items() if value != -1}  # -1: not known
+def _queue(reply: QueueStats) -> pb.QueueStats:
+    fields = {name: value for name, value in reply._asdict().items() if value != -1}  # -1: not known
     return pb.QueueStats(**fields)
 
 
 def stamp(ms: int) -> Timestamp:
-    """Wall time in milliseconds as a message."""
+    """Convert epoch milliseconds."""
     seconds, rest = divmod(ms, 1000)
     return Timestamp(seconds=seconds, nanos=rest * 1_000_000)

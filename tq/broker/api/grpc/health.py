@@ -1,7 +1,6 @@
-"""`grpc.health.v1.Health`: whether the broker takes work, asked once or watched. Needs no key.
+"""`grpc.health.v1.Health`, which needs no key.
 
-Not the servicer of grpcio-health-checking: that one writes to its watchers under one lock, so that a single one that
-does not read holds up all others, and with them the news that the broker stops.
+The stock servicer writes to all watchers under one lock, so one that stops reading would block the rest.
 """
 
 from __future__ import annotations
@@ -20,13 +19,11 @@ NAME = pb.DESCRIPTOR.services_by_name["Health"].full_name
 
 
 class Health:
-    """The calls, and what they tell."""
-
     name = NAME
 
-    def __init__(self, calls: Calls, strangers: Strangers) -> None:
+    def __init__(self, calls: Calls, limit: Strangers) -> None:
         self._calls = calls
-        self._strangers = strangers
+        self._limit = limit
         self._statuses: dict[str, pb.HealthCheckResponse.ServingStatus] = {}
         self._watchers: set[asyncio.Event] = set()
 
@@ -35,8 +32,8 @@ class Health:
         methods = {"Check": self._check, "Watch": self._watch}
         return {name: self._calls.streaming(method, needs_key=False) for name, method in methods.items()}
 
-    def say(self, status: pb.HealthCheckResponse.ServingStatus, services: Iterable[str]) -> None:
-        """From now on this is the status of these services; "" stands for the whole broker."""
+    def set_status(self, status: pb.HealthCheckResponse.ServingStatus, services: Iterable[str]) -> None:
+        """Set the status of these services. "" stands for the whole broker."""
         self._statuses.update(dict.fromkeys(services, status))
         for changed in self._watchers:
             changed.set()
@@ -51,17 +48,17 @@ class Health:
 
     async def _watch(self, context: Context, data: bytes) -> None:
         service = parse(pb.HealthCheckRequest, data).service
-        await self._strangers.serve(lambda: self._tell(context, service))
+        await self._limit.serve(lambda: self._stream_status(context, service))
 
-    async def _tell(self, context: Context, service: str) -> None:
-        """The status now and at each change; of several changes that come together, the last."""
+    async def _stream_status(self, context: Context, service: str) -> None:
+        """Stream the current status and each change, coalescing rapid ones."""
         changed = asyncio.Event()
         self._watchers.add(changed)
         shown = None
         try:
             while True:
                 changed.clear()
-                # The one status that is told of what is not there, so that a watcher may wait for it.
+                # Unlike Check, Watch waits for an unknown service to appear.
                 status = self._statuses.get(service, pb.HealthCheckResponse.SERVICE_UNKNOWN)
                 if status != shown:
                     shown = status

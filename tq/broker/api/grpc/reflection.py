@@ -1,4 +1,4 @@
-"""`grpc.reflection.v1alpha.ServerReflection`: what there is to call, for tools without the .proto. Needs no key."""
+"""`grpc.reflection.v1alpha.ServerReflection`, for tools such as grpcurl. It needs no key."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tq.broker.api.grpc.runtime.call import EOF, Handler
 
 
 class Reflection:
-    """services: the full names of all that is served beside this."""
+    """`services` are the full names of the other services."""
 
     name = reflection.SERVICE_NAME
 
-    def __init__(self, calls: Calls, strangers: Strangers, services: Sequence[str]) -> None:
+    def __init__(self, calls: Calls, limit: Strangers, services: Sequence[str]) -> None:
         self._calls = calls
-        self._strangers = strangers
+        self._limit = limit
         self._servicer = reflection.aio.ReflectionServicer((*services, self.name))
 
     def handlers(self) -> dict[str, Handler]:
@@ -26,13 +26,13 @@ class Reflection:
         return {"ServerReflectionInfo": self._calls.two_way(self._serve)}
 
     async def _serve(self, context: Context) -> None:
-        await self._strangers.serve(lambda: self._answer(context))
+        await self._limit.serve(lambda: self._answer(context))
 
     async def _answer(self, context: Context) -> None:
-        async for answer in self._servicer.ServerReflectionInfo(_questions(context), context):
+        async for answer in self._servicer.ServerReflectionInfo(_requests(context), context):
             await self._calls.write(context, answer.SerializeToString())
 
 
-async def _questions(context: Context) -> AsyncIterator[reflection_pb2.ServerReflectionRequest]:
+async def _requests(context: Context) -> AsyncIterator[reflection_pb2.ServerReflectionRequest]:
     while (data := await context.read()) is not EOF:
         yield parse(reflection_pb2.ServerReflectionRequest, data)

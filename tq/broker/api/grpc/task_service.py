@@ -1,7 +1,4 @@
-"""`taskqueue.v1.TaskQueue`, the calls of clients: each is one verb, there and back.
-
-StreamTaskUpdates: one task's way to its end, as one message for each status it is seen in.
-"""
+"""The client methods of `taskqueue.v1.TaskQueue`."""
 
 from __future__ import annotations
 
@@ -29,18 +26,20 @@ from tq.messages import (
     Submitted,
     TaskPage,
     TaskRef,
+    UpdateTask,
     Watch,
     Watching,
 )
 from tq.proto import taskqueue_pb2 as pb
+from tq.protocol.validate import check_request
 from tq.task import TaskView
 
 DEADLINE_MARGIN_S = 0.1
-"""A wait ends so long before the caller's deadline, so that the answer is there in time."""
+"""A long poll ends this long before the caller's deadline, so that the response arrives in time."""
 
 
 class TaskQueue:
-    """The unary calls. new_id: makes the ids of tasks that come without one."""
+    """The unary methods. `new_id` generates ids for tasks submitted without one."""
 
     def __init__(self, calls: Calls, *, new_id: Callable[[], bytes]) -> None:
         self._calls = calls
@@ -63,41 +62,42 @@ class TaskQueue:
             ),
             "GetTaskStatus": calls.unary(self.get_task_status),
             "CancelTask": exchange(calls, pb.CancelTaskRequest, _cancel_of, _cancelled, needs=Cancel),
+            "UpdateTask": exchange(calls, pb.UpdateTaskRequest, _update_of, _updated, needs=UpdateTask),
             "ListTasks": exchange(calls, pb.ListTasksRequest, _list_of, _page, needs=ListTasks),
             "GetStats": exchange(calls, pb.GetStatsRequest, _get_stats_of, _stats, needs=GetStats),
         }
 
-    def _submit_of_one(self, asked: pb.SubmitTaskRequest, headers: Mapping[str, str]) -> Submit:
-        return decode.traced(decode.submit_of((asked.task,), new_id=self._new_id, batch=False), headers)
+    def _submit_of_one(self, message: pb.SubmitTaskRequest, headers: Mapping[str, str]) -> Submit:
+        return decode.traced(decode.submit_of((message.task,), new_id=self._new_id, batch=False), headers)
 
-    def _submit_of_many(self, asked: pb.SubmitTasksRequest, headers: Mapping[str, str]) -> Asked[Submit]:
-        if len(asked.tasks) > decode.TASKS_PER_TURN:
-            return asyncio.ensure_future(self._submit_later(asked, headers))
-        return decode.traced(decode.submit_of(asked.tasks, new_id=self._new_id, batch=True), headers)
+    def _submit_of_many(self, message: pb.SubmitTasksRequest, headers: Mapping[str, str]) -> Asked[Submit]:
+        if len(message.tasks) > decode.TASKS_PER_TURN:
+            return asyncio.ensure_future(self._submit_later(message, headers))
+        return decode.traced(decode.submit_of(message.tasks, new_id=self._new_id, batch=True), headers)
 
-    async def _submit_later(self, asked: pb.SubmitTasksRequest, headers: Mapping[str, str]) -> Late[Submit]:
-        submit = await decode.submit_of_many(asked.tasks, new_id=self._new_id)
+    async def _submit_later(self, message: pb.SubmitTasksRequest, headers: Mapping[str, str]) -> Late[Submit]:
+        submit = await decode.submit_of_many(message.tasks, new_id=self._new_id)
         return submit if isinstance(submit, TqError) else decode.traced(submit, headers)
 
     async def get_task_status(self, context: Context, data: bytes) -> pb.Task:
         self._calls.check_room()
         caller = await self._calls.permit(context, GetTask)
         try:
-            asked = parse(pb.GetTaskStatusRequest, data)
-            task_id, wait_ms = decode.look_of(asked)
-            level = decode.level_of(asked.consistency)
+            message = parse(pb.GetTaskStatusRequest, data)
+            task_id, wait_ms = decode.status_query_of(message)
+            level = decode.level_of(message.consistency)
         except TqError as error:
             raise self._calls.charged(caller, error) from None
         if wait_ms:
             wait = _Wait()
             caller = caller._replace(peer=wait)
-            until_ended = self._wait_here if level == LOCAL else self._wait
+            until_ended = self._wait_locally if level == LOCAL else self._wait
             await until_ended(wait, caller, task_id, _seconds_to_wait(context, wait_ms))
             caller = caller._replace(has_paid=True)
-        return encode.task(await self.view(caller, GetTask(task_id, 0, asked.with_payload, level)))
+        return encode.task(await self.view(caller, GetTask(task_id, 0, message.with_payload, level)))
 
     async def _wait(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
-        """Until the task has ended, or it is time. A caller that leaves leaves nothing behind."""
+        """Wait until the task finishes or the time is up."""
         self._calls.hold(wait, caller)
         try:
             watching = await self._calls.service.call(caller, Watch((task_id,)))
@@ -111,12 +111,12 @@ class TaskQueue:
             self._calls.release(wait)
             self._calls.service.disconnected(wait)
 
-    async def _wait_here(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
-        """The same by what this node has applied: a Watch is the leader's, who is asked of a task that is not here yet."""
+    async def _wait_locally(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
+        """Wait on this node's own state, or ask the leader if the task has not been replicated here yet."""
         self._calls.hold(wait, caller)
         try:
-            verb = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
-            self._calls.service.handle(caller, verb, wait.answer)
+            request = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
+            self._calls.service.handle(caller, request, wait.answer)
             await wait.over.wait()
         finally:
             self._calls.release(wait)
@@ -141,24 +141,33 @@ def _submitted_many(request: Submit, reply: Submitted) -> pb.SubmitTasksResponse
     return pb.SubmitTasksResponse(tasks=encode.submitted(request, reply))
 
 
-def _cancel_of(asked: pb.CancelTaskRequest, _headers: Mapping[str, str]) -> Cancel:
-    return Cancel(read_id(asked.task_id, "task_id"), asked.force)
+def _cancel_of(message: pb.CancelTaskRequest, _headers: Mapping[str, str]) -> Cancel:
+    return Cancel(read_id(message.task_id, "task_id"), message.force)
 
 
 def _cancelled(_request: Cancel, reply: TaskRef) -> pb.CancelTaskResponse:
     return encode.cancelled(reply)
 
 
-def _list_of(asked: pb.ListTasksRequest, _headers: Mapping[str, str]) -> ListTasks:
-    return decode.list_of(asked)
+def _update_of(message: pb.UpdateTaskRequest, _headers: Mapping[str, str]) -> UpdateTask:
+    priority = message.priority if message.HasField("priority") else None
+    return check_request(UpdateTask(read_id(message.task_id, "task_id"), priority, message.run_now))
+
+
+def _updated(_request: UpdateTask, reply: TaskRef) -> pb.UpdateTaskResponse:
+    return pb.UpdateTaskResponse(task_id=ids.to_text(reply.task_id), status=pb.TaskStatus.Name(reply.state))
+
+
+def _list_of(message: pb.ListTasksRequest, _headers: Mapping[str, str]) -> ListTasks:
+    return decode.list_of(message)
 
 
 def _page(_request: ListTasks, reply: TaskPage) -> pb.ListTasksResponse:
     return encode.page(reply)
 
 
-def _get_stats_of(asked: pb.GetStatsRequest, _headers: Mapping[str, str]) -> GetStats:
-    return GetStats(decode.level_of(asked.consistency))
+def _get_stats_of(message: pb.GetStatsRequest, _headers: Mapping[str, str]) -> GetStats:
+    return GetStats(decode.level_of(message.consistency))
 
 
 def _stats(_request: GetStats, reply: Stats) -> pb.Stats:
@@ -166,7 +175,7 @@ def _stats(_request: GetStats, reply: Stats) -> pb.Stats:
 
 
 class _Wait:
-    """The peer of a call that waits for its task: any push it gets means that the wait is over."""
+    """The peer of a long poll. Any push ends the wait."""
 
     def __init__(self) -> None:
         self.over = asyncio.Event()
@@ -187,14 +196,14 @@ class _Wait:
 
 
 def _seconds_to_wait(context: Context, wait_ms: int) -> float:
-    """As asked, but no longer than the caller waits for us."""
+    """The requested wait, capped by the call's deadline."""
     remaining = context.time_remaining()
     seconds = wait_ms / 1000
     return seconds if remaining is None else max(0.0, min(seconds, remaining - DEADLINE_MARGIN_S))
 
 
 class Updates:
-    """Opens and serves the streams; one whose task stands still costs nothing."""
+    """StreamTaskUpdates: one message for each observed change of a task."""
 
     def __init__(self, calls: Calls, feed: Feed) -> None:
         self._calls = calls
@@ -205,7 +214,7 @@ class Updates:
         return {"StreamTaskUpdates": self._calls.streaming(self.stream)}
 
     async def stream(self, context: Context, data: bytes) -> None:
-        """Write the task now and at each change, and return after its end."""
+        """Stream the task's current state and each change, until it finishes."""
         self._calls.check_room()
         caller = await self._calls.permit(context, GetTask)
         try:
@@ -213,20 +222,20 @@ class Updates:
         except TqError as error:
             raise self._calls.charged(caller, error) from None
         watched = _Watched()
-        # Heard before the first look, so that nothing falls between the two.
-        subscription = self._listen(task_id, watched)
+        # Subscribe before the first read, so that no change is missed.
+        subscription = self._subscribe(task_id, watched)
         self._calls.hold(watched, caller)
         shown: object = None
         try:
             while True:
-                # Events only say that it is time to look: a reader that is slow is told of several together.
+                # Events only trigger a read, so changes are coalesced for a slow client.
                 watched.changed.clear()
                 subscription.take(EVENTS_MAX)
                 view = await self._calls.service.call(caller, GetTask(task_id))
                 assert isinstance(view, TaskView)
                 caller = caller._replace(has_paid=True)
-                if _look(view) != shown:
-                    shown = _look(view)
+                if _fingerprint(view) != shown:
+                    shown = _fingerprint(view)
                     await self._calls.write(context, encode.task(view).SerializeToString())
                 if view.has_ended:
                     return
@@ -235,17 +244,17 @@ class Updates:
                     raise watched.error
                 if subscription.is_lagged:
                     subscription.close()
-                    subscription = self._listen(task_id, watched)
+                    subscription = self._subscribe(task_id, watched)
         finally:
             self._calls.release(watched)
             subscription.close()
 
-    def _listen(self, task_id: bytes, watched: _Watched) -> Subscription:
+    def _subscribe(self, task_id: bytes, watched: _Watched) -> Subscription:
         return self._feed.subscribe(task_id=ids.to_text(task_id), on_ready=watched.changed.set)
 
 
 class _Watched:
-    """One stream's task. error: why the stream has to end before the task does."""
+    """The state of one stream. `error` ends it early."""
 
     def __init__(self) -> None:
         self.changed = asyncio.Event()
@@ -256,6 +265,6 @@ class _Watched:
         self.changed.set()
 
 
-def _look(view: TaskView) -> object:
-    """What makes one message differ from the one before."""
+def _fingerprint(view: TaskView) -> object:
+    """The fields whose change triggers a message."""
     return view.state, view.token, view.schedule_at_ms, view.counters, view.priority

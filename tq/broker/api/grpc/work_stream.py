@@ -1,25 +1,12 @@
-"""The Work stream: a worker's whole connection. For the backend it is the `Peer`.
+"""The Work stream, which is a gRPC worker's whole connection and its `Peer` for the backend.
 
-Rules of the file:
-- Two tasks a stream, one reads and one writes, none per delivery: whatever gathers while a message is being written
-  leaves in the next one.
-- Parts of a request are begun in order and answered through callbacks. Only `register` is waited for, because what
-  comes after it goes by the session it opens.
-- What a worker says is never refused for want of room: it ends tasks, and its stream would end with what it holds. With the
-  door full a stream has one request under way at a time.
-- A worker is held by three bounds: unanswered requests and their bytes (then its stream is not read), deliveries it
-  does not read (then it is cut, by size or by time), and its own capacity.
-- However a stream ends, `disconnected` is told once, and the grace of the session begins.
-
-One WorkRequest under way: its parts are answered one by one, the whole of it once.
-
-What a worker's stream has to say, gathered while the message before is on its way, and cut into messages.
-
-Rules of the file:
-- A message holds at most MESSAGE_TASKS deliveries and about MESSAGE_BYTES of them, so that clients that keep their
-  library's limit of 4 MiB can read all but the largest payloads.
-- What waits is counted in bytes; `is_full` says when a reader is too slow for it. The number of deliveries is bounded
-  by the worker's own capacity.
+- Each stream has a reader task and a writer task. Output that accumulates during a write goes in the next
+  message.
+- The parts of a request start in order. Only `register` is awaited, because the others need its session.
+- Worker requests are never rejected for lack of memory, since they finish tasks. At the limit, a stream has
+  one request in flight at a time.
+- Reading pauses while too many requests are unanswered. A worker that stops reading is disconnected.
+- However the stream ends, the backend is notified once and the session's grace period starts.
 """
 
 from __future__ import annotations
@@ -56,43 +43,42 @@ from tq.messages import (
 from tq.proto import taskqueue_pb2 as pb
 
 
-class Parts:
-    """Counts the parts that are not answered yet and gathers what they came to.
+class PendingAnswer:
+    """Collects the replies to the parts of one WorkRequest.
 
-    on_done: called once, with the answer to send or None, when the last part is answered and `close` was called.
+    After the last reply and `close`, `on_done` gets the WorkAnswer, or None if none needs sending.
     """
 
-    __slots__ = ("_answer", "_is_noteworthy", "_on_done", "_open")
+    __slots__ = ("_answer", "_must_send", "_on_done", "_open")
 
     def __init__(self, request_id: int, on_done: Callable[[pb.WorkAnswer | None], None]) -> None:
         self._answer = pb.WorkAnswer(request_id=request_id)
-        self._is_noteworthy = request_id != 0
+        self._must_send = request_id != 0
         self._on_done = on_done
         self._open = 1  # the message itself, until all its parts have been begun
 
     def begin(self) -> None:
-        """One more part is on its way."""
         self._open += 1
 
     def end(self, reply: Reply | TqError) -> None:
-        """A part that has nothing to tell but an error."""
+        """Record the reply to a part that reports only errors."""
         if isinstance(reply, TqError):
             self.refuse(reply)
         self.close()
 
-    def settled(self, asked: Settle | Extend, reply: Reply | TqError) -> None:
-        """Settlements or extensions: those that no longer were this worker's are told."""
+    def settled(self, request: Settle | Extend, reply: Reply | TqError) -> None:
+        """Record the reply to settlements or extensions, listing lost leases."""
         if isinstance(reply, Settled) and any(reply.codes):
-            self._is_noteworthy = True
-            leases = [(item[0], item[1]) for item in asked.items]
+            self._must_send = True
+            leases = [(item[0], item[1]) for item in request.items]
             self._lose(
                 lease for lease, code in zip(leases, reply.codes, strict=True) if code == SETTLED_LEASE_LOST
             )
         self.end(reply)
 
     def registered(self, reply: Registered) -> None:
-        """A register part, which is always worth an answer."""
-        self._is_noteworthy = True
+        """Record a registration, which is always answered."""
+        self._must_send = True
         self._answer.registered.grace_seconds = reply.grace_ms / 1000
         self._lose(reply.lost)
 
@@ -100,8 +86,8 @@ class Parts:
         self._answer.lost.extend(pb.Lease(task_id=to_text(task_id), token=token) for task_id, token in leases)
 
     def refuse(self, error: TqError) -> None:
-        """A part failed; the first that did is told."""
-        self._is_noteworthy = True
+        """Record a failed part. Only the first error is reported."""
+        self._must_send = True
         if not self._answer.HasField("error"):
             self._answer.error.code = error.code
             self._answer.error.outcome = str(error.outcome)
@@ -112,7 +98,7 @@ class Parts:
         """One part, or the message itself, is done."""
         self._open -= 1
         if not self._open:
-            self._on_done(self._answer if self._is_noteworthy else None)
+            self._on_done(self._answer if self._must_send else None)
 
 
 MESSAGE_TASKS = 1_000
@@ -122,7 +108,7 @@ OVERHEAD_BYTES = 200
 
 
 class Outbox:
-    """bytes_max: from so many bytes of waiting deliveries on, it is full."""
+    """Buffers a stream's output. Messages stay near 1 MiB, to fit clients' default limit of 4 MiB."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -139,7 +125,7 @@ class Outbox:
 
     @property
     def waiting_bytes(self) -> int:
-        """Of deliveries, about."""
+        """The approximate size of the buffered deliveries."""
         return self._bytes
 
     def deliver(self, tasks: Iterable[Delivery]) -> None:
@@ -156,15 +142,15 @@ class Outbox:
         self._answers.append(answer)
 
     def stopping(self, retry_after_ms: int, reason: str) -> None:
-        """The broker stops."""
+        """Tell the worker that the broker is stopping."""
         self._draining = pb.Draining(retry_after_ms=retry_after_ms, reason=reason)
 
     def drain(self, reason: str) -> None:
-        """The worker is to go."""
+        """Ask the worker to finish and exit."""
         self._drain = pb.Drain(reason=reason)
 
     def next_message(self) -> bytes | None:
-        """The next message's bytes, or None when there is nothing to say."""
+        """Serialize the next message, or return None if nothing is buffered."""
         if not (self._deliveries or self._answers or self._aborts or self._draining or self._drain):
             return None
         message = pb.WorkResponse(
@@ -178,16 +164,16 @@ class Outbox:
         return message.SerializeToString()
 
     def _next_deliveries(self) -> list[pb.Delivery]:
-        made: list[pb.Delivery] = []
+        deliveries: list[pb.Delivery] = []
         size = 0
-        while self._deliveries and len(made) < MESSAGE_TASKS:
+        while self._deliveries and len(deliveries) < MESSAGE_TASKS:
             next_size = _size_of(self._deliveries[0])
-            if made and size + next_size > MESSAGE_BYTES:
+            if deliveries and size + next_size > MESSAGE_BYTES:
                 break
             size += next_size
-            made.append(_delivery(self._deliveries.popleft()))
+            deliveries.append(_delivery(self._deliveries.popleft()))
         self._bytes -= size
-        return made
+        return deliveries
 
 
 def _size_of(task: Delivery) -> int:
@@ -213,16 +199,16 @@ def _delivery(task: Delivery) -> pb.Delivery:
     )
 
 
-# In use; closed on the worker's side; over, but for the message that is being written.
+# Stages: open; half-closed by the worker; finishing the last write.
 _OPEN, _ANSWERING, _LEAVING = range(3)
 
 REQUESTS_MAX = 1_000
-"""Unanswered requests of one stream at which it is read no further; a worker that settles more batches."""
+"""Unanswered requests at which reading from a stream pauses."""
 
 FIRST_WORD_S = 1.0
-"""A stream that is refused waits so long for its first message."""
+"""How long a rejected stream waits for its first message."""
 HEARD_MAX = 32
-"""Streams that do so at a time; more are refused at once. The first message may be a large one."""
+"""Rejected streams that may wait at once, since the first message can be large."""
 
 
 class Work:
@@ -230,7 +216,7 @@ class Work:
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
-        self._heard_now = 0
+        self._rejecting = 0
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
@@ -241,7 +227,7 @@ class Work:
         try:
             stream.caller = await self._calls.permit(context, Register, stream)
         except TqError:
-            await self._hear(context)
+            await self._read_first_message(context)
             raise
         self._calls.hold(stream, stream.caller)
         try:
@@ -250,34 +236,34 @@ class Work:
             self._calls.release(stream)
             self._calls.service.disconnected(stream)
 
-    async def _hear(self, context: Context) -> None:
-        """Let the worker say something before it is refused.
+    async def _read_first_message(self, context: Context) -> None:
+        """Read one message before rejecting the stream.
 
-        grpcio's own client takes a write to a stream that has ended for an error of its core, and shows that one.
+        Otherwise grpcio's client reports its failed write instead of our status.
         """
-        if self._heard_now >= HEARD_MAX:
+        if self._rejecting >= HEARD_MAX:
             return
-        self._heard_now += 1
+        self._rejecting += 1
         try:
             async with asyncio.timeout(FIRST_WORD_S):
                 await context.read()
         except TimeoutError:
             return
         finally:
-            self._heard_now -= 1
+            self._rejecting -= 1
 
 
 class WorkStream:
     """One worker."""
 
-    caller: Caller  # set before all else, as soon as it is known who it is
+    caller: Caller  # set after authentication
 
     def __init__(self, calls: Calls, context: Context) -> None:
         self._calls = calls
         self._context = context
         self._outbox = Outbox(calls.limits.out_max_bytes)
         self._ready = asyncio.Event()
-        self._has_room = asyncio.Event()
+        self._can_read = asyncio.Event()
         self._unanswered = 0
         self._unanswered_bytes = 0
         self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -309,18 +295,18 @@ class WorkStream:
             self._over.set_exception(error)
 
     async def run(self) -> None:
-        """Until the worker closes its side, leaves, or is told to go. Raises what the stream ends with."""
+        """Serve until the worker disconnects or the stream is ended. Raises the stream's error."""
         loop = asyncio.get_running_loop()
         reader, writer = loop.create_task(self._read()), loop.create_task(self._write())
         sides: list[asyncio.Future[None]] = [self._over, reader, writer]
         try:
             await asyncio.wait(sides, return_when=asyncio.FIRST_COMPLETED)
             if reader.done() and reader.exception() is None:
-                # It has closed its side; what it asked for is still answered.
-                self._go_to(_ANSWERING)
+                # The worker has half-closed, but its requests still get their answers.
+                self._set_stage(_ANSWERING)
                 await asyncio.wait([self._over, writer], return_when=asyncio.FIRST_COMPLETED)
-            # The status has to wait for the message that is on its way.
-            self._go_to(_LEAVING)
+            # The status must wait for the write in flight.
+            self._set_stage(_LEAVING)
             await asyncio.wait([writer])
             for side in (writer, *sides):
                 if side.done():
@@ -330,7 +316,7 @@ class WorkStream:
                 side.cancel()
             await asyncio.gather(*sides, return_exceptions=True)
 
-    def _go_to(self, stage: int) -> None:
+    def _set_stage(self, stage: int) -> None:
         self._stage = stage
         self._ready.set()
 
@@ -341,8 +327,8 @@ class WorkStream:
             request = parse(pb.WorkRequest, data)
             await self._take(request, len(data))
             while self._is_over_limit():
-                self._has_room.clear()
-                await self._has_room.wait()
+                self._can_read.clear()
+                await self._can_read.wait()
 
     def _is_over_limit(self) -> bool:
         return (
@@ -355,7 +341,7 @@ class WorkStream:
         self._unanswered += 1
         self._unanswered_bytes += size
         self._calls.take(size)
-        parts = Parts(request.request_id, partial(self._answer, size))
+        parts = PendingAnswer(request.request_id, partial(self._answer, size))
         try:
             if request.HasField("register"):
                 reply = await self._calls.service.call(self.caller, decode.register_of(request.register))
@@ -367,7 +353,7 @@ class WorkStream:
         finally:
             parts.close()
 
-    def _begin_parts(self, request: pb.WorkRequest, parts: Parts) -> None:
+    def _begin_parts(self, request: pb.WorkRequest, parts: PendingAnswer) -> None:
         if request.settlements:
             self._begin_leases(decode.settle_of(request), parts)
         if request.extensions:
@@ -379,11 +365,11 @@ class WorkStream:
         if request.deregister:
             self._begin(Deregister(), parts)
 
-    def _begin_leases(self, request: Settle | Extend, parts: Parts) -> None:
+    def _begin_leases(self, request: Settle | Extend, parts: PendingAnswer) -> None:
         parts.begin()
         self._calls.service.handle(self.caller, request, partial(parts.settled, request))
 
-    def _begin(self, request: Request, parts: Parts) -> None:
+    def _begin(self, request: Request, parts: PendingAnswer) -> None:
         parts.begin()
         self._calls.service.handle(self.caller, request, parts.end)
 
@@ -391,7 +377,7 @@ class WorkStream:
         self._unanswered -= 1
         self._unanswered_bytes -= size
         self._calls.give_back(size)
-        self._has_room.set()
+        self._can_read.set()
         if answer is not None:
             self._outbox.answer(answer)
         self._ready.set()
@@ -399,11 +385,11 @@ class WorkStream:
     # ------------------------------------------------------------ writing
 
     async def _write(self) -> None:
-        while not self._has_said_all():
+        while not self._is_done_writing():
             await self._ready.wait()
             self._ready.clear()
             while self._stage != _LEAVING and (data := self._outbox.next_message()) is not None:
                 await self._calls.write(self._context, data)
 
-    def _has_said_all(self) -> bool:
+    def _is_done_writing(self) -> bool:
         return self._stage == _LEAVING or (self._stage == _ANSWERING and not self._unanswered)

@@ -28,6 +28,7 @@ from tq.broker.metrics.request_counters import Observer
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
 from tq.broker.stackduck.grpc.servicer import StackDuck
+from tq.broker.stackduck.model.names import QUEUE
 from tq.broker.storage.memory import MemoryStore
 from tq.cancelling import cancel_all
 from tq.clock import ManualClock, SystemClock
@@ -297,7 +298,9 @@ async def serving(
 
     Fails when anything raised where nothing may: a caller must not be able to cause that.
     """
-    engine = Engine(MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(grace_ms=GRACE_MS))
+    engine = Engine(
+        MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(grace_ms=GRACE_MS, settle_by_id_queue=QUEUE)
+    )
     await engine.backend.start()
     admission, observer = Admission(limits or Limits()), Observer()
     defects: list[object] = []

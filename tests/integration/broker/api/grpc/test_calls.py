@@ -10,11 +10,13 @@ import pytest
 
 from tests.integration.broker.api.grpc.serving import TASK_QUEUE, WAIT_S, refused, run, serving, trailing
 from tq.broker.api.grpc import server as grpc_door
-from tq.broker.api.grpc.acceptor import ACCEPTING
+from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
 from tq.broker.auth.permissions import OpenAccess, Verdict
 from tq.errors import AuthenticationFailed, RateLimited, Unsupported
 from tq.messages import Submit
 from tq.proto import taskqueue_pb2 as pb
+
+pytestmark = pytest.mark.usefixtures("runtime")
 
 TASK = pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))
 
@@ -77,7 +79,7 @@ def test_calls_that_wait_for_long_keep_no_others_out() -> None:
     async def scenario() -> None:
         async with serving() as here:
             here.engine.log.holds = True
-            count = 3 * ACCEPTING
+            count = 3 * ACCEPT_SLOTS
             asked = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
             await here.until(lambda: here.observer.requests[Submit] == count)
             here.engine.log.holds = False

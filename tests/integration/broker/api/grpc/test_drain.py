@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.broker.api.grpc.serving import run, serving
 from tq.messages import Drained, DrainWorker
 from tq.proto import taskqueue_pb2 as pb
+
+pytestmark = pytest.mark.usefixtures("runtime")
 
 
 def test_a_drained_worker_is_told_and_brought_nothing_more() -> None:

@@ -113,7 +113,7 @@ def test_call_whose_request_does_not_come_is_ended() -> None:
             end = await asyncio.to_thread(raw.end_of, raw.begin(SUBMIT))
 
             assert BadRequest.code.encode() in end
-            assert b"did not come" in end
+            assert b"did not arrive" in end
             await here.until(lambda: here.door.calls_count == 0)
 
     run(scenario())
@@ -137,7 +137,7 @@ def test_a_broker_that_stood_still_ends_no_call_whose_request_came_meanwhile() -
             raw = here.raw()
             stream = raw.begin(SUBMIT)
             await here.until(lambda: here.door.calls_count == 1)
-            await here.until(lambda: here.door._servers[0]._standing)
+            await here.until(lambda: here.door._acceptors[0]._standing)
             # It is said while the loop does not turn, and for longer than a call may be without its request.
             raw.say(stream, TASK)
             raw.settled()

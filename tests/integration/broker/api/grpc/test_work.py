@@ -13,6 +13,8 @@ from tq.messages import Draining
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import Cause, State
 
+pytestmark = pytest.mark.usefixtures("runtime")
+
 ID = "018f0000-0000-7000-8000-000000000001"
 
 

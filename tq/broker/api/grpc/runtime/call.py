@@ -1,11 +1,10 @@
-"""One gRPC call at this end: what its handler may ask of it, and how it ends.
+"""The server side of one gRPC call, as its handler sees it.
 
-Rules of the file:
-- A call ends once: with an answer, with a status, or cut. Whatever is begun after that raises CallOver or is dropped.
-- When the peer leaves, its deadline passes or the connection breaks, the handler is cancelled.
-- One write at a time, one read at a time; a read and a write may overlap.
-- A single request is asked for once it is known who calls: the core keeps whatever has come of a message that was asked for,
-  up to 16 MB, and of others no more than `LOOKAHEAD_BYTES`.
+- A call ends once: with a response, a status or a reset. Later writes raise CallOver.
+- The handler is cancelled if the peer disconnects or its deadline passes.
+- One read and one write may be in flight.
+- A unary request is read only after authentication. grpcio buffers up to 16 MB of a requested message, but
+  only `LOOKAHEAD_BYTES` of others.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import grpc
 
-from tq.broker.api.grpc.runtime import cygrpc
+from tq.broker.api.grpc.runtime.interfaces import Metadata, Runtime, Status, Stream
 from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
 from tq.broker.service import Caller
 from tq.errors import BadRequest, TqError, Unsupported
@@ -27,71 +26,59 @@ _log = get_logger("grpc")
 EOF = grpc.aio.EOF
 """What `read` returns when the peer has closed its side."""
 WRITES_PER_TURN = 32
-"""Messages of one stream that may be written in one turn of the loop; then others come before the next. After a large one
-they do in any case: to make the next takes a while."""
+"""A stream yields to the event loop after this many writes, and after every large one."""
 DEADLINE_S_MAX = 1e9
-"""Beyond is grpc's way of saying that there is none."""
+"""Anything longer means that the call has no deadline."""
+INTERNAL_ERROR = "internal error in the broker; see its log"
+_OK = Status()
 
 
 class Prompt(NamedTuple):
-    """A unary method without task, future or coroutine: it calls `answer` or `end` of its call, at once or later.
-
-    begin: gets the call and the request's bytes. It must not raise.
-    """
+    """A unary method that uses callbacks. `begin` must not raise, and must lead to `answer` or `end`."""
 
     begin: Callable[[Call, bytes], None]
 
 
 class UnaryRequestHandler(NamedTuple):
-    """A method of one request, as a coroutine. serve: gets the call and the request's bytes, and answers or writes."""
+    """A coroutine that takes one request and responds or streams."""
 
     serve: Callable[[Call, bytes], Awaitable[None]]
     needs_key: bool = True
 
 
 class TwoWay(NamedTuple):
-    """A method of many requests, as a coroutine that reads them from the call."""
+    """A coroutine that reads a stream of requests from the call."""
 
     serve: Callable[[Call], Awaitable[None]]
 
 
 Handler: TypeAlias = Prompt | UnaryRequestHandler | TwoWay
-"""A coroutine that returns has ended its call: with the status OK, if it has not said another."""
+"""When a coroutine returns, its call ends with OK unless it already has a status."""
 
 
 class Host(Protocol):
-    """What a call needs of its server."""
+    """What a call needs from its server."""
+
+    runtime: Runtime
 
     def now_s(self) -> float:
         """Wall time."""
         ...
 
     def admit(self, call: Call, then: Callable[[], None]) -> None:
-        """Find out who calls, set `caller` and `headers`, and go on; or refuse the call."""
+        """Authenticate the call, set `caller` and `headers`, and call `then`; or reject it."""
         ...
 
     def refuse(self, call: Call, error: TqError) -> None:
         """End the call with an error's status."""
         ...
 
-    def refuse_answer(self, call: Call, size: int) -> TqError | None:
-        """Why an answer of so many bytes may not be sent; None when it may, and then it counts until the call is over."""
+    def reserve_response(self, call: Call, size: int) -> TqError | None:
+        """Reserve `size` bytes for a response until the call finishes, or return the error to send."""
         ...
 
-    def look(self) -> None:
-        """Take an event that has come already."""
-        ...
-
-    def hold(self) -> None:
-        """An answer will be given soon: events may lie for a moment."""
-        ...
-
-    def let_go(self) -> None:
-        """An answer was given."""
-        ...
-
-    def over(self, call: Call) -> None:
-        """Nothing of the call is left; said once."""
+    def on_finished(self, call: Call) -> None:
+        """Called once, when the call has finished."""
         ...
 
 
@@ -100,28 +87,27 @@ class CallOver(Exception):
 
 
 class Call:
-    """The context of one handler. All methods run on the event loop.
+    """A handler's context. Use it only on the event loop.
 
-    caller: who it is, once that is known; not for methods of many requests, nor for those that need no key.
-    headers: the metadata, as soon as it was looked at.
+    `caller` and `headers` are set for authenticated methods with a single request.
     """
 
-    def __init__(self, accepted: Any, handler: Handler | None, host: Host) -> None:
-        """accepted: the core's event. handler: None = there is no such method."""
-        self._call = accepted.call
-        self._metadata = accepted.invocation_metadata
-        self._deadline_s: float = accepted.call_details.deadline
+    def __init__(self, stream: Stream, handler: Handler | None, host: Host) -> None:
+        """`handler` is None for an unknown method."""
+        # Dropped when an abandoned call finishes, because shutdown waits for all references to it.
+        self._stream: Stream | None = stream
+        self._metadata = stream.metadata
+        self._deadline_s = stream.deadline_s
         self._handler = handler
         self._host = host
         self._task: asyncio.Task[None] | None = None
         self.caller: Caller | None = None
         self.headers: Mapping[str, str] = {}
         self._awaits_request = False
-        self._has_begun_answer = False
         self._is_ended = False
         self._is_closed = False
         self._is_watched = False
-        self._is_said = False
+        self._is_sent = False
         self._writes = 0
 
     def begin(self) -> None:
@@ -140,44 +126,40 @@ class Call:
 
     @property
     def awaits_request(self) -> bool:
-        """Whether it may ask, and has not yet."""
+        """Whether the request has yet to arrive."""
         return self._awaits_request and not self._is_ended
 
     @property
     def awaits_reader(self) -> bool:
-        """Whether all is said, and the peer has not taken it yet."""
-        return self._is_ended and not self._is_said
+        """Whether the peer has yet to read the final response."""
+        return self._is_ended and not self._is_sent
 
     def watch(self) -> None:
-        """Hear of it when the caller leaves.
-
-        To be called now and then: most calls are answered before it is worth an event of its own.
-        """
+        """Start watching for a disconnect. This is deferred, because most calls finish first."""
         if not (self._is_watched or self._is_ended):
             self._is_watched = True
-            cygrpc.receive_close(self._call, self._closed)
+            self._open_stream().on_close(self._on_close)
 
-    def cut(self) -> None:
-        """End it without a status of ours, or what is left of it: a status would wait behind what is not read."""
-        if self._call is not None:
-            cygrpc.cancel(self._call)
+    def reset(self) -> None:
+        """Reset the stream. A status would wait behind the unread data."""
+        if self._stream is not None:
+            self._stream.cancel()
 
     def abandon(self) -> None:
-        """The server was told to cut all calls, and waits until nobody holds one of the core's."""
+        """Release the stream after the server has cancelled all calls."""
         if not self._is_watched:
             self._is_ended = True
-            self._call = None
-            self._host.over(self)
+            self._stream = None
+            self._host.on_finished(self)
 
     # ------------------------------------------------------------ for handlers
 
-    def invocation_metadata(self) -> cygrpc.Metadata:
-        return self._metadata or ()
+    def invocation_metadata(self) -> Metadata:
+        return self._metadata
 
     def peer(self) -> str:
-        """As grpc writes it: `ipv4:127.0.0.1:4711`."""
-        found: bytes | str = self._call.peer()
-        return found.decode() if isinstance(found, bytes) else found
+        """The peer's address in gRPC's format: `ipv4:127.0.0.1:4711`."""
+        return self._open_stream().peer()
 
     def time_remaining(self) -> float | None:
         """Seconds until the caller's deadline; None when there is none."""
@@ -188,30 +170,27 @@ class Call:
         """The next message, or EOF."""
         waiter: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
 
-        def arrived(event: Any) -> None:
-            if not waiter.done():
-                waiter.set_result(cygrpc.message_of(event))
-
-        cygrpc.receive_message(self._call, arrived)
+        self._open_stream().receive(_resolver(waiter))
         data = await waiter
         return EOF if data is None else data
 
-    async def write(self, data: bytes, *, more_follows: bool = False) -> None:
-        """Return when the core has taken it, which is when the peer has room for it. Raises CallOver.
+    async def send_headers(self) -> None:
+        """Send the response headers before the first message. Raises CallOver."""
+        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._open_stream().send_headers(_resolver(waiter))
+        if not await waiter:
+            raise CallOver
 
-        more_follows: the next message is at hand, and this one may leave together with it.
+    async def write(self, data: bytes, *, more_follows: bool = False) -> None:
+        """Write a message, waiting for flow control. Raises CallOver.
+
+        With `more_follows`, it may be buffered until the next write, which must come.
         """
         if self._is_ended or self._is_closed:
             raise CallOver
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-
-        def taken(event: Any) -> None:
-            if not waiter.done():
-                waiter.set_result(event.success)
-
-        is_first, self._has_begun_answer = not self._has_begun_answer, True
-        cygrpc.send(self._call, data, taken, is_first=is_first, more_follows=more_follows)
-        self._host.look()
+        self._open_stream().send(data, _resolver(waiter), more_follows=more_follows)
+        self._host.runtime.poll()
         self._writes += 1
         if waiter.done() and (self._writes % WRITES_PER_TURN == 0 or len(data) > LARGE_BYTES):
             await asyncio.sleep(0)
@@ -219,45 +198,41 @@ class Call:
             raise CallOver
 
     def answer(self, data: bytes) -> None:
-        """The answer of a unary call, and with it its end; nothing when it has ended."""
+        """Send a unary response with status OK. Ignored if the call has ended."""
         if self._is_ended:
             return
-        refusal = self._host.refuse_answer(self, len(data)) if len(data) > LARGE_BYTES else None
+        refusal = self._host.reserve_response(self, len(data)) if len(data) > LARGE_BYTES else None
         if refusal is not None:
             self._host.refuse(self, refusal)
         else:
-            self._is_ended = True
-            cygrpc.send_last(self._call, data, self._said, with_close=self._watches_to_the_end())
-            self._host.let_go()
+            self._finish(data, _OK)
 
-    def end(self, code: grpc.StatusCode, details: str, trailing: cygrpc.Metadata = ()) -> None:
-        """End the call with this status; nothing when it has ended."""
-        if self._is_ended:
-            return
+    def end(self, code: grpc.StatusCode, details: str, trailing: Metadata = ()) -> None:
+        """End the call with this status. Ignored if it has ended."""
+        if not self._is_ended:
+            self._finish(None, Status(code, details, trailing))
+
+    def _finish(self, data: bytes | None, status: Status) -> None:
         self._is_ended = True
-        number: int = code.value[0]
-        is_first = not self._has_begun_answer
-        cygrpc.send_status(
-            self._call,
-            self._said,
-            is_first=is_first,
-            with_close=self._watches_to_the_end(),
-            code=number,
-            details=details,
-            trailing=trailing,
-        )
-        self._host.let_go()
+        if not self._is_watched:
+            self._is_closed = True  # no separate close event will come
+        self._open_stream().finish(data, status, self._on_sent)
+        self._host.runtime.reply_sent()
+
+    def _open_stream(self) -> Stream:
+        if self._stream is None:
+            raise CallOver
+        return self._stream
 
     # ------------------------------------------------------------ one handler
 
     def _receive(self) -> None:
-        # Whoever is checked may leave meanwhile.
+        # The peer may have left during authentication.
         if not (self._is_closed or self._is_ended):
             self._awaits_request = True
-            cygrpc.receive_message(self._call, self._asked)
+            self._open_stream().receive(self._on_request)
 
-    def _asked(self, event: Any) -> None:
-        data = cygrpc.message_of(event)
+    def _on_request(self, data: bytes | None) -> None:
         if self._is_closed or self._is_ended:
             return
         self._awaits_request = False
@@ -265,59 +240,55 @@ class Call:
         if data is None:
             self._host.refuse(self, BadRequest("there was no request"))
         elif isinstance(handler, Prompt):
-            self._host.hold()
+            self._host.runtime.expect_reply()
             handler.begin(self, data)
         else:
-            assert isinstance(handler, UnaryRequestHandler), "the others ask for no single request"
+            assert isinstance(handler, UnaryRequestHandler)
             self._run(handler.serve, self, data)
 
-    def _run(self, serve: Callable[..., Awaitable[None]], *asked: object) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._guard(serve, asked))
-        # A task that is cancelled before its first step never gets as far as to say that it ends.
-        self._task.add_done_callback(lambda _: self._cut())
+    def _run(self, serve: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._guard(serve, arguments))
+        # A task that is cancelled before it starts never runs its own cleanup.
+        self._task.add_done_callback(lambda _: self._on_handler_done())
 
-    async def _guard(self, serve: Callable[..., Awaitable[None]], asked: tuple[object, ...]) -> None:
+    async def _guard(self, serve: Callable[..., Awaitable[None]], arguments: tuple[object, ...]) -> None:
         try:
-            await serve(*asked)
+            await serve(*arguments)
         except CallOver:
             return
-        except Exception as error:  # noqa: BLE001  the top of a call; who calls learns no more than that
-            _log.error("call_failed", f"a defect behind a gRPC call: {type(error).__name__}", exc_info=error)
-            self.end(grpc.StatusCode.INTERNAL, "a defect in the broker; its log says more")
+        except Exception as error:  # noqa: BLE001  the details go only to the log
+            _log.error("call_failed", f"a gRPC handler raised {type(error).__name__}", exc_info=error)
+            self.end(grpc.StatusCode.INTERNAL, INTERNAL_ERROR)
         else:
             self.end(grpc.StatusCode.OK, "")
 
     # ------------------------------------------------------------ its end
 
-    def _cut(self) -> None:
-        """The handler is done and has said nothing of an end."""
+    def _on_handler_done(self) -> None:
+        """Reset the call if its handler exited without a status."""
         if not self._is_ended:
-            self._is_ended = self._is_said = True
-            self.cut()
-            self._look_if_over()
+            self._is_ended = self._is_sent = True
+            self.reset()
+            self._check_finished()
 
-    def _watches_to_the_end(self) -> bool:
-        """Whether the close comes in one event with the answer."""
-        if self._is_watched:
-            return False
+    def _on_sent(self) -> None:
+        self._is_sent = True
+        self._check_finished()
+
+    def _on_close(self, was_cancelled: bool) -> None:
         self._is_closed = True
-        return True
-
-    def _said(self, _event: Any) -> None:
-        self._is_said = True
-        self._look_if_over()
-
-    def _closed(self, event: Any) -> None:
-        self._is_closed = True
-        if cygrpc.was_cut(event) and not self._is_ended:
+        if was_cancelled and not self._is_ended:
             if self._task is None:
-                self._is_ended = self._is_said = True
-                # Whoever still works on an answer may keep us, but not the core's call: a stop waits for those.
-                self._call = None
+                self._is_ended = self._is_sent = True
+                self._stream = None
             else:
                 self._task.cancel()
-        self._look_if_over()
+        self._check_finished()
 
-    def _look_if_over(self) -> None:
-        if self._is_closed and self._is_said:
-            self._host.over(self)
+    def _check_finished(self) -> None:
+        if self._is_closed and self._is_sent:
+            self._host.on_finished(self)
+
+
+def _resolver(waiter: asyncio.Future[Any]) -> Callable[[object], None]:
+    return lambda value: None if waiter.done() else waiter.set_result(value)

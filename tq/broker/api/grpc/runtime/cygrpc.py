@@ -1,29 +1,27 @@
-"""grpcio's C core as its own Python servers use it: the only importer of grpcio's private names.
+"""Streams and listeners on grpcio's C core. This is the only module that uses grpcio's private names.
 
-Why not `grpc.aio.server`: it accepts one call at a time, each by way of four tasks and as many turns of the loop, which
-was three quarters of what a submit cost here and the bound of how many there could be (docs/grpc.md has the figures).
-The names below are those of `grpc._server`, grpcio's synchronous server, which is written in Python over the same core.
-constraints.txt pins the version; `tests/integration/broker/api/grpc/test_calls.py` shows what is relied upon.
+`grpc.aio.server` accepts one call at a time and creates four tasks for each, which costs more than the rest
+of a submit. The names used here are those of grpcio's own synchronous server. The gRPC integration tests are
+the contract: run them on a new grpcio release before adding it to `server.CORE_RELEASES`.
 
-- A *tag* is what an event comes back with; here always a callable that takes the event.
-- The core never blocks in these calls, and completes every operation that was begun, with `success` false when the call
-  is over.
+Each operation's tag is a callable that receives its completion event. The core never blocks in these calls
+and completes every operation, with `success` false if the call has ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+import asyncio
+from collections.abc import Callable
+from typing import Any
 
 import grpc
 from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
-Tag: TypeAlias = Callable[[Any], None]
-Metadata: TypeAlias = Sequence[tuple[str, str]]
+from tq.broker.api.grpc.runtime.interfaces import Metadata, Options, Status, Stream
 
-CANCELLED = grpc.StatusCode.CANCELLED.value[0]
 NO_FLAGS = 0
-MORE_FOLLOWS: int = cygrpc.WriteFlag.buffer_hint
+ACCEPT_SLOTS = 128
+"""Calls that the core can deliver between two polls. Further ones wait inside it."""
 
 
 def completion_queue() -> Any:
@@ -31,101 +29,116 @@ def completion_queue() -> Any:
 
 
 def next_event(queue: Any) -> Any:
-    """Wait for one, without the interpreter's lock."""
+    """Block until an event arrives, without holding the GIL."""
     return queue.poll()
 
 
-def waiting_event(queue: Any) -> Any | None:
-    """One that is there already; None when there is none."""
+def ready_event(queue: Any) -> Any | None:
     event = queue.poll(0.0)
     return None if event.completion_type == cygrpc.CompletionType.queue_timeout else event
 
 
-def is_end(event: Any) -> bool:
-    """Whether the queue was shut down and is empty."""
+def is_shutdown(event: Any) -> bool:
     return bool(event.completion_type == cygrpc.CompletionType.queue_shutdown)
 
 
-def server(options: Sequence[tuple[str, int]], queue: Any) -> Any:
-    made = cygrpc.Server(tuple(options), False)
-    made.register_completion_queue(queue)
-    return made
+class CoreListener:
+    def __init__(
+        self,
+        queue: Any,
+        address: str,
+        credentials: grpc.ServerCredentials | None,
+        options: Options,
+        on_call: Callable[[Stream], None],
+    ) -> None:
+        self._queue = queue
+        self._on_call = on_call
+        self._server = cygrpc.Server(tuple(options), False)
+        self._server.register_completion_queue(queue)
+        tls = () if credentials is None else (credentials._credentials,)  # type: ignore[attr-defined]
+        self.port = int(self._server.add_http2_port(address.encode(), *tls))
+        if not self.port:
+            raise RuntimeError(f"cannot bind {address}")
+        self._is_stopping = False
+        self._used_slots = ACCEPT_SLOTS
+        self._server.start()
+        self.replenish()
+
+    def replenish(self) -> None:
+        if not self._is_stopping:
+            for _ in range(self._used_slots):
+                self._server.request_call(self._queue, self._queue, self._on_accept)
+            self._used_slots = 0
+
+    def shutdown(self) -> asyncio.Future[None]:
+        stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def done(_event: Any) -> None:
+            self._server.destroy()
+            stopped.set_result(None)
+
+        self._is_stopping = True
+        self._server.shutdown(self._queue, done)
+        return stopped
+
+    def cancel_calls(self) -> None:
+        self._server.cancel_all_calls()
+
+    def _on_accept(self, event: Any) -> None:
+        self._used_slots += 1
+        if self._used_slots >= ACCEPT_SLOTS // 2:
+            self.replenish()
+        if event.success:  # false for the unused slots that a shutdown returns
+            self._on_call(CoreStream(event))
 
 
-def listen(server: Any, address: str, credentials: grpc.ServerCredentials | None) -> int:
-    """The port taken. Raises RuntimeError when there is none."""
-    own = () if credentials is None else (credentials._credentials,)  # type: ignore[attr-defined]
-    port = int(server.add_http2_port(address.encode(), *own))
-    if not port:
-        raise RuntimeError(f"{address} could not be bound")
-    return port
+class CoreStream:
+    __slots__ = ("_call", "_is_watched", "_sent_headers", "deadline_s", "metadata", "method")
 
+    def __init__(self, accepted: Any) -> None:
+        self.method: bytes = accepted.call_details.method
+        self.metadata: Metadata = accepted.invocation_metadata or ()
+        self.deadline_s: float = accepted.call_details.deadline
+        self._call = accepted.call
+        self._sent_headers = self._is_watched = False
 
-def receive_message(call: Any, tag: Tag) -> None:
-    """The event's message is `message_of` it."""
-    call.start_server_batch((cygrpc.ReceiveMessageOperation(NO_FLAGS),), tag)
+    def peer(self) -> str:
+        peer: bytes | str = self._call.peer()
+        return peer.decode() if isinstance(peer, bytes) else peer
 
+    def receive(self, done: Callable[[bytes | None], None]) -> None:
+        batch = (cygrpc.ReceiveMessageOperation(NO_FLAGS),)
+        self._call.start_server_batch(batch, lambda event: done(event.batch_operations[0].message()))
 
-def message_of(event: Any) -> bytes | None:
-    """None when the peer has closed its side, or is gone."""
-    found: bytes | None = event.batch_operations[0].message()
-    return found
+    def on_close(self, done: Callable[[bool], None]) -> None:
+        self._is_watched = True
+        batch = (cygrpc.ReceiveCloseOnServerOperation(NO_FLAGS),)
+        self._call.start_server_batch(batch, lambda event: done(event.batch_operations[0].cancelled()))
 
+    def send_headers(self, done: Callable[[bool], None]) -> None:
+        self._call.start_server_batch(tuple(self._headers()), lambda event: done(event.success))
 
-def receive_close(call: Any, tag: Tag) -> None:
-    """Comes once for every call, when it is over; `was_cut` says how."""
-    call.start_server_batch((_close(),), tag)
+    def send(self, data: bytes, done: Callable[[bool], None], *, more_follows: bool) -> None:
+        # The core does not complete a buffered write that carries the headers.
+        flags = cygrpc.WriteFlag.buffer_hint if more_follows and self._sent_headers else NO_FLAGS
+        batch = (*self._headers(), cygrpc.SendMessageOperation(data, flags))
+        self._call.start_server_batch(batch, lambda event: done(event.success))
 
+    def finish(self, data: bytes | None, status: Status, done: Callable[[], None]) -> None:
+        batch = self._headers()
+        if data is not None:
+            batch.append(cygrpc.SendMessageOperation(data, NO_FLAGS))
+        trailing, details = tuple(status.trailing) or None, status.details.encode()
+        batch.append(cygrpc.SendStatusFromServerOperation(trailing, status.code.value[0], details, NO_FLAGS))
+        if not self._is_watched:
+            batch.append(cygrpc.ReceiveCloseOnServerOperation(NO_FLAGS))
+        self._call.start_server_batch(tuple(batch), lambda _: done())
 
-def was_cut(event: Any) -> bool:
-    """Whether it ended without our status: the peer left, its deadline passed, or the connection broke."""
-    return bool(event.batch_operations[0].cancelled())
+    def cancel(self) -> None:
+        self._call.cancel(grpc.StatusCode.CANCELLED.value[0], "")
 
-
-def send(call: Any, data: bytes, tag: Tag, *, is_first: bool, more_follows: bool) -> None:
-    """One message of a stream. more_follows: it may stay here until the next one, which must come."""
-    # The first one leaves at once: behind headers that are kept back the core does not say that it has taken it.
-    may_stay = more_follows and not is_first
-    message = cygrpc.SendMessageOperation(data, MORE_FOLLOWS if may_stay else NO_FLAGS)
-    call.start_server_batch((_initial(), message) if is_first else (message,), tag)
-
-
-def send_last(call: Any, data: bytes, tag: Tag, *, with_close: bool) -> None:
-    """The answer of a call that has no other, with the status OK. with_close: as `receive_close`, in the same event."""
-    answer = (_initial(), cygrpc.SendMessageOperation(data, NO_FLAGS), _status())
-    call.start_server_batch((*answer, _close()) if with_close else answer, tag)
-
-
-def send_status(
-    call: Any,
-    tag: Tag,
-    *,
-    is_first: bool,
-    with_close: bool,
-    code: int = 0,
-    details: str = "",
-    trailing: Metadata = (),
-) -> None:
-    """End the call. with_close: as `send_last` has it."""
-    operations = [_initial()] if is_first else []
-    operations.append(_status(code, details, trailing))
-    if with_close:
-        operations.append(_close())
-    call.start_server_batch(tuple(operations), tag)
-
-
-def cancel(call: Any) -> None:
-    """End the call without a status of ours."""
-    call.cancel(CANCELLED, "")
-
-
-def _initial() -> Any:
-    return cygrpc.SendInitialMetadataOperation(None, NO_FLAGS)
-
-
-def _close() -> Any:
-    return cygrpc.ReceiveCloseOnServerOperation(NO_FLAGS)
-
-
-def _status(code: int = 0, details: str = "", trailing: Metadata = ()) -> Any:
-    return cygrpc.SendStatusFromServerOperation(tuple(trailing) or None, code, details.encode(), NO_FLAGS)
+    def _headers(self) -> list[Any]:
+        if self._sent_headers:
+            return []
+        self._sent_headers = True
+        return [cygrpc.SendInitialMetadataOperation(None, NO_FLAGS)]

@@ -1,27 +1,26 @@
-"""Large answers that have not been read yet: how many bytes of them one connection may make the broker hold.
+"""Limit the bytes of unread large unary responses per connection.
 
-Small ones need no counting: a connection has only so many streams. A stream's messages need none either, because the
-next is written when the one before was taken.
+Small responses are bounded by the stream limit, and streamed messages by flow control.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from tq.errors import RateLimited
 
-if TYPE_CHECKING:
-    from tq.broker.api.grpc.runtime.call import Call
-
 LARGE_BYTES = 64 * 1024
-"""Answers up to here do not count."""
 UNREAD_RETRY_MS = 1_000
 
 
-class LargeAnswers:
-    """bytes_max: of one connection; the first answer always fits. take, give_back: told of what all hold together."""
+class HasPeer(Protocol):
+    def peer(self) -> str: ...
+
+
+class ResponseLimit:
+    """A connection's first response always fits. `take` and `give_back` track the server's total."""
 
     def __init__(
         self, bytes_max: int, *, take: Callable[[int], None], give_back: Callable[[int], None]
@@ -29,20 +28,20 @@ class LargeAnswers:
         self._bytes_max = bytes_max
         self._take = take
         self._give_back = give_back
-        self._calls: dict[Call, tuple[str, int]] = {}
+        self._calls: dict[HasPeer, tuple[str, int]] = {}
         self._connections: Counter[str] = Counter()
 
     @property
     def bytes_total(self) -> int:
         return self._connections.total()
 
-    def add(self, call: Call, size: int) -> RateLimited | None:
-        """Why the answer does not fit; None when it does, and then it counts until `drop`."""
+    def add(self, call: HasPeer, size: int) -> RateLimited | None:
+        """Reserve `size` bytes until `drop`, or return an error if they do not fit."""
         connection = call.peer()
         unread = self._connections[connection]
         if unread and unread + size > self._bytes_max:
             return RateLimited(
-                f"answers of {unread} bytes wait to be read on this connection; read them first",
+                f"{unread} bytes of responses are unread on this connection; read them first",
                 retry_after_ms=UNREAD_RETRY_MS,
             )
         self._calls[call] = connection, size
@@ -50,8 +49,8 @@ class LargeAnswers:
         self._take(size)
         return None
 
-    def drop(self, call: Call) -> None:
-        """The call is over; nothing happens when it had no large answer."""
+    def drop(self, call: HasPeer) -> None:
+        """Release the call's reservation, if any."""
         connection, size = self._calls.pop(call, ("", 0))
         if size:
             self._give_back(size)
