@@ -1,4 +1,4 @@
-"""Run seeds: `python -m tests.sim --seeds 1000 --first 1`, or one again: `python -m tests.sim --seed 17 --keep 3,8`."""
+"""Run seeds with `python -m tests.sim --seeds 1000`, or replay one with `--seed 17 --keep 3,8`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 from tests.sim.campaign import Totals, run_many, shrunken
 from tests.sim.makes import MAKES
 from tests.sim.run import Report, run
-from tests.sim.schedule import brisk, from_seed
+from tests.sim.schedule import from_seed, short_schedule
 
 PROGRESS_SECONDS = 10.0
 SHRINK_MAX = 3
@@ -33,7 +33,7 @@ def main() -> int:
 
 
 def _one(arguments: argparse.Namespace) -> int:
-    schedule = (brisk if arguments.short else from_seed)(arguments.seed)
+    schedule = (short_schedule if arguments.short else from_seed)(arguments.seed)
     if arguments.keep is not None:
         schedule = schedule.keep([int(position) for position in arguments.keep.split(",") if position])
     report = run(schedule, MAKES[arguments.kind])

@@ -1,8 +1,4 @@
-"""The broker of a simulated node: the production parts above the log, put together as the backend does.
-
-Proposer, applier, machine, roster, deliveries, attendance, succession and timekeeper are the real ones. What is missing between
-this and `NativeBackend` are the questions (lists, statistics), which decide nothing.
-"""
+"""A simulated node's broker: the production engine components, without the read-only queries."""
 
 from __future__ import annotations
 
@@ -11,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from tests.sim.consensus import Consensus, Surroundings
+from tests.sim.consensus import Consensus, Environment
 from tq.broker.backend import Answer, Peer
 from tq.broker.engine.applier import Applier
 from tq.broker.engine.dispatcher import TaskDispatcher
@@ -20,10 +16,11 @@ from tq.broker.engine.leadership import on_elected, on_step_down
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.worker_handlers import WorkerHandlers
-from tq.broker.machine.commands import Command, SubmitTasks, Tick
+from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
@@ -33,21 +30,21 @@ from tq.task import TaskSpec
 
 GRACE_MS = 2_000
 CHORE_SECONDS = 0.25
+RAISE_INDEX = 60
+"""The cluster version is raised from this index on, so that runs cover both versions."""
 CHECK_ENTRIES = 400
-"""The machine's own invariants are looked at so often: a walk over the whole state."""
+"""Entries between checks of the machine's invariants."""
 
 
-class Silence:
-    """An announcer nobody listens to."""
-
-    def worker(self, session_id: bytes, change: str) -> None:
-        """Said to nobody."""
+class NullPublisher:
+    def publish_worker_update(self, session_id: bytes, change: str) -> None:
+        """Discard the event."""
 
 
 class Broker:
-    """One incarnation. ended: task id -> how often it reached an end, on this node, since it was applied from."""
+    """One run of a broker. ended: task id -> how often it finished during this run."""
 
-    def __init__(self, around: Surroundings, raft: Consensus) -> None:
+    def __init__(self, around: Environment, raft: Consensus) -> None:
         self._around = around
         self._raft = raft
         self._loop = around.loop
@@ -63,7 +60,7 @@ class Broker:
         self.store = store
         self._applier = Applier(
             store,
-            around.disk_thread,  # type: ignore[arg-type]
+            around.disk_thread,
             self._loop,
             on_synced=self._raft.log.release,
             on_fatal=around.on_fatal,
@@ -78,30 +75,30 @@ class Broker:
             act=self._act,
             on_fatal=around.on_fatal,
             wait_ms=0,
+            version=lambda: self.machine.state.version,
         )
-        self._roster = WorkerRegistry(around.clock, grace_ms=GRACE_MS)
-        self._deliveries = TaskDispatcher(
+        self._registry = WorkerRegistry(around.clock, grace_ms=GRACE_MS)
+        self._dispatcher = TaskDispatcher(
             self._loop,
             self._applier.buffer,
-            self._roster,
+            self._registry,
             around.clock,
             propose=partial(self._proposer.add, answer=ignore_reply),
         )
         self._waiters = Waiters()
-        self._attendance = WorkerHandlers(
+        self._workers = WorkerHandlers(
             self._loop,
             self._proposer,
-            self._roster,
-            self._deliveries,
-            Silence(),  # type: ignore[arg-type]
+            self._registry,
+            self._dispatcher,
+            NullPublisher(),
             self._waiters,
             self._applier.machine.state,
-            leads=lambda: self._leads,
+            settle_by_id_queue="",
+            is_leader=lambda: self._leads,
             grace_ms=GRACE_MS,
         )
-        self._timekeeper = Ticker(
-            self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick
-        )
+        self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
 
     # ------------------------------------------------------------ life
 
@@ -127,20 +124,20 @@ class Broker:
         self._applier.finish_replay()
         self.is_live = True
         self.lead(self._raft.is_leader)
-        self._chores()
+        self._run_periodic_jobs()
 
     def lead(self, leads: bool) -> None:
-        """See `NativeBackend.lead`."""
+        """See `NativeBackend.on_leadership_change`."""
         if not self.is_live or leads == self._leads:
             return
         self._leads = leads
         if not leads:
-            on_step_down(self._roster, self._deliveries, self._waiters)
+            on_step_down(self._registry, self._dispatcher, self._waiters)
             return
         state = self.machine.state
         self._entry_clock = EntryClock(self._around.clock, state.clock_ms)
-        on_elected(state, self._attendance, self._proposer, now_ms=self._stamp())
-        self._timekeeper.reschedule()
+        on_elected(state, self._workers, self._proposer, now_ms=self._stamp())
+        self._ticker.reschedule()
 
     def committed(self, index: int, data: bytes) -> None:
         """The log's on_commit."""
@@ -151,9 +148,9 @@ class Broker:
         self._applier.flush()
 
     def replaced(self, store: Store) -> None:
-        """A snapshot took the place of the state: begin again on it. What waited gets no answer, as after a crash."""
+        """Restart on an installed snapshot. Pending requests get no reply, as after a crash."""
         self.lead(False)
-        self._timekeeper.stop()
+        self._ticker.stop()
         self._begin_on(store)
         if self.is_live:
             self._applier.finish_replay()
@@ -165,21 +162,25 @@ class Broker:
             return
         size = sum(len(spec.payload) for spec in tasks)
         self._proposer.add(SubmitTasks(tasks), answer, tasks=len(tasks), size=size)
+        if self.machine.state.version == SUPPORTED_VERSION:
+            self._proposer.add(ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0), ignore_reply)
+        elif self._applied >= RAISE_INDEX:
+            self._proposer.add(RaiseVersion(SUPPORTED_VERSION), ignore_reply)
 
     def register(self, peer: Peer, request: Register, answer: Answer) -> None:
         if self._may_attend(answer):
-            self._attendance.register(peer, request, answer)
+            self._workers.register(peer, request, answer)
 
     def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
         if self._may_attend(answer):
-            self._attendance.settle(peer, request, answer)
+            self._workers.settle(peer, request, answer)
 
     def heartbeat(self, peer: Peer, answer: Answer) -> None:
         if self._may_attend(answer):
-            self._attendance.heartbeat(peer, Heartbeat(), answer)
+            self._workers.heartbeat(peer, Heartbeat(), answer)
 
     def gone(self, peer: Peer) -> None:
-        self._attendance.disconnected(peer)
+        self._workers.disconnected(peer)
 
     def find(self, task_id: bytes) -> int | EndedRecord | None:
         """The state of a live task, the record of an ended one, or None."""
@@ -187,7 +188,7 @@ class Broker:
         return head.state if head is not None else self._applier.buffer.get(task_id)
 
     def _may_attend(self, answer: Answer) -> bool:
-        """As `clustering.gate` has it; submits go on to the log, which has to refuse them as well."""
+        """Like `LeaderCheck`. Submits skip this, so that the log's own check is tested."""
         if self.is_live and not self._raft.is_leader:
             answer(NotLeader())
             return False
@@ -212,14 +213,13 @@ class Broker:
 
     def _act(self, outcome: ApplyResult) -> None:
         if outcome.effects:
-            self._deliveries.perform_effects(outcome)
-        self._timekeeper.reschedule()
+            self._dispatcher.perform_effects(outcome)
+        self._ticker.reschedule()
 
-    def _chores(self) -> None:
-        """What is done now and then."""
-        self._loop.call_later(CHORE_SECONDS, self._chores)
+    def _run_periodic_jobs(self) -> None:
+        self._loop.call_later(CHORE_SECONDS, self._run_periodic_jobs)
         if self._leads:
-            self._attendance.close_lost_sessions()
+            self._workers.close_lost_sessions()
         self._applier.sync()
 
     def _next_due_ms(self) -> int | None:

@@ -1,4 +1,4 @@
-"""Many seeds, in several processes, and what they come to."""
+"""Runs many seeds in parallel and aggregates the reports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 
 from tests.sim.makes import MAKES
 from tests.sim.run import Report, run
-from tests.sim.schedule import Schedule, brisk, from_seed
+from tests.sim.schedule import Schedule, from_seed, short_schedule
 from tests.sim.shrink import shrink
 
 
@@ -76,11 +76,11 @@ class Totals:
 
 def run_seed(name: str, seed: int, *, is_short: bool = False) -> Report:
     """In a process of its own: what is run is named, not sent."""
-    return run(brisk(seed) if is_short else from_seed(seed), MAKES[name])
+    return run(short_schedule(seed) if is_short else from_seed(seed), MAKES[name])
 
 
 def run_many(name: str, seeds: Iterable[int], *, processes: int, is_short: bool = False) -> Iterator[Report]:
-    """Reports in the order of the seeds. is_short: see `schedule.brisk`."""
+    """Yield the reports in seed order."""
     run_one = partial(run_seed, name, is_short=is_short)
     if processes == 1:
         yield from map(run_one, seeds)
@@ -90,7 +90,7 @@ def run_many(name: str, seeds: Iterable[int], *, processes: int, is_short: bool 
 
 
 def shrunken(report: Report, name: str) -> tuple[Schedule, list[int]]:
-    """The least schedule that still violates one of the same invariants, and the positions of its faults."""
+    """Return a minimal schedule that violates one of the same invariants, and its faults' positions."""
     schedule, kinds = report.schedule, set(report.kinds)
 
     def fails(kept: list[int]) -> bool:

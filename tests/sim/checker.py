@@ -1,9 +1,12 @@
-"""What must hold when everything is healed and quiet.
+"""Checks made after all faults are healed.
 
-I9   every submit ended.                                  I12  each task ended, once; the machine's own invariants.
-I10  what was acknowledged exists, on every node.         I13  of one task one settle counted.
-I11  what was refused exists nowhere.                     I16  a leader soon, equal states soon, probes commit.
-I3   equal digests.
+- I3: all nodes have the same digest.
+
+- I9-I11: every submit completed; acknowledged tasks exist everywhere and rejected ones nowhere.
+
+- I12, I13: each task finished once, by one settle, and the machine's invariants hold.
+
+- I16: a leader is elected, states converge and new writes commit.
 """
 
 from __future__ import annotations
@@ -18,8 +21,7 @@ from tq.broker.machine.records import EndedRecord
 LEADER_SECONDS = 4.0
 """Three of the longest election time-outs, and the redial."""
 LEADER_MESSAGES = 12
-"""In three elections, one after another: each has a question, a vote, and their answers. On links of a cluster that was
-set up well they take no time beside the time-outs; some schedules' links are slower than that."""
+"""Network hops in three elections, which matter on slow links."""
 EQUAL_SECONDS = 12.0
 STUCK_SECONDS = 10.0
 """Longer than any lease lives without its worker, and any retry waits."""
@@ -36,7 +38,7 @@ class Checker:
         self._violated = cluster.invariants.violated
 
     def check(self) -> list[Violation]:
-        """Heal, wait until it is quiet, and look. What is wrong is told to the invariants; returns all of it."""
+        """Heal, wait for quiescence, run the checks and return all violations."""
         self._cluster.heal()
         leader_s = LEADER_SECONDS + LEADER_MESSAGES * self._cluster.options.latency[1]
         if not self._wait(lambda: self._cluster.leader is not None, leader_s):

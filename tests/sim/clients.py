@@ -1,7 +1,7 @@
-"""Clients: they submit tasks to whoever they believe leads, and remember what they were told.
+"""Clients that submit tasks and record the outcomes.
 
-An answer counts only while its client still waits. After `unknown` a client may send the same task again, with the
-same id; after a definite failure it never does, so that a task that was refused and exists all the same is seen.
+They may resend after an unknown outcome, but never after a rejection, so a rejected task that exists anyway
+is detected.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PAYLOAD_BYTES = (0, 120)
 
 
 class Clients:
-    """Submits arrive on their own, so many a second, whatever becomes of those before."""
+    """Submits arrive at a fixed mean rate, independently of replies."""
 
     def __init__(self, world: World, nodes: Sequence[SimNode], history: History, rate: float) -> None:
         self._world = world

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.sim.consensus import Make
+from tests.sim.consensus import NodeFactory
 from tests.sim.invariants import Invariants
 from tests.sim.network import Network
 from tests.sim.node import SimNode
@@ -17,7 +17,7 @@ START_SECONDS = 0.5
 
 
 class Cluster:
-    def __init__(self, world: World, make: Make, options: Options) -> None:
+    def __init__(self, world: World, make: NodeFactory, options: Options) -> None:
         self.world = world
         self.make = make
         self.options = options
@@ -55,10 +55,10 @@ class Cluster:
             node.start()
 
     def may_lose(self, node: SimNode) -> bool:
-        """Whether its disk may lose what it promised: one at a time, and while all vote, or no majority is left.
+        """Whether this disk may be wiped without losing a quorum: one at a time, while all nodes vote.
 
-        By the leader's log and those of a majority: that all vote may stand in the leader's alone, and go with its
-        disk; and that one is out may stand in the leader's alone, which then needs everybody else.
+        Both the leader's log and a majority's must say so, since the latest change may be in the leader's
+        alone.
         """
         leader, everybody = self.leader, set(self.names)
         whole = [each for each in self.nodes if each.raft is not None and each.raft.members == everybody]
@@ -92,7 +92,7 @@ class Cluster:
         self.world.after(LOOK_SECONDS, self._look)
 
     def _sent(self, source: str, target: str, frame: Any) -> None:
-        """Every frame, at the moment it leaves: nothing of it may hang on what is not durable."""
+        """Check that an outgoing frame depends only on durable data."""
         node = self.nodes[self.names.index(source)]
         text = self.make.unsynced(node.raft, target, frame) if node.raft is not None else ""
         if text:

@@ -1,8 +1,4 @@
-"""What a node's consensus is to the simulator: a log to propose to, an end of the network, and something to look into.
-
-Two things serve it: `stock`, the library as it is shipped with only its input and output replaced, and `hardened`,
-the production code.
-"""
+"""The simulator's interface to consensus, implemented by `stock` (pysyncobj) and `hardened` (tq)."""
 
 from __future__ import annotations
 
@@ -37,13 +33,13 @@ class Watcher(Protocol):
         ...
 
     def covered(self, what: str) -> None:
-        """Something happened that runs must come by, or they prove little."""
+        """Record that the run reached a situation that coverage requires."""
         ...
 
     def violated(self, kind: str, node: str, text: str) -> None: ...
 
 
-class Surroundings(NamedTuple):
+class Environment(NamedTuple):
     """What a process finds when it starts."""
 
     node: str
@@ -120,8 +116,8 @@ class Consensus(Protocol):
         hand_over: Callable[[], None],
         lead: Callable[[bool], None],
     ) -> None:
-        """The process runs. replace: to be called when a snapshot takes the place of the state. hand_over: gives
-        all that was applied to the disk thread. lead: told when this node leads, and when it leads no more.
+        """Start. replace: called on snapshot installation. hand_over: flushes writes. lead: reports
+        leadership.
         """
         ...
 
@@ -156,18 +152,16 @@ class Consensus(Protocol):
         ...
 
 
-class Make(NamedTuple):
-    """How nodes of one kind are made.
+class NodeFactory(NamedTuple):
+    """Creates nodes of one implementation.
 
-    drive: what of a node outlives its processes; it is registered with the disk. disk_id: how it is known to the
-    others; ends with the generation, which is above 1 after damage. start: one process.
-    unsynced(raft, target, frame): what of a frame that is leaving hangs on something that is not durable, in words; empty = nothing.
-    during: around a whole run. is_fail_stop: whether what a process raises ends it.
+    `drive` builds the persistent state and `start` a process. `unsynced` describes any unsynced data that an
+    outgoing frame depends on. `during` wraps a whole run. With `is_fail_stop`, an exception ends the process.
     """
 
     name: str
     drive: Callable[[SimDisk, str], Any]
-    start: Callable[[Surroundings], Consensus]
+    start: Callable[[Environment], Consensus]
     unsynced: Callable[[Consensus, str, Any], str]
     during: Callable[[Options], AbstractContextManager[None]]
     is_fail_stop: bool

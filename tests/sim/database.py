@@ -1,8 +1,6 @@
-"""The production journal's database, simulated: batches are atomic, and durable when a sync has returned.
+"""A simulated database under the production journal, with atomic batches.
 
-The journal above is the real one, with its checksums, its witness and what it refuses to open. What a power loss may
-take here is what it may take from RocksDB and a witness that is written without fsync: the batch under way, and the
-newest word of the witness.
+As with RocksDB, a power loss may lose the batch in flight and the sync marker's latest update.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ class SimBatch:
 
 
 class Image:
-    """What is on the disk. note: what the witness says; old_note: what it says for certain after a power loss."""
+    """The disk's contents. note: the sync marker. old_note: its last synced value."""
 
     def __init__(self, families: tuple[str, ...]) -> None:
         self.rows: dict[str, Rows] = {name: {} for name in families}
@@ -97,11 +95,11 @@ class SimDatabase:
         self._check(SimBatch())
         self.image.note = self.image.note if note is None else note
 
-    def sync_witness(self) -> None:
+    def fsync_marker(self) -> None:
         self._check(SimBatch())
         self.image.old_note = self.image.note
 
-    def make_room(self) -> None:
+    def preallocate_wal(self) -> None:
         """Nothing is longer than what is in it."""
 
     def close(self) -> None:

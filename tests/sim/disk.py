@@ -1,7 +1,4 @@
-"""One node's disk: how long it takes, how it fails, and the thread that waits for it.
-
-What is on it when the power goes is for each kind of content to say (`crash`); the disk only remembers who they are.
-"""
+"""A simulated disk with latency and failures. Each kind of content defines its own `crash` behaviour."""
 
 from __future__ import annotations
 
@@ -27,8 +24,7 @@ class Content(Protocol):
 
 
 class SimDisk:
-    """slow_until: until then each job takes `slow_seconds`. fails_next: the next sync raises. writes_left: after so
-    many more it is full, None = never."""
+    """Jobs take `slow_seconds` until slow_until. fails_next: the next sync raises. writes_left: until full."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -75,7 +71,7 @@ class SimDisk:
 
 
 class SimDiskThread:
-    """The disk thread in virtual time: see `tq.broker.storage.disk.DiskThread`. One job at a time, in order."""
+    """`DiskThread` in virtual time: one job at a time, in order."""
 
     def __init__(
         self, world: World, loop: SimLoop, disk: SimDisk, on_fatal: Callable[[BaseException], None]

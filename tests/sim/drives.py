@@ -1,4 +1,4 @@
-"""What of a production node outlives its processes, and its journal as the invariants watch it."""
+"""A production node's persistent state, and a journal that reports to the invariants."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tq.broker.replication.journal.records import HardState, entry_key, unpack_s
 from tq.broker.replication.journal.rocks import FAMILIES, STATE, STATE_KEY, Journal
 
 
-class HardDrive:
-    """All that outlives a process: the journal's database, the store, the snapshots, and the disks of the peers."""
+class ProductionDrive:
+    """The journal's database, store, snapshots and peers' disk ids."""
 
     def __init__(self, disk: SimDisk, disk_id: str) -> None:
         self.disk_id = disk_id
@@ -66,8 +66,8 @@ class HardDrive:
         """The newest entries are gone, as if the end of a file had never been written."""
         rows = self.image.rows["entries"]
         newest = sorted(rows)[-rng.randint(1, 5) :]
-        # After a loss of power the witness may be a second old, and after a failed sync it saw less than was written. Then nobody
-        # can tell: see DESIGN.md.
+        # The loss is undetectable if the sync marker is stale, after a power loss or failed sync. See
+        # DESIGN.md.
         note = unpack_sync_point(self.image.note)
         if not newest or entry_key(note.last.index) != newest[-1] or note.version != self.state().version:
             return False

@@ -9,13 +9,13 @@ from tq.broker.replication.log import OnCommit
 from tq.errors import TqError
 
 if TYPE_CHECKING:
-    from tests.sim.hardened import HardNode
+    from tests.sim.hardened import ProductionNode
 
 
-class HardLog:
+class ProductionLog:
     """`replication.log.ReplicatedLog` over the core."""
 
-    def __init__(self, owner: HardNode) -> None:
+    def __init__(self, owner: ProductionNode) -> None:
         self._owner = owner
         self.on_commit: OnCommit | None = None
 

@@ -1,4 +1,4 @@
-"""A node of tq: the production core and journal, driven as `replication.ports` says, on simulated disk and links."""
+"""The production core and journal, driven as `raft.interfaces` describes, on a simulated disk and network."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from functools import partial
 from types import ModuleType
 from zlib import crc32
 
-from tests.sim.consensus import Consensus, Make, Surroundings
+from tests.sim.consensus import Consensus, Environment, NodeFactory
 from tests.sim.database import SimDatabase
 from tests.sim.disk import SimDisk
-from tests.sim.drives import HardDrive, WatchedJournal
-from tests.sim.hard_log import HardLog
+from tests.sim.drives import ProductionDrive, WatchedJournal
+from tests.sim.hard_log import ProductionLog
 from tests.sim.members import SimMembers
 from tests.sim.schedule import Options
 from tests.sim.snapshots import SimSnapshots
@@ -41,17 +41,17 @@ TURN_SECONDS = 0.0005
 TIMES = RaftTimeouts(election_min=0.4, election_max=1.0, heartbeat=0.1, proposal=5.0)
 
 
-class HardNode:
+class ProductionNode:
     """Serves `consensus.Consensus`; is the core's links and listener."""
 
-    def __init__(self, around: Surroundings) -> None:
+    def __init__(self, around: Environment) -> None:
         self.around = around
-        drive: HardDrive = around.drive
-        self.journal = WatchedJournal(SimDatabase(around.node, drive.image, around.disk))  # type: ignore[arg-type]
+        drive: ProductionDrive = around.drive
+        self.journal = WatchedJournal(SimDatabase(around.node, drive.image, around.disk))
         self.journal.watcher, self.journal.node = around.watcher, around.node
         self.journal.applied = lambda: self._applied
         self.journal._load(may_be_new=not drive.image.is_made)
-        self.log = HardLog(self)
+        self.log = ProductionLog(self)
         self.core: RaftCore | None = None
         self._applied = 0
         self._is_syncing = False
@@ -62,7 +62,7 @@ class HardNode:
         self._timer_at = self._due = 0.0
         self._replace: Callable[[Store], None] = lambda _: None
         self._hand_over: Callable[[], None] = lambda: None
-        self._lookout: ChangeNotifier | None = None
+        self._notifier: ChangeNotifier | None = None
         self._members = SimMembers(self)
         self._snapshots = SimSnapshots(
             drive.snapshots,
@@ -89,7 +89,7 @@ class HardNode:
     ) -> None:
         self._replace = replace
         self._hand_over = hand_over
-        self._lookout = ChangeNotifier(self._configuration(), on_lead=lead, on_members=None)
+        self._notifier = ChangeNotifier(self._configuration(), on_lead=lead, on_members=None)
         self._witness()
 
     def run(self, applied: int) -> None:
@@ -114,7 +114,7 @@ class HardNode:
         self._members.begin()
 
     def _configuration(self) -> Configuration:
-        """What the configuration file says: see `replication.cluster.configuration_of`."""
+        """See `initial_configuration`."""
         around = self.around
         every = {name: f"{name}:1" for name in around.members}
         if around.drive.begins_as_observer:
@@ -160,8 +160,8 @@ class HardNode:
 
     def _look(self, core: RaftCore) -> None:
         """As `raft.RaftLog` does when it has driven the core."""
-        assert self._lookout is not None
-        self._lookout.update(leads=core.is_leader, members=core.configuration)
+        assert self._notifier is not None
+        self._notifier.update(leads=core.is_leader, members=core.configuration)
 
     def _synced(self, result: object) -> None:
         self._is_syncing = False
@@ -173,7 +173,7 @@ class HardNode:
         self._later()
 
     def _wait(self, core: RaftCore) -> None:
-        """Step again when it is due, unless something comes before. A timer that goes off early is set anew."""
+        """Schedule the next step. A timer that fires early is set again."""
         due = core.next_due
         if due == float("-inf"):
             self._later()
@@ -317,8 +317,8 @@ class HardNode:
 
 def _unsynced(raft: Consensus, target: str, message: Message) -> str:
     """I7: what a frame promises must be on the sender's disk."""
-    assert isinstance(raft, HardNode)
-    drive: HardDrive = raft.around.drive
+    assert isinstance(raft, ProductionNode)
+    drive: ProductionDrive = raft.around.drive
     state = drive.state()
     if message.term > state.term:
         return f"{type(message).__name__} of term {message.term}, the disk has {state.term}"
@@ -336,8 +336,7 @@ def _unsynced(raft: Consensus, target: str, message: Message) -> str:
 
 @contextmanager
 def _small_windows(options: Options) -> Iterator[None]:
-    """Windows of thousands of entries would keep every short run from ever needing a snapshot, and messages of hundreds
-    would bring whoever is behind up in one step."""
+    """Shrink the log and batch limits so that short runs need snapshots and several appends."""
     small = {
         (cache, "TRAILING_ENTRIES"): max(options.compact_entries // 4, 5),
         (cache, "TRIM_ENTRIES_MIN"): max(options.compact_entries // 8, 5),
@@ -358,8 +357,8 @@ def _bind(values: dict[tuple[ModuleType, str], int]) -> None:
         setattr(module, name, value)
 
 
-def _drive(disk: SimDisk, disk_id: str) -> HardDrive:
-    return HardDrive(disk, disk_id)
+def _drive(disk: SimDisk, disk_id: str) -> ProductionDrive:
+    return ProductionDrive(disk, disk_id)
 
 
-HARDENED = Make("hardened", _drive, HardNode, _unsynced, _small_windows, is_fail_stop=True)
+HARDENED = NodeFactory("hardened", _drive, ProductionNode, _unsynced, _small_windows, is_fail_stop=True)

@@ -1,4 +1,4 @@
-"""What clients and workers saw, for the checker: every submit with its outcome, every settle with its answer."""
+"""The outcomes that clients and workers observed, for the checker."""
 
 from __future__ import annotations
 
@@ -19,9 +19,8 @@ class Submitted:
 
 @dataclass(slots=True)
 class History:
-    """submits: by task id. done: settles with Cause.DONE that were answered OK, by task id, with their tokens.
-
-    acknowledged: ids in the order their clients heard. waits: seconds from a submit to its acknowledgement.
+    """submits: by task id. done: tokens of accepted completions. acknowledged: ids in order. waits:
+    latencies.
     """
 
     submits: dict[bytes, Submitted] = field(default_factory=dict)

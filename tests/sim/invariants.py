@@ -1,11 +1,16 @@
-"""What must hold at every moment, looked at while it happens. The names (I1 ...) are those of the design's list.
+"""Safety invariants, checked continuously. `checker` has the rest; I15 is `world.StormError`.
 
-I1  at most one leader a term.                          I5  a committed entry is durable on a majority.
-I2  same index and term: same entry, same before it.    I6  commit never goes back; nothing committed is cut.
-I3  one entry per applied index, on all nodes.          I7  nothing leaves that hangs on what is not synced.
-I4  what a leader counts as matched is durable there.   I8  one configuration change at a time.
+- I1: at most one leader per term.
 
-The rest is seen at the end (`checker`), or stops the run (I15: `world.StormError`).
+- I2, I3: log matching, and one entry per applied index on all nodes.
+
+- I4, I5: matched entries are durable on the follower, and committed ones on a majority.
+
+- I6: the commit index never decreases, and committed entries are never truncated.
+
+- I7: no message depends on unsynced data.
+
+- I8: one configuration change at a time.
 """
 
 from __future__ import annotations
@@ -79,9 +84,9 @@ class Invariants:
     def look(self) -> None:
         """At all nodes, between events."""
         for node in self.nodes:
-            self._look_at(node)
+            self._route(node)
 
-    def _look_at(self, node: SimNode) -> None:
+    def _route(self, node: SimNode) -> None:
         raft = node.raft
         if raft is None:
             return
@@ -117,7 +122,7 @@ class Invariants:
                 )
 
     def _look_at_commit(self, leader: SimNode, commit: int) -> None:
-        """By one of the configurations since: they may have changed behind the entry, more than once between two looks."""
+        """Any configuration since the entry counts, as several may pass between two checks."""
         assert leader.raft is not None
         term = leader.raft.term_at(commit)
         if term is None:

@@ -49,7 +49,7 @@ class StockJournal:
     def __init__(
         self, drive: StockDrive, on_add: Callable[[Record, int], None], on_cut: Callable[[int], None]
     ) -> None:
-        """on_add: told of each entry and the term before it. on_cut: told the lowest index cut from the end."""
+        """on_add: receives each entry and the previous term. on_cut: receives the first truncated index."""
         drive.write_back()
         self._drive = drive
         self._on_add = on_add

@@ -1,8 +1,4 @@
-"""pysyncobj without a clock, a poller, threads or chance of its own.
-
-The library takes these from names in its module `syncobj`; for the length of a run they are others. Its code is
-unchanged.
-"""
+"""Replaces pysyncobj's clock, poller and randomness for one run, without changing its code."""
 
 from __future__ import annotations
 

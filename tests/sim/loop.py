@@ -1,8 +1,4 @@
-"""An event loop in virtual time, one for each incarnation of a process.
-
-Killing the process kills its loop: nothing it had planned happens. Stopping it (SIGSTOP) holds everything back until
-it goes on, in the order it was due. Futures and tasks of asyncio run on it unchanged.
-"""
+"""An asyncio event loop in virtual time, one per process. A kill drops its callbacks; a pause defers them."""
 
 from __future__ import annotations
 
@@ -77,21 +73,19 @@ class SimLoop(AbstractEventLoop):
     def time(self) -> float:
         return self.world.now
 
-    def call_soon(  # type: ignore[override]
-        self, callback: Callable[..., Any], *args: Any, context: Context | None = None
-    ) -> Any:
+    def call_soon(self, callback: Callable[..., Any], *args: Any, context: Context | None = None) -> Any:
         handle = SimHandle(self, callback, args, context)
         self.world.at(self.world.now, handle)
         return handle
 
-    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+    call_soon_threadsafe = call_soon
 
-    def call_later(  # type: ignore[override]
+    def call_later(
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> Any:
         return self.call_at(self.world.now + delay, callback, *args, context=context)
 
-    def call_at(  # type: ignore[override]
+    def call_at(
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> Any:
         handle = SimHandle(self, callback, args, context)
@@ -101,7 +95,7 @@ class SimLoop(AbstractEventLoop):
     def create_future(self) -> Future[Any]:
         return Future(loop=self)
 
-    def create_task(self, coro: Coroutine[Any, Any, Any], **settings: Any) -> Task[Any]:  # type: ignore[override]
+    def create_task(self, coro: Coroutine[Any, Any, Any], **settings: Any) -> Task[Any]:
         task = Task(coro, loop=self, name=settings.get("name"))
         self._tasks.append(task)
         return task
@@ -143,7 +137,7 @@ class SimLoop(AbstractEventLoop):
         self.world.at(self.paused_until, handle)
 
     def resume(self) -> None:
-        """Go on before the pause is over: first with what became due in it, or what came later would overtake it."""
+        """Resume early, running the deferred callbacks first."""
         if self.paused_until > self.world.now:
             self.paused_until = self.world.now
             for handle in self._held:
@@ -153,6 +147,6 @@ class SimLoop(AbstractEventLoop):
         """What was never begun is closed, or Python would complain of it later."""
         self.is_dead = True
         for task in self._tasks:
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
-            if getcoroutinestate(coro := task.get_coro()) == CORO_CREATED:  # type: ignore[arg-type]
+            task._log_destroy_pending = False
+            if getcoroutinestate(coro := task.get_coro()) == CORO_CREATED:
                 coro.close()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.sim.consensus import Make
+from tests.sim.consensus import NodeFactory
 from tests.sim.hardened import HARDENED
 from tests.sim.stock import STOCK
 
-MAKES: dict[str, Make] = {make.name: make for make in (STOCK, HARDENED)}
+MAKES: dict[str, NodeFactory] = {make.name: make for make in (STOCK, HARDENED)}

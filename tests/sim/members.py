@@ -1,8 +1,4 @@
-"""Who is believed to be whom, and who comes and goes: what `cluster` and `steward` do around the core in production.
-
-The rules are theirs (`steward` gives the edits of a configuration); what is here is when they are asked, in virtual
-time and without sockets.
-"""
+"""Applies the production identity and reconfiguration rules in virtual time."""
 
 from __future__ import annotations
 
@@ -12,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from tq.broker.replication.cluster import reconfiguration
 from tq.broker.replication.raft.membership import Configuration, MemberSpec
-from tq.broker.replication.raft.voter_identity import PeerIdentity, believes
+from tq.broker.replication.raft.voter_identity import PeerIdentity, recognises
 
 if TYPE_CHECKING:
-    from tests.sim.hardened import HardNode
+    from tests.sim.hardened import ProductionNode
 
 Edit = Callable[[dict[str, MemberSpec]], object]
 
@@ -23,9 +19,9 @@ Edit = Callable[[dict[str, MemberSpec]], object]
 class SimMembers:
     """What each peer showed of itself, and whether that lets it in."""
 
-    def __init__(self, owner: HardNode) -> None:
+    def __init__(self, owner: ProductionNode) -> None:
         self._owner = owner
-        self._strange: dict[str, str] = {}
+        self._replaced_disks: dict[str, str] = {}
         self._shown: dict[str, str] = {}
         self._streams: set[str] = set()
 
@@ -39,10 +35,10 @@ class SimMembers:
         if core is None:
             return True
         if not core.configuration.disk(peer):
-            self._book.setdefault(peer, disk)
+            self._peer_disks.setdefault(peer, disk)
         if self._believes(peer):
             return True
-        self._strange[peer] = disk
+        self._replaced_disks[peer] = disk
         return not core.is_leader and core.trust.lets_in(peer, disk)
 
     def connected(self, peer: str) -> PeerIdentity:
@@ -53,17 +49,17 @@ class SimMembers:
         self._streams.discard(peer)
 
     @property
-    def _book(self) -> dict[str, str]:
+    def _peer_disks(self) -> dict[str, str]:
         book: dict[str, str] = self._owner.around.drive.book
         return book
 
     def _shown_by(self, peer: str) -> PeerIdentity:
         disk = self._shown[peer]
-        return PeerIdentity(disk, self._book.get(peer, disk) == disk)
+        return PeerIdentity(disk, self._peer_disks.get(peer, disk) == disk)
 
     def _believes(self, peer: str) -> bool:
         assert self._owner.core is not None
-        return believes(self._owner.core.configuration, peer, self._shown_by(peer))
+        return recognises(self._owner.core.configuration, peer, self._shown_by(peer))
 
     def _is_connected(self, peer: str) -> bool:
         return peer in self._streams and self._believes(peer)
@@ -85,7 +81,7 @@ class SimMembers:
             if not self.admits(peer, self._shown[peer]):
                 self._owner.around.cut(peer)
         if not self._owner.is_leader:
-            self._strange.clear()
+            self._replaced_disks.clear()
             return
         edit = self._readmission() or self._promotion() or self._naming()
         if edit is not None:
@@ -93,10 +89,10 @@ class SimMembers:
 
     def _readmission(self) -> Edit | None:
         assert self._owner.core is not None
-        strange, self._strange = self._strange, {}
+        strange, self._replaced_disks = self._replaced_disks, {}
         for node, disk in strange.items():
             if node in self._owner.core.configuration.nodes and not self._is_connected(node):
-                return partial(reconfiguration._begin_anew, node, disk)
+                return partial(reconfiguration._demote, node, disk)
         return None
 
     def _promotion(self) -> Edit | None:
@@ -104,7 +100,7 @@ class SimMembers:
         assert core is not None
         for node in core.configuration.joining:
             if self._is_connected(node) and core.has_caught_up(node):
-                return partial(reconfiguration._let_vote, node)
+                return partial(reconfiguration._promote, node)
         return None
 
     def _naming(self) -> Edit | None:
@@ -116,7 +112,7 @@ class SimMembers:
             for node in configuration.nodes
             if not configuration.disk(node) and (node == owner.around.node or self._is_connected(node))
         }
-        return partial(reconfiguration._name_disks, disks) if disks else None
+        return partial(reconfiguration._record_disks, disks) if disks else None
 
     def _change(self, edit: Edit) -> None:
         owner = self._owner

@@ -1,4 +1,4 @@
-"""Lets the faults of a schedule happen."""
+"""Injects the faults of a schedule."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Nemesis:
         node.pause(seconds)
 
     def _pause_kill(self, node: SimNode, peer: SimNode, seconds: float) -> None:
-        """What split NATS's brain: one stands still, another loses power, the first goes on, the rest stand still."""
+        """Pause one node, cut another's power, resume the first and pause the rest."""
         node.pause(seconds)
         self._power(peer, node, seconds)
         rest = [each for each in self._cluster.nodes if each not in (node, peer)]

@@ -1,9 +1,7 @@
-"""Links between nodes: streams with delay, cut, slowed, reset, in one direction or both.
+"""FIFO connections that can be delayed, partitioned or reset, in either direction.
 
-A connection is a stream each way, first in first out, with a number (epoch). A cut holds frames back, as a network
-that drops packets under TCP does; a reset loses what is in flight and a new connection is dialled. What the receiver
-had not read of the old stream may still arrive after the new one is up (`late`): a socket that was replaced, not
-closed, is still readable.
+A partition holds frames back, as TCP does. A reset loses frames in flight and reconnects with a new epoch.
+With `late`, unread frames from the old connection may still arrive afterwards.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ class Endpoint(Protocol):
 
     @property
     def disk_id(self) -> str:
-        """What it proves to be: see `replication.peer_book`."""
+        """Its disk id."""
         ...
 
     @property
@@ -154,8 +152,7 @@ class Network:
     # ------------------------------------------------------------ inside
 
     def _hasten(self, way: tuple[str, str], queue: deque[_Sent]) -> None:
-        """What a slow link still holds comes as if it was sent now: all that is sent after it waits for it, in order,
-        and the time that a healed cluster has for its election would be over before it begins."""
+        """Deliver a slow link's backlog at normal speed, so that it does not use up the election deadline."""
         source, target = way
         epoch = self._epochs.get(frozenset(way))
         if epoch is None:

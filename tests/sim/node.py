@@ -1,4 +1,4 @@
-"""One node of the cluster: what of it lasts (disk, clocks, identity) and the process that runs now, if one does."""
+"""One simulated node: its disk, clocks and identity, and its current process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from tests.sim.broker import Broker
-from tests.sim.consensus import Consensus, Make, Surroundings, Watcher
+from tests.sim.consensus import Consensus, Environment, NodeFactory, Watcher
 from tests.sim.disk import SimDisk, SimDiskThread
 from tests.sim.loop import SimLoop
 from tests.sim.network import Network
@@ -59,7 +59,7 @@ class SimNode:
         members: tuple[str, ...],
         world: World,
         network: Network,
-        make: Make,
+        make: NodeFactory,
         options: Options,
         watcher: Watcher,
     ) -> None:
@@ -119,10 +119,10 @@ class SimNode:
         if self.process is not None or self.is_held_down:
             return
         self.starts += 1
-        loop = SimLoop(self._world, self._raised)  # type: ignore[abstract]
+        loop = SimLoop(self._world, self._raised)
         thread = SimDiskThread(self._world, loop, self.disk, self._raised)
         process = self.process = Process(loop, thread)
-        around = Surroundings(
+        around = Environment(
             self.name,
             self._members,
             self._world,
@@ -144,7 +144,7 @@ class SimNode:
                 self._watcher.violated("J4 damage not noticed", self.name, "it opened")
             self._network.dial_all(self.name)
 
-    def _boot(self, process: Process, around: Surroundings) -> None:
+    def _boot(self, process: Process, around: Environment) -> None:
         process.raft = self._make.start(around)
         process.broker = Broker(around, process.raft)
         process.raft.begin(process.broker.replaced, process.broker.hand_over, process.broker.lead)
@@ -167,7 +167,7 @@ class SimNode:
                 self._network.reset(self.name, peer)
 
     def lose_disk(self, *, damaged: bool = False) -> None:
-        """It begins anew on an empty one: a new one, or, after damage, the next generation of the one it had."""
+        """Start with an empty disk: a new one or, after corruption, the next generation."""
         self.kill()
         self.drive.close()
         self.disk.contents.clear()
@@ -182,7 +182,7 @@ class SimNode:
         self._is_spoiled = False
 
     def spoil(self, how: str) -> bool:
-        """Damage its disk while no process runs; False when there is nothing to damage. See `drives.HardDrive`."""
+        """Corrupt the disk while the node is down. Return False if it is empty."""
         self._is_spoiled = self.drive.spoil(how, self.rng)
         self.is_forgetful = self.is_forgetful or self._is_spoiled
         return self._is_spoiled

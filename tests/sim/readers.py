@@ -1,4 +1,4 @@
-"""Readers: they ask a leader for an index to read at, and look whether what was acknowledged before is there (I14)."""
+"""Checks that linearizable reads see all earlier acknowledged writes (I14)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tq.errors import TqError
 
 READ_SECONDS = (0.1, 0.6)
 LATEST = 40
-"""Of the tasks acknowledged before a read the latest so many are looked for: those a stale node would miss."""
+"""How many of the latest acknowledged tasks each read checks."""
 
 
 class Readers:

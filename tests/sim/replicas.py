@@ -10,7 +10,7 @@ from pysyncobj import SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tests.sim.consensus import Surroundings
+from tests.sim.consensus import Environment
 from tests.sim.journals import StockJournal
 from tests.sim.library import private
 
@@ -28,10 +28,10 @@ def node_of(name: str) -> Node:
     return Node(NodeId(name))
 
 
-class StockTransport(Transport):  # type: ignore[misc]
+class StockTransport(Transport):
     """Messages as they are; a copy, since a wire would make one."""
 
-    def __init__(self, around: Surroundings) -> None:
+    def __init__(self, around: Environment) -> None:
         super().__init__(None, None, None)
         self._send = around.send
 
@@ -39,10 +39,10 @@ class StockTransport(Transport):  # type: ignore[misc]
         return self._send(str(node.id), dict(message))
 
 
-class Replica(syncobj.SyncObj):  # type: ignore[misc]
+class Replica(syncobj.SyncObj):
     """The replicated state: every entry, in order, with its index."""
 
-    def __init__(self, around: Surroundings, journal: StockJournal, transport: Transport, dump: str) -> None:
+    def __init__(self, around: Environment, journal: StockJournal, transport: Transport, dump: str) -> None:
         self.on_put: Any = None
         others = [node_of(peer) for peer in around.members if peer != around.node]
         before, syncobj.createJournal = syncobj.createJournal, lambda _: journal
@@ -52,7 +52,7 @@ class Replica(syncobj.SyncObj):  # type: ignore[misc]
             syncobj.createJournal = before
         self.entries: list[tuple[int, bytes]] = []
 
-    @syncobj.replicated  # type: ignore[untyped-decorator]
+    @syncobj.replicated
     def put(self, data: bytes) -> int:
         index: int = private(self, "raftLastApplied") + 1
         self.entries.append((index, data))
@@ -60,7 +60,7 @@ class Replica(syncobj.SyncObj):  # type: ignore[misc]
         return index
 
 
-def _settings(around: Surroundings, dump: str) -> SyncObjConf:
+def _settings(around: Environment, dump: str) -> SyncObjConf:
     return SyncObjConf(
         autoTick=False,
         raftMinTimeout=0.4,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tests.sim.checker import Checker
 from tests.sim.cluster import Cluster
-from tests.sim.consensus import Make
+from tests.sim.consensus import NodeFactory
 from tests.sim.history import OK
 from tests.sim.invariants import Violation
 from tests.sim.library import taken_over
@@ -41,7 +41,7 @@ class Report(NamedTuple):
         return bool(self.kinds)
 
 
-def run(schedule: Schedule, make: Make, *, to_first: bool = False) -> Report:
+def run(schedule: Schedule, make: NodeFactory, *, to_first: bool = False) -> Report:
     """The same schedule gives the same report, to the last frame, in any process.
 
     to_first: stop at the first violation instead of going on to see what comes of it.

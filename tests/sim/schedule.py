@@ -1,7 +1,4 @@
-"""What a run is: its options and its faults, all from one seed, and small enough to be printed.
-
-A fault stands for itself (when, what, whom, how long), so any of them can be left out: that is what shrinking does.
-"""
+"""A run's options and faults, drawn from one seed. Faults are independent, so shrinking can omit any."""
 
 from __future__ import annotations
 
@@ -42,7 +39,7 @@ FAULTS: dict[str, int] = {
 }
 """Kind -> how often it is drawn, compared to the others."""
 BY_NAME: dict[str, int] = {"flip_snapshot": 4}
-"""Drawn only where they are asked for, or every seed would be another run than it was."""
+"""Drawn only on request, so that existing seeds keep their schedules."""
 DISK_FAULTS = frozenset(
     {"power", "power_all", "disk_full", "fsync_error", "lose_disk", "flip_bit", "lose_end"}
 )
@@ -52,9 +49,7 @@ NETWORK_FAULTS = frozenset(
 
 
 class Pace(NamedTuple):
-    """How fast faults follow each other, in seconds. warm_up: before the first. quiet: before they end, so that the
-    last one is not cut off. gap: between two. length: of one.
-    """
+    """Fault timing in seconds: before the first, after the last, between two, and the length of one."""
 
     warm_up: float
     quiet: float
@@ -84,11 +79,10 @@ class Fault(NamedTuple):
 
 
 class Options(NamedTuple):
-    """seconds: of faults; healing and quiet come after. latency: of a link, seconds. rate: submits a second.
+    """seconds: the duration of faults. latency: per link. rate: submits per second.
 
-    is_pipelined: the library sends an append for each entry, not one batch after the other. batch_bytes: of one
-    append. compact_entries: a snapshot is made after so many. is_late: what a replaced socket held may still be
-    read. is_torn: what was being written when the power went may be there, or leave the disk unreadable.
+    is_pipelined: the library sends an append per entry. batch_bytes: per append. compact_entries: between
+    snapshots. is_late: replaced sockets stay readable. is_torn: a power loss can tear a write.
     """
 
     nodes: int = 3
@@ -113,7 +107,7 @@ class Schedule(NamedTuple):
         return self._replace(faults=tuple(f for i, f in enumerate(self.faults) if i in positions))
 
 
-def brisk(seed: int) -> Schedule:
+def short_schedule(seed: int) -> Schedule:
     """A short run of this seed, with less work and as many faults."""
     rng = Random(f"{seed}/schedule")
     options = _options(rng)
@@ -122,7 +116,7 @@ def brisk(seed: int) -> Schedule:
 
 
 def from_seed(seed: int, *, seconds: float | None = None, kinds: Collection[str] | None = None) -> Schedule:
-    """The run of this seed. seconds: of faults, None = by the seed. kinds: only these faults, None = by the seed."""
+    """Draw a schedule. `seconds` and `kinds` override the seed's choices."""
     rng = Random(f"{seed}/schedule")
     options = _options(rng)
     if seconds is not None:
@@ -148,7 +142,7 @@ def _options(rng: Random) -> Options:
 
 
 def _kinds(rng: Random) -> list[str]:
-    """One kind in four runs, a few in most, all in some: pure runs are easier to read, mixed ones find more."""
+    """Choose one, a few or all fault kinds. Pure runs are easier to read; mixed ones find more."""
     names = sorted(FAULTS)
     draw = rng.random()
     if draw < 0.05:

@@ -1,4 +1,4 @@
-"""Finds the few faults of a failing schedule that are enough to make it fail: delta debugging (Zeller's ddmin)."""
+"""Minimises a failing schedule by delta debugging (Zeller's ddmin)."""
 
 from __future__ import annotations
 

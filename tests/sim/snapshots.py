@@ -1,8 +1,4 @@
-"""Copies of a node's state, as `replication.ports.Snapshots` has them, on the simulated disk.
-
-Made on the disk thread behind the batches before them, whole or not at all; received piece by piece; what is received
-and not yet installed may be gone after a power loss.
-"""
+"""Snapshots on the simulated disk. Creation is atomic; a power loss may lose a partly received one."""
 
 from __future__ import annotations
 
@@ -42,7 +38,7 @@ class SimStore(MemoryStore):
 
 
 class SnapshotDrive:
-    """What of the snapshots and the store outlives a process. installed: the end of the last one put in place."""
+    """The persistent store and snapshots. installed: the last installed snapshot's final entry."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
@@ -59,7 +55,7 @@ class SnapshotDrive:
             self.partial = (info, data[: rng.randint(0, len(data))])
 
     def flip(self, rng: Random) -> bool:
-        """One bit of the copy made last, or of what was received of another; False when there is neither."""
+        """Flip a bit in the newest or incoming snapshot. Return False if there is none."""
         if self.partial is not None and self.partial[1]:
             _flip(self.partial[1], rng)
         elif self.newest is not None:
@@ -88,7 +84,7 @@ class SimSnapshots:
         on_installed: Callable[[], None],
         on_damaged: Callable[[], None],
     ) -> None:
-        """prepare: hands what was applied to the disk thread. position: the entry applied last, and the members then."""
+        """prepare: flushes applied writes. position: returns the last applied entry and its configuration."""
         self._drive = drive
         self._disk = disk
         self._thread = thread

@@ -13,7 +13,7 @@ from zlib import crc32
 
 from pysyncobj.config import FAIL_REASON
 
-from tests.sim.consensus import Consensus, Make, Surroundings
+from tests.sim.consensus import Consensus, Environment, NodeFactory
 from tests.sim.disk import SimDisk
 from tests.sim.journals import Record, StockDrive, StockJournal
 from tests.sim.library import private
@@ -36,7 +36,7 @@ _DEFINITE = frozenset(
 class StockLog:
     """`replication.log.ReplicatedLog` over the library's own promises."""
 
-    def __init__(self, around: Surroundings, replica: Replica) -> None:
+    def __init__(self, around: Environment, replica: Replica) -> None:
         self._around = around
         self._replica = replica
         self._on_commit: OnCommit | None = None
@@ -118,7 +118,7 @@ def _give_up(future: Future[int]) -> None:
 class StockNode:
     """Serves `consensus.Consensus`."""
 
-    def __init__(self, around: Surroundings) -> None:
+    def __init__(self, around: Environment) -> None:
         self._around = around
         self.store = MemoryStore()
         self._journal = StockJournal(around.drive.journal, self._added, self._cut)
@@ -174,7 +174,7 @@ class StockNode:
         hand_over: Callable[[], None],
         lead: Callable[[bool], None],
     ) -> None:
-        """The library replaces nothing: what a dump brings beyond what was applied is handed on entry by entry."""
+        """A dump's new entries are applied one by one, so the state is never replaced."""
         self._lead = lead
         self._tick()
         self._write_back()
@@ -260,4 +260,4 @@ def _drive(disk: SimDisk, disk_id: str) -> Drive:
     return Drive(disk)
 
 
-STOCK = Make("stock", _drive, StockNode, _nothing, lambda _: nullcontext(), is_fail_stop=False)
+STOCK = NodeFactory("stock", _drive, StockNode, _nothing, lambda _: nullcontext(), is_fail_stop=False)

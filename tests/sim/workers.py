@@ -1,8 +1,4 @@
-"""Workers: they register with whoever leads, run what is delivered, settle it, and keep what they hold across leaders.
-
-A worker that dies is never heard of again; another takes its place. A worker that lost its broker goes on with what
-it runs and settles it at the next one.
-"""
+"""Workers that register with the leader, run tasks and keep their leases across failovers."""
 
 from __future__ import annotations
 
@@ -39,8 +35,7 @@ Lease = tuple[bytes, int]
 
 
 class Connection:
-    """A worker's to one process: the `Peer` of its broker. What comes over it arrives after a hop, if it is up by
-    then."""
+    """A worker's connection, which is the broker's `Peer`. Pushes arrive after a delay if it is still open."""
 
     def __init__(self, process: Process, hop: Callable[[Callable[[], None]], None], worker: Worker) -> None:
         self.process = process

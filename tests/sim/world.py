@@ -1,4 +1,4 @@
-"""Virtual time, what is to happen in it, and chance that follows from a seed."""
+"""Virtual time, the event queue and seeded randomness."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class World:
         self._order = 0
 
     def stream(self, name: str) -> Random:
-        """A source of chance of its own: what one part draws does not move what another part draws."""
+        """Return an independent random stream, so that components do not affect each other's draws."""
         return Random(f"{self.seed}/{name}")
 
     def at(self, when: float, action: Callable[[], None]) -> None:
@@ -39,7 +39,7 @@ class World:
         self.at(self.now + seconds, action)
 
     def spend(self, seconds: float) -> None:
-        """Time passes inside of what is happening: sending costs, or loops that end by the clock never would."""
+        """Advance time within an event, so that loops with a deadline terminate."""
         self.now += seconds
 
     def run_until(self, when: float, *, unless: Callable[[], bool] | None = None) -> None:

@@ -1,4 +1,4 @@
-"""What every test of the simulator leaves behind as it found it."""
+"""Cleanup for simulator tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _no_virtual_loop_is_left() -> Iterator[None]:
-    """A virtual loop says that it is the running one and does not take it back between two events (`loop`): whoever
-    calls asyncio.run next in this process would be refused."""
+    """A virtual loop stays registered as running, which would make the next asyncio.run fail."""
     yield
     _set_running_loop(None)

@@ -1,4 +1,4 @@
-"""Each mitigation of the production code is needed: without it a seed fails, or a scene does. See `ablations`."""
+"""Disabling any safeguard must fail a seed or a scenario. See `tests.sim.ablations`."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ SCENES = [ablation for ablation in ABLATIONS if isinstance(ablation.trap, Scene)
 SEEDS = [ablation for ablation in ABLATIONS if isinstance(ablation.trap, Seeds)]
 
 
-def test_every_mitigation_can_be_switched_off() -> None:
+def test_every_safeguard_can_be_switched_off() -> None:
     covered = {code for ablation in ABLATIONS for code in ablation.codes.split()}
 
     assert sorted(MITIGATIONS - covered) == []
 
 
 @pytest.mark.parametrize("ablation", SCENES, ids=map(name_of, SCENES))
-def test_without_the_mitigation_a_scene_does_not_hold(
+def test_without_the_safeguard_a_scene_does_not_hold(
     ablation: Ablation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert isinstance(ablation.trap, Scene)
@@ -56,7 +56,7 @@ def test_without_the_mitigation_a_scene_does_not_hold(
 
 
 @pytest.mark.parametrize("ablation", SEEDS, ids=map(name_of, SEEDS))
-def test_without_the_mitigation_a_seed_fails(ablation: Ablation) -> None:
+def test_without_the_safeguard_a_seed_fails(ablation: Ablation) -> None:
     trap = ablation.trap
     assert isinstance(trap, Seeds)
     seen = []

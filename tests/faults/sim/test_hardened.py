@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.hardened import HARDENED
-from tests.sim.run import Report, run
+from tests.sim.run import run
 from tests.sim.schedule import (
     DISK_FAULTS,
     LEADER,
@@ -16,21 +16,14 @@ from tests.sim.schedule import (
     Fault,
     Options,
     Schedule,
-    brisk,
     from_seed,
+    short_schedule,
 )
+from tests.unit.sim.test_seeds import check
 
 SECONDS = 7.0
 """Of faults, in each run."""
 SEEDS_TO_COVER = range(1, 9)
-
-
-def check(report: Report) -> None:
-    assert not report.violations, "\n".join(
-        [f"seed {report.schedule.seed}, {report.schedule.options}"]
-        + [str(fault) for fault in report.schedule.faults]
-        + [str(violation) for violation in report.violations]
-    )
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
@@ -53,16 +46,15 @@ def test_nothing_is_violated_by_one_sort_of_fault(name: str, kinds: set[str]) ->
 
 
 def test_node_that_reads_how_its_leader_was_made_an_observer_still_follows_it() -> None:
-    """Messages end between the entry by which the leader began anew and the one by which it voted again: who took the
-    first one in did not hear the leader any more, and stood still for ever."""
+    """An append can end between the entries that demoted and promoted the current leader."""
     schedule = from_seed(76, seconds=14.0, kinds=("lose_disk", "flip_bit", "transfer", "kill"))
     options = schedule.options._replace(batch_bytes=16_000, compact_entries=5_000)
     check(run(schedule._replace(options=options), HARDENED))
 
 
 @pytest.mark.parametrize("seed", [5, 8, 12])
-def test_node_that_begins_anew_follows_a_leader_that_did_so_twice(seed: int) -> None:
-    """It reads of disks of its leader that are gone, and refused the one that is there for ever."""
+def test_node_that_resyncs_follows_a_leader_that_did_so_twice(seed: int) -> None:
+    """Its partial log lists the leader's earlier disks."""
     faults = (
         Fault(3.0, "lose_disk", 0, 1, 0.2),
         Fault(5.5, "lose_disk", 0, 1, 0.2),
@@ -78,8 +70,7 @@ def test_node_that_begins_anew_follows_a_leader_that_did_so_twice(seed: int) -> 
 
 
 def test_new_voter_that_has_read_only_of_old_disks_elects_the_one_that_holds_everything() -> None:
-    """The leader's disk was lost just after a rebuilt node was made a voter: that one took the last candidate for a
-    stranger, and nobody led any more."""
+    """The leader loses its disk just after promoting a rebuilt node, whose vote is then needed."""
     schedule = from_seed(910015)
     lost_disks = schedule.keep((0, 6, 12, 18, 27))
 
@@ -87,13 +78,12 @@ def test_new_voter_that_has_read_only_of_old_disks_elects_the_one_that_holds_eve
 
 
 def test_node_that_has_nothing_yet_elects_no_leader_that_lost_its_disk() -> None:
-    """A trial rule let nodes vote for disks they did not know: two that held nothing began again at entry 1, and the third, which
-    held it committed, ended as broken."""
-    check(run(brisk(951029), HARDENED))
+    """Otherwise two empty nodes could restart the log and contradict the third."""
+    check(run(short_schedule(951029), HARDENED))
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_voter_that_was_away_while_a_peer_was_rebuilt_and_elected_follows_it(seed: int) -> None:
+def test_voter_that_was_down_while_a_peer_was_rebuilt_and_elected_follows_it(seed: int) -> None:
     """By its own log that peer has another disk: it refused the leader until another one led."""
     faults = (
         Fault(2.5, "isolate", 3, 0, 6.0),
@@ -108,7 +98,7 @@ def test_voter_that_was_away_while_a_peer_was_rebuilt_and_elected_follows_it(see
 
 
 @pytest.mark.parametrize("seed", [4, 9, 10])
-def test_voter_that_was_just_taken_in_is_elected_by_one_that_has_not_read_so(seed: int) -> None:
+def test_voter_that_was_just_added_is_elected_by_one_that_has_not_read_so(seed: int) -> None:
     """The one that took it in lost its disk: the two that are left are a majority, and elected nobody."""
     faults = (
         Fault(2.5, "remove_node", 2, 1, 0.1),
@@ -135,8 +125,8 @@ def test_flipped_bits_in_a_snapshot_are_noticed_and_whoever_needs_it_gets_anothe
 
 
 @pytest.mark.parametrize("seed", [4, 6])
-def test_no_task_waits_for_a_worker_that_did_not_notice_how_leadership_went_and_came_back(seed: int) -> None:
-    """Who led between leased to its session, and told nobody: the worker has to come again and say what it holds."""
+def test_tasks_are_redelivered_after_leadership_leaves_and_returns(seed: int) -> None:
+    """The interim leader granted leases that it could not deliver, so the worker must register again."""
     faults = tuple(Fault(2.0 + 0.15 * step, "transfer", LEADER, 1 + step % 2, 1.0) for step in range(20))
     options = Options(seconds=5.5, rate=20.0, latency=(0.0005, 0.003))
     report = run(Schedule(seed, options, faults), HARDENED)
@@ -161,7 +151,7 @@ def test_without_faults_one_leader_serves_to_the_end() -> None:
     ],
     ids=["logs", "members"],
 )
-def test_runs_come_by_what_they_are_to_prove(kinds: tuple[str, ...], wanted: set[str]) -> None:
+def test_runs_reach_the_required_coverage(kinds: tuple[str, ...], wanted: set[str]) -> None:
     missing = set(wanted)
     for seed in SEEDS_TO_COVER:
         schedule = from_seed(seed, seconds=SECONDS, kinds=kinds)

@@ -1,4 +1,4 @@
-"""A majority that is left alone: it has to lead, without waiting for those that are gone."""
+"""A surviving majority must elect a leader."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ def is_certain(witness: SimNode, node: SimNode, *, votes: bool) -> bool:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_rebuilt_node_that_alone_holds_everything_is_elected_by_one_that_was_away_meanwhile(
+def test_rebuilt_node_that_alone_holds_everything_is_elected_by_one_that_was_down_meanwhile(
     seed: int,
 ) -> None:
-    """That one knew it with another disk, and took it for a stranger: three of five were up, and nobody led."""
+    """The returning node knows it only by its old disk."""
     with running(seed, nodes=5) as cluster:
         wait(cluster, lambda: cluster.leader is not None)
         leader = cluster.leader
@@ -107,7 +107,7 @@ def test_rebuilt_node_is_elected_when_the_one_that_knows_its_disk_has_not_heard_
 def test_added_node_that_has_not_read_who_was_rebuilt_before_elects_the_one_that_holds_everything(
     seed: int,
 ) -> None:
-    """It voted already, and lacked the last entries: it took the candidate for a stranger when the leader was lost."""
+    """It is already a voter but lacks the entries that record the candidate's disk."""
     with running(seed, nodes=3, batch_bytes=1_000) as cluster:
         wait(cluster, lambda: cluster.leader is not None)
         leader = cluster.leader

@@ -1,4 +1,4 @@
-"""The library as it is shipped, on schedules tq must survive: the simulator has to see what it does wrong."""
+"""The simulator must detect the unmodified library's failures on schedules that tq survives."""
 
 from __future__ import annotations
 

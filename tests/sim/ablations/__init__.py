@@ -1,7 +1,6 @@
-"""The production code without one of its mitigations: tests that do not notice prove nothing.
+"""Mutations that each disable a safeguard, or several that cover for each other.
 
-Each takes one thing away, in the code as it runs; where one covers for another, both. Its trap is what must notice: a
-few fixed seeds of which one must violate something, or a scene that must not hold any more. The letters are those of
+Each names a trap that must detect it: fixed seeds or a scripted scenario. The ids are those in
 `replication/DESIGN.md`.
 """
 

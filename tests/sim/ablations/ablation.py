@@ -1,4 +1,4 @@
-"""One mitigation switched off, in the code as it runs and for the length of a block, and what must notice it."""
+"""Temporarily patches a safeguard out of the production code."""
 
 from __future__ import annotations
 import __future__
@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from tests.sim.consensus import Make
+from tests.sim.consensus import NodeFactory
 from tests.sim.hardened import HARDENED
 from tests.sim.schedule import Fault, Options, Schedule, from_seed
 
 ABSENT = object()
-"""In the place of a method: it is taken away, and what it overrode is there again."""
+"""Deletes an override, exposing the inherited method."""
 
 
 class Change(NamedTuple):
@@ -46,9 +46,8 @@ class Seeds(NamedTuple):
 
 
 class Scene(NamedTuple):
-    """A test, or a scene of `scenes`, that holds with the mitigation and must not hold without it.
-
-    by: what shows it, where that is an error that could also come from a change that went wrong by itself.
+    """A test that must fail without the safeguard. by: the expected error, if a broken patch could raise it
+    too.
     """
 
     test: Callable[..., None]
@@ -64,7 +63,7 @@ class Ablation(NamedTuple):
     changes: tuple[Change, ...]
     trap: Seeds | Scene
 
-    def make(self) -> Make:
+    def make(self) -> NodeFactory:
         """A kind of node without it."""
 
         @contextmanager
@@ -90,10 +89,9 @@ class Ablation(NamedTuple):
 
 
 def edited(owner: Any, attribute: str, *edits: tuple[str, str]) -> Change:
-    """The owner's function with pieces of its text replaced.
+    """Return a Change that recompiles the function with (old, new) text replacements.
 
-    edits: (what stands there once, what stands there instead). Raises LookupError when the text is another one by
-    now: then the mitigation has moved, and this must follow it.
+    Raises LookupError unless each old text occurs exactly once; update the ablation when the source changes.
     """
     found = vars(owner)[attribute]
     function: Any = found.fget if isinstance(found, property) else getattr(found, "__wrapped__", found)

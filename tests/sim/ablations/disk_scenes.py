@@ -1,4 +1,4 @@
-"""Scenes for what is on a disk, as `scenes` are for what one node says and hears."""
+"""Scripted scenarios for the storage safeguards."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shutil import copytree
 
 import pytest
 
-from tests.sim.ablations.lone_log import LoneLog
+from tests.sim.ablations.lone_log import SingleNodeLog
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
 from tq.broker.replication.journal import cache
@@ -22,7 +22,7 @@ ENTRIES = [(1, b"%d" % number) for number in range(10)]
 
 
 def journal_on(disk: SimDatabase) -> Journal:
-    journal = Journal(disk)  # type: ignore[arg-type]
+    journal = Journal(disk)
     journal._load(may_be_new=not disk.image.is_made)
     return journal
 
@@ -123,11 +123,11 @@ def trimming_leaves_what_a_follower_may_still_need() -> None:
 
 
 def start_returns_when_a_node_alone_leads() -> None:
-    assert LoneLog().leads_at_start is True
+    assert SingleNodeLog().leads_at_start is True
 
 
 def what_escapes_the_core_ends_the_process() -> None:
-    alone = LoneLog()
+    alone = SingleNodeLog()
 
     alone.propose(b"poison")
 
@@ -136,7 +136,7 @@ def what_escapes_the_core_ends_the_process() -> None:
 
 
 def failed_sync_ends_the_process_and_acknowledges_nothing() -> None:
-    alone = LoneLog()
+    alone = SingleNodeLog()
     alone.disk.fails_next = OSError(errno.EIO, "failed")
 
     ended = alone.propose(b"x")

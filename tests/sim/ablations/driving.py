@@ -1,4 +1,4 @@
-"""The order of a step, what becomes of what was asked, and what of the library is overridden: D1 to D10, O1 to O9."""
+"""Ablations of step ordering, request handling and library overrides: D1-D10, O1-O9."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ DRIVING = (
                 RaftCore,
                 "step",
                 ("self._inbox.deliver()", "pass"),
-                ("self._leading.expire()", "self._leading.expire(); self._inbox.deliver()"),
+                ("self._requests.expire()", "self._requests.expire(); self._inbox.deliver()"),
             ),
         ),
         Scene(scenes.what_arrived_is_heard_before_time_is_looked_at),
@@ -122,7 +122,7 @@ DRIVING = (
     Ablation(
         "D9",
         "a leader that hands over takes nothing more",
-        (edited(LeaderRequests, "_refusal", ("if self._handing_to:", "if False:")),),
+        (edited(LeaderRequests, "_refusal", ("if self._transfer_target:", "if False:")),),
         Scene(scenes.leader_that_hands_over_takes_nothing_more),
     ),
     Ablation(
@@ -182,7 +182,7 @@ DRIVING = (
         (
             edited(
                 LeaderRequests,
-                "_objection",
+                "_check_change",
                 ("if self._membership.changed_at > self._applied():", "if False:"),
             ),
         ),
@@ -191,13 +191,13 @@ DRIVING = (
     Ablation(
         "O5",
         "two configurations that follow each other share a majority",
-        (edited(LeaderRequests, "_objection", ("if len(added) + len(removed) > 1:", "if False:")),),
+        (edited(LeaderRequests, "_check_change", ("if len(added) + len(removed) > 1:", "if False:")),),
         Scene(scenes.two_voters_do_not_go_at_once),
     ),
     Ablation(
         "O6",
         "a restart knows the members that the log holds",
-        (edited(Replica, "__init__", ("in journal.controls():", "in ():")),),
+        (edited(Replica, "__init__", ("in journal.control_entries():", "in ():")),),
         Scene(test_tq_elections.test_t19_after_a_restart_the_members_in_the_log_count),
     ),
     Ablation(
@@ -216,7 +216,7 @@ DRIVING = (
         "O6",
         "a configuration that was cut off counts no more",
         (Change(Membership, "truncated", lambda self, index: False),),
-        Scene(test_membership.test_change_that_gives_way_to_another_leader_is_undone, {"seed": 0}),
+        Scene(test_membership.test_change_that_yields_to_another_leader_is_undone, {"seed": 0}),
     ),
     Ablation(
         "O6",
@@ -224,7 +224,7 @@ DRIVING = (
         (
             edited(
                 LeaderRequests,
-                "_objection",
+                "_check_change",
                 ("if node not in now.observers or not self._is_connected(node):", "if False:"),
                 ("if not self.has_caught_up(node):", "if False:"),
             ),
@@ -276,11 +276,12 @@ DRIVING = (
             edited(
                 Replicator,
                 "on_ack",
-                ("progress.is_short = ack.next_index <= progress.match", "progress.is_short = False"),
+                (
+                    "progress.has_lost_entries = ack.next_index <= progress.match",
+                    "progress.has_lost_entries = False",
+                ),
             ),
         ),
-        Scene(
-            test_inbound.test_follower_that_lost_what_it_acknowledged_is_sent_no_more_and_still_counts_as_it_did
-        ),
+        Scene(test_inbound.test_follower_that_lost_acknowledged_entries_gets_no_more),
     ),
 )

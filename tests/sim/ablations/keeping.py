@@ -1,4 +1,4 @@
-"""What is on the disk, and what is made of it: J1 to J10, Z1 to Z6."""
+"""Ablations of the journal and snapshots: J1-J10, Z1-Z6."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rocksdict import DBRecoveryMode, Options
 from tests.integration.broker.replication import test_store_snapshots
 from tests.sim.ablations import disk_scenes, scenes
 from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds, edited
-from tests.sim.hardened import HardNode
+from tests.sim.hardened import ProductionNode
 from tests.unit.broker.replication import test_core, test_snapshot_transfer
 from tests.unit.sim.reproductions import test_tq_durability, test_tq_replication
 from tq.broker.replication.cluster import snapshots
@@ -158,7 +158,7 @@ KEEPING = (
         (
             Change(opening, "database_options", _with_default_recovery),
             edited(wal_reader, "check_wals", ("if sequence != expected and", "if False and")),
-            Change(integrity, "_compare", _accept),
+            Change(integrity, "_check_sequence", _accept),
             Change(rocks, "check_sync_point", _accept),
         ),
         Scene(disk_scenes.bit_flipped_in_the_newest_log_is_refused),
@@ -177,8 +177,8 @@ KEEPING = (
                 LogView,
                 "slice",
                 (
-                    "return [(NO_OP, index, journal.link(index).term) for",
-                    "return [[NO_OP, index, journal.link(index).term] for",
+                    "return [(NO_OP, index, journal.entry_id(index).term) for",
+                    "return [[NO_OP, index, journal.entry_id(index).term] for",
                 ),
             ),
         ),
@@ -214,16 +214,14 @@ KEEPING = (
                 Replicator, "send_all", ("if not is_sent and is_due:", "for _ in range(1 if is_sent else 3):")
             ),
         ),
-        Scene(
-            test_tq_replication.test_t21_a_follower_that_needs_a_snapshot_while_one_is_made_hears_heartbeats_only
-        ),
+        Scene(test_tq_replication.test_t21_follower_gets_only_heartbeats_while_a_snapshot_is_made),
     ),
     Ablation(
         "Z4",
         "the log is trimmed behind what the store has synced",
         (
             edited(
-                HardNode,
+                ProductionNode,
                 "on_commit",
                 (
                     "self.log.on_commit(index, data)",
@@ -289,7 +287,7 @@ KEEPING = (
                 ('if document["crc32"] != zlib.crc32(repr(fields).encode()):', "if False:"),
             ),
         ),
-        Scene(test_store_snapshots.test_damaged_note_of_an_installation_is_not_guessed_at),
+        Scene(test_store_snapshots.test_corrupt_note_of_an_installation_is_not_guessed_at),
     ),
     Ablation(
         "Z6",

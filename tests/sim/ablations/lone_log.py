@@ -1,4 +1,4 @@
-"""The log of a cluster of one, as brokers drive it, in virtual time: for what happens between core, loop and disk."""
+"""A single-node RaftLog in virtual time, for testing how it drives the core and the disk."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk, SimDiskThread
 from tests.sim.loop import SimLoop
 from tests.sim.world import World
-from tests.unit.sim.reproductions.lone import TIMES, Copies
+from tests.unit.sim.reproductions.lone import TIMES, MemorySnapshots
 from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
 from tq.broker.replication.journal.rocks import FAMILIES, Journal
 from tq.broker.replication.raft.membership import Configuration
 from tq.broker.replication.raft.messages import Message
 
 
-class LoneLog:
+class SingleNodeLog:
     """told: entries said to be committed. fatal: what ended the process."""
 
     def __init__(self) -> None:
         self.world = World(1)
-        self.loop = SimLoop(self.world, self._failed)  # type: ignore[abstract]
+        self.loop = SimLoop(self.world, self._failed)
         self.disk = SimDisk(Random(1))
         database = SimDatabase("A", Image(tuple(family.name for family in FAMILIES)), self.disk)
-        journal = Journal(database)  # type: ignore[arg-type]
+        journal = Journal(database)
         journal._load(may_be_new=True)
         self.told: list[bytes] = []
         self.fatal: list[BaseException] = []
@@ -34,7 +34,7 @@ class LoneLog:
             journal,
             SimDiskThread(self.world, self.loop, self.disk, self._failed),
             self,
-            Copies(),
+            MemorySnapshots(),
             self._failed,
             clock=lambda: self.world.now,
             chance=Random(1).random,

@@ -1,4 +1,4 @@
-"""What is believed of a message: M1 to M9, and who counts."""
+"""Ablations of message validation and voter identity: M1-M9."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _keep_nothing(self: MessageHandler, append: Any) -> int:
 
 def _believe_commit(self: MessageHandler, peer: str, append: Any) -> None:
     """As the library does: the leader's commit index is taken before anything is compared."""
-    if self._is_heard(peer, append.term):
+    if self._accepts_leader(peer, append.term):
         self._follow(peer, append.term, min(append.commit, self._journal.last.index))
         _ON_APPEND(self, peer, append)
 
@@ -48,7 +48,7 @@ def _nothing(*_: object, **__: object) -> None:
     return None
 
 
-_ANYBODY = Change(VoterIdentities, "believes", lambda self, peer: True)
+_ANYBODY = Change(VoterIdentities, "recognises", lambda self, peer: True)
 _ANY_EPOCH = edited(RaftCore, "_received", ("if epoch == self._epochs.get(peer):", "if True:"))
 _ANY_TERM = edited(
     MessageHandler,
@@ -67,13 +67,13 @@ MESSAGES = (
         "M1 ID1 ID2",
         "a node is its name and its disk",
         (Change(PeerDisks, "check", _nothing),),
-        Scene(test_transport.test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart),
+        Scene(test_transport.test_node_is_trusted_with_the_disk_it_came_with_first_and_after_a_restart),
     ),
     Ablation(
         "ID1",
         "votes and answers of an unbelieved peer do not count",
         (_ANYBODY,),
-        Scene(test_inbound.test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_count),
+        Scene(test_inbound.test_peer_that_is_not_trusted_is_followed_but_its_votes_and_answers_do_not_count),
     ),
     Ablation(
         "ID2",
@@ -85,16 +85,16 @@ MESSAGES = (
         "ID1",
         "only voters that are believed vouch for a leader",
         (_ANYBODY,),
-        Scene(test_inbound.test_voucher_of_a_peer_that_is_not_believed_lets_nobody_in),
+        Scene(test_inbound.test_voucher_of_a_peer_that_is_not_trusted_lets_nobody_in),
     ),
     Ablation(
         "M1 ID1 ID2",
         "a node that lost its disk is another one",
         (
-            Change(members, "believes", lambda configuration, peer, shown: True),
+            Change(members, "recognises", lambda configuration, peer, shown: True),
             _ANYBODY,
         ),
-        # One lags, another forgets, and the two are alone: what they elect has never heard of the newest tasks.
+        # One node lags and another is wiped; together they elect a leader that lacks acknowledged tasks.
         Seeds(
             "I3 state machine safety",
             (),
@@ -134,13 +134,13 @@ MESSAGES = (
     Ablation(
         "M4",
         "a leader of an earlier term is not heard",
-        (edited(MessageHandler, "_is_heard", ("if term < self._raft.term:", "if False:")),),
+        (edited(MessageHandler, "_accepts_leader", ("if term < self._raft.term:", "if False:")),),
         Scene(test_inbound.test_older_term_is_told_so_and_changes_nothing),
     ),
     Ablation(
         "M4",
         "two leaders of one term stop the node",
-        (edited(MessageHandler, "_is_heard", ("if term == self._raft.term:", "if False:")),),
+        (edited(MessageHandler, "_accepts_leader", ("if term == self._raft.term:", "if False:")),),
         Scene(test_inbound.test_two_leaders_of_one_term_stop_the_node),
     ),
     Ablation(
@@ -237,7 +237,7 @@ MESSAGES = (
         (
             edited(
                 Elections,
-                "may_stand",
+                "may_campaign",
                 ("if self._round and self._is_majority(self._granted | {self._node_id}):", "if True:"),
             ),
         ),
@@ -248,17 +248,17 @@ MESSAGES = (
         "a round of questions is over when this node has voted",
         (
             edited(
-                Elections, "may_stand", ("if is_waiting or self._round_term != self._raft.term:", "if False:")
+                Elections,
+                "may_campaign",
+                ("if is_waiting or self._round_term != self._raft.term:", "if False:"),
             ),
         ),
-        Scene(
-            test_elections.test_what_was_answered_before_this_node_voted_lets_it_not_stand_against_that_vote
-        ),
+        Scene(test_elections.test_voting_discards_earlier_pre_votes),
     ),
     Ablation(
         "M6",
         "whoever is granted goes first",
-        (edited(Elections, "_give_way", ("self.postpone()", "pass")),),
+        (edited(Elections, "_yield_to", ("self.postpone()", "pass")),),
         Scene(
             test_elections.test_survivors_of_a_leader_elect_the_next_one_in_one_term_on_slow_links,
             {"size": 3},
@@ -301,7 +301,7 @@ MESSAGES = (
                 ("chunk.term, 0)", "chunk.term, self._journal.last.index)"),
             ),
         ),
-        Scene(test_tq_replication.test_t22_a_deposed_leader_commits_nothing_on_the_first_piece_of_a_snapshot),
+        Scene(test_tq_replication.test_t22_a_deposed_leader_commits_nothing_on_the_first_chunk_of_a_snapshot),
     ),
     Ablation(
         "M8",

@@ -1,10 +1,10 @@
-"""Scenes for mitigations that no test of their own plays: each holds for the production code."""
+"""Scripted scenarios for safeguards that no other test isolates."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.unit.sim.reproductions.lone import Lone, ack, append, chain, chunk
+from tests.unit.sim.reproductions.lone import ManualCore, ack, append, chain, chunk
 from tq.broker.replication.journal.memory import MemoryJournal
 from tq.broker.replication.raft.leader import PROPOSALS_MAX
 from tq.broker.replication.raft.membership import Configuration
@@ -27,8 +27,8 @@ APPLIED_AT_ONCE = 256
 """Longer holds up heartbeats."""
 
 
-def leader_of_two_followers() -> Lone:
-    node = Lone("L", "FG")
+def leader_of_two_followers() -> ManualCore:
+    node = ManualCore("L", "FG")
     node.lead("F")
     node.out.clear()
     return node
@@ -68,7 +68,7 @@ def match_of_an_older_message_sends_nothing_twice() -> None:
 
 
 def piece_of_a_snapshot_at_another_offset_is_not_kept() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", chunk(1, 1, LINKS[5], b"abcdef", b"ab"))
 
     node.hear("L", chunk(1, 2, LINKS[5], b"abcdef", b"ef", offset=4))
@@ -77,9 +77,9 @@ def piece_of_a_snapshot_at_another_offset_is_not_kept() -> None:
 
 
 def log_stands_still_while_a_snapshot_is_installed() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES[:2]))
-    node.copies.install = lambda info, done: None  # type: ignore[method-assign]
+    node.copies.install = lambda info, done: None
     node.hear("L", chunk(1, 2, LINKS[9], b"state", b"state"))
     node.out.clear()
 
@@ -92,7 +92,7 @@ def log_stands_still_while_a_snapshot_is_installed() -> None:
 
 
 def only_voter_sends_nothing_of_a_term_that_is_not_on_its_disk() -> None:
-    node = Lone("A", "", observers="O")
+    node = ManualCore("A", "", observers="O")
     while not node.core.status.term:
         node.now += 0.05
         node.core.step()
@@ -104,7 +104,7 @@ def only_voter_sends_nothing_of_a_term_that_is_not_on_its_disk() -> None:
 
 
 def late_process_gives_its_leader_a_fresh_timeout() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], []))
 
     node.now += 10.0
@@ -114,7 +114,7 @@ def late_process_gives_its_leader_a_fresh_timeout() -> None:
 
 
 def what_arrived_is_heard_before_time_is_looked_at() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], []))
 
     node.now = node.core.next_due + 0.01
@@ -153,7 +153,7 @@ def leader_that_hands_over_takes_nothing_more() -> None:
 
 
 def target_stands_when_it_has_everything_and_not_before() -> None:
-    node = Lone("L", "FG")
+    node = ManualCore("L", "FG")
     node.lead("FG")
     node.propose(b"x")
     node.core.transfer("G", lambda _: None)
@@ -169,7 +169,7 @@ def target_stands_when_it_has_everything_and_not_before() -> None:
 
 
 def voter_who_answers_twice_does_not_elect() -> None:
-    node = Lone("L", "ABCD")
+    node = ManualCore("L", "ABCD")
     node.wait(2.0)
     round_ = node.sent(PreVoteRequest)[-1].round
     for peer in "AB":
@@ -183,7 +183,7 @@ def voter_who_answers_twice_does_not_elect() -> None:
 
 
 def node_whom_nobody_would_vote_for_does_not_stand() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
 
     node.wait(3.0)
 
@@ -192,7 +192,7 @@ def node_whom_nobody_would_vote_for_does_not_stand() -> None:
 
 
 def two_voters_do_not_go_at_once() -> None:
-    node = Lone("A", "BCDE")
+    node = ManualCore("A", "BCDE")
     node.lead("BC")
     ended: list[int | TqError] = []
 
@@ -213,7 +213,7 @@ def proposals_under_way_are_bounded() -> None:
     assert not any(ended[:-1])
 
 
-class ByHand(Lone):
+class ByHand(ManualCore):
     """Steps only when it is told to."""
 
     def go(self) -> None:
@@ -238,20 +238,20 @@ def one_step_applies_no_more_than_its_share() -> None:
 
 
 def library_loads_no_dump() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
 
     with pytest.raises(AssertionError, match="wanted to load a dump"):
         node.core._raft._raft._SyncObj__loadDumpFile(clearJournal=False)
 
 
 def library_reads_no_configuration() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
 
     assert node.core._raft._raft._SyncObj__parseChangeClusterRequest(b"\2\x80\x02K\x07.") is None
 
 
 def library_sees_entries_as_tuples() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES))
 
     assert all(type(item) is tuple for item in node.core._replica.view.slice(1, 5))

@@ -14,7 +14,7 @@ from tests.sim.loop import SimLoop
 from tests.sim.makes import MAKES
 from tests.sim.network import Network
 from tests.sim.run import run
-from tests.sim.schedule import FAULTS, brisk, from_seed
+from tests.sim.schedule import FAULTS, from_seed, short_schedule
 from tests.sim.shrink import shrink
 from tests.sim.world import StormError, World
 
@@ -66,7 +66,7 @@ def two_ends(*, is_late: bool = False) -> tuple[World, Network, End, End]:
 
 
 @pytest.mark.parametrize("kind", sorted(MAKES))
-def test_a_seed_says_everything_about_a_run(kind: str) -> None:
+def test_seed_determines_the_run(kind: str) -> None:
     schedule = from_seed(7, seconds=6.0)
 
     first, second = run(schedule, MAKES[kind]), run(schedule, MAKES[kind])
@@ -84,7 +84,7 @@ def test_a_schedule_without_some_of_its_faults_is_the_same_otherwise() -> None:
     assert kept.options == schedule.options
 
 
-def test_seeds_come_by_every_fault_there_is() -> None:
+def test_seeds_cover_every_fault_kind() -> None:
     kinds = {fault.kind for seed in range(200) for fault in from_seed(seed).faults}
 
     assert kinds == set(FAULTS)
@@ -162,7 +162,7 @@ def test_healing_frees_what_a_slow_link_still_holds_and_all_that_waits_behind_it
 
 def test_healing_ends_what_a_slow_disk_is_at() -> None:
     world, disk, done = World(1), SimDisk(Random(1)), list[str]()
-    thread = SimDiskThread(world, SimLoop(world, lambda error: None), disk, lambda error: None)  # type: ignore[abstract]
+    thread = SimDiskThread(world, SimLoop(world, lambda error: None), disk, lambda error: None)
     disk.slow_until, disk.slow_seconds = 1.0, 1_000.0
     thread.run(lambda: done.append("slow"))
     thread.run(lambda: done.append("behind it"))
@@ -176,16 +176,16 @@ def test_healing_ends_what_a_slow_disk_is_at() -> None:
     assert done == ["slow", "behind it"]
 
 
-def test_commit_in_a_configuration_that_came_and_went_between_two_looks_violates_nothing() -> None:
-    """A leader takes one of two out and another in: what was committed in between, it holds alone, rightly."""
-    report = run(brisk(407320), MAKES["hardened"])
+def test_commit_under_a_short_lived_configuration_is_valid() -> None:
+    """Between removing one of two voters and adding another, the leader rightly commits alone."""
+    report = run(short_schedule(407320), MAKES["hardened"])
     assert (report.violations, report.coverage["membership changes"] > 1) == ([], True)
 
 
 def test_a_paused_process_does_everything_later_and_in_order_and_a_killed_one_nothing() -> None:
     world = World(1)
     done: list[str] = []
-    loop = SimLoop(world, lambda error: done.append(str(error)))  # type: ignore[abstract]
+    loop = SimLoop(world, lambda error: done.append(str(error)))
     loop.call_later(1.0, done.append, "first")
     loop.call_later(2.0, done.append, "second")
     loop.call_later(9.0, done.append, "never")
@@ -200,10 +200,10 @@ def test_a_paused_process_does_everything_later_and_in_order_and_a_killed_one_no
     assert done == ["first", "second"]
 
 
-def test_a_process_that_goes_on_before_its_pause_is_over_does_everything_once_and_in_order() -> None:
+def test_a_process_that_continues_before_its_pause_is_over_does_everything_once_and_in_order() -> None:
     world = World(1)
     done: list[str] = []
-    loop = SimLoop(world, lambda error: done.append(str(error)))  # type: ignore[abstract]
+    loop = SimLoop(world, lambda error: done.append(str(error)))
     loop.call_later(1.0, done.append, "first")
     loop.call_later(2.0, done.append, "second")
     loop.call_later(4.0, done.append, "third")
@@ -217,7 +217,7 @@ def test_a_process_that_goes_on_before_its_pause_is_over_does_everything_once_an
 
 def test_tasks_of_asyncio_run_on_the_virtual_loop() -> None:
     world = World(1)
-    loop = SimLoop(world, lambda error: pytest.fail(str(error)))  # type: ignore[abstract]
+    loop = SimLoop(world, lambda error: pytest.fail(str(error)))
 
     async def work() -> float:
         future = asyncio.get_running_loop().create_future()
@@ -244,16 +244,16 @@ def test_a_run_that_never_ends_is_a_storm() -> None:
         world.run_until(1.0)
 
 
-def test_a_power_loss_takes_the_batch_under_way_and_no_other() -> None:
+def test_a_power_loss_takes_the_batch_in_flight_and_no_other() -> None:
     world = World(1)
     disk = SimDisk(Random(1))
     image = Image(("entries", "state"))
     database = SimDatabase("n1", image, disk)
-    thread = SimDiskThread(world, SimLoop(world, lambda error: None), disk, lambda error: None)  # type: ignore[abstract]
+    thread = SimDiskThread(world, SimLoop(world, lambda error: None), disk, lambda error: None)
     for key in (b"1", b"2"):
         batch = database.batch()
         batch.put(key, b"x", "entries")
-        thread.call(lambda batch=batch: database.write_synced(batch, b""), lambda result: None)  # type: ignore[misc]
+        thread.call(lambda batch=batch: database.write_synced(batch, b""), lambda result: None)
 
     world.run_until(0.0031)
     image.crash(Random(1))

@@ -44,7 +44,7 @@ class Histogram:
 
 
 class Labels:
-    """Gives at most `LABELS_MAX` names a label of their own, first come first served, and OTHER to the rest."""
+    """Gives the first `LABELS_MAX` names their own label, and OTHER to the rest."""
 
     def __init__(self) -> None:
         self._own: set[str] = set()

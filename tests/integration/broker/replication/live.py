@@ -32,7 +32,7 @@ STEP_SECONDS = 0.1
 
 
 class RunningTime:
-    """Seconds that this process ran. While it stands still all its nodes do, and none has missed another's heartbeat."""
+    """A clock that skips pauses of the test process, so that they cause no elections."""
 
     def __init__(self) -> None:
         self._seen = self._passed = monotonic()
@@ -66,8 +66,8 @@ class NoSnapshots:
         raise AssertionError("a snapshot came")
 
 
-class Latecomer:
-    """Ears and links that are made before what they belong to."""
+class LateBoundLinks:
+    """Connects the log and the transport, which each need the other at construction."""
 
     def __init__(self) -> None:
         self.log: RaftLog | None = None
@@ -116,7 +116,7 @@ class LiveNode:
         self.journal = Journal.open(str(path), create=not path.exists())
         self.disk = DiskThread(asyncio.get_running_loop(), self.errors.append)
         self.disk.start()
-        middle = Latecomer()
+        middle = LateBoundLinks()
         self.transport = middle.transport = PeerTransport(
             self.name,
             (f"uuid of {self.name} in {self.directory.name}", 1),
@@ -184,7 +184,7 @@ def single_node_raft(
         NodeIdentity("alone", Configuration.of({"alone": ""}, {}), directory),
         journal,
         disk,
-        Latecomer(),
+        LateBoundLinks(),
         NoSnapshots(),
         on_fatal,
         clock=monotonic,

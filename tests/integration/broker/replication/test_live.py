@@ -98,7 +98,7 @@ def test_transfer_moves_the_leadership_and_read_index_follows_it(tmp_path: Path)
     run(test)
 
 
-def test_node_with_another_secret_is_not_let_in(tmp_path: Path) -> None:
+def test_node_with_another_secret_is_not_accepted(tmp_path: Path) -> None:
     async def test() -> None:
         async with LiveCluster.running(tmp_path) as cluster:
             leader = await cluster.leader()
@@ -115,7 +115,7 @@ def test_node_with_another_secret_is_not_let_in(tmp_path: Path) -> None:
     run(test)
 
 
-def test_node_that_comes_back_with_another_disk_is_not_believed(tmp_path: Path) -> None:
+def test_node_that_comes_back_with_another_disk_is_not_trusted(tmp_path: Path) -> None:
     async def test() -> None:
         async with LiveCluster.running(tmp_path) as cluster:
             leader = await cluster.leader()
@@ -132,10 +132,9 @@ def test_node_that_comes_back_with_another_disk_is_not_believed(tmp_path: Path) 
     run(test)
 
 
-def test_leader_whose_disk_hangs_says_that_it_leads_no_more_and_follows_when_it_answers(
+def test_leader_with_a_stalled_disk_steps_down_and_later_follows(
     tmp_path: Path,
 ) -> None:
-    """Its clients and workers stayed with it until the disk answered, though another one led."""
 
     async def test() -> None:
         async with LiveCluster.running(tmp_path) as cluster:
@@ -146,7 +145,7 @@ def test_leader_whose_disk_hangs_says_that_it_leads_no_more_and_follows_when_it_
                 answers.wait()
                 write(*arguments)
 
-            old.journal._database.write_synced = hang  # type: ignore[method-assign]
+            old.journal._database.write_synced = hang
             try:
                 with pytest.raises(OutcomeUnknown):
                     await old.log.propose(b"perhaps")
@@ -164,7 +163,7 @@ def test_leader_whose_disk_hangs_says_that_it_leads_no_more_and_follows_when_it_
     run(test)
 
 
-def test_failed_sync_stops_the_node_and_the_entry_under_way_ends_unknown(tmp_path: Path) -> None:
+def test_failed_sync_stops_the_node_and_the_entry_in_flight_ends_unknown(tmp_path: Path) -> None:
     async def test() -> None:
         async with LiveCluster.running(tmp_path) as cluster:
             leader = await cluster.leader()
@@ -172,7 +171,7 @@ def test_failed_sync_stops_the_node_and_the_entry_under_way_ends_unknown(tmp_pat
             def fail() -> None:
                 raise OSError(5, "the disk failed")
 
-            leader.journal._database.write_synced = lambda *_: fail()  # type: ignore[method-assign]
+            leader.journal._database.write_synced = lambda *_: fail()
             with pytest.raises(TqError) as error:
                 await leader.log.propose(b"lost")
             assert error.value.outcome.value == "unknown"
@@ -188,10 +187,10 @@ def test_failed_sync_stops_the_node_and_the_entry_under_way_ends_unknown(tmp_pat
     run(test)
 
 
-def test_last_node_whose_data_was_put_back_under_another_identity_starts_and_leads_nobody(
+def test_sole_node_restored_with_another_disk_id_starts_without_leading(
     tmp_path: Path,
 ) -> None:
-    """Its log names the directory that it had before it was set aside as damaged: the start waited for ever."""
+    """Startup must not wait for an election that it cannot win."""
 
     async def test() -> None:
         for directory, leads in (("uuid/1", True), ("uuid/2", False)):

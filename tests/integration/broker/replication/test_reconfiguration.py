@@ -1,4 +1,4 @@
-"""What a leader says to operators' wishes before the log hears of them."""
+"""Validation of membership changes and leadership transfers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Log:
     def has_caught_up(self, node: str) -> bool:
         return self.last_index - self.status.match.get(node, 0) <= 256
 
-    def answers(self, node: str) -> bool:
+    def is_responsive(self, node: str) -> bool:
         return node != "frozen"
 
     async def transfer(self, target: str) -> None:
@@ -47,7 +47,7 @@ def steward_of(log: Log) -> Reconfigurator:
     """Of n1. n4 is not connected."""
     return Reconfigurator(
         "n1",
-        log,  # type: ignore[arg-type]
+        log,
         asyncio.get_running_loop(),
         is_connected=lambda node: node != "n4",
         disk_of=lambda _: "",
@@ -82,7 +82,7 @@ def asked(log: Log, ask: Callable[[Reconfigurator], Awaitable[None]]) -> TqError
     ],
     ids=["away", "frozen", "behind"],
 )
-def test_nobodys_writes_wait_for_a_node_that_cannot_lead(target: str, kind: type[TqError], text: str) -> None:
+def test_transfer_to_an_unfit_target_is_rejected_at_once(target: str, kind: type[TqError], text: str) -> None:
     log = Log(of("n1 n2 n3 n4 frozen"))
     said = asked(log, lambda steward: steward.transfer(target))
     assert isinstance(said, kind)
@@ -98,7 +98,7 @@ def test_node_that_is_there_and_has_everything_may_lead() -> None:
     assert log.heard == ["n2", "n2"]
 
 
-def test_last_node_that_votes_is_told_at_once_that_it_can_neither_go_nor_hand_over() -> None:
+def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:
     log = Log(of("n1"))
     assert isinstance(asked(log, lambda steward: steward.remove_node("n1")), BadRequest)
     assert isinstance(asked(log, lambda steward: steward.transfer()), BadRequest)
@@ -132,7 +132,7 @@ def test_last_node_that_votes_is_told_at_once_that_it_can_neither_go_nor_hand_ov
         "no name",
     ],
 )
-def test_node_that_no_configuration_file_could_name_is_not_taken_in(node: str, address: str) -> None:
+def test_invalid_id_or_address_is_rejected(node: str, address: str) -> None:
     log = Log(of("n1 n2"))
     assert isinstance(asked(log, lambda steward: steward.add_node(node, address, votes=True)), BadRequest)
     assert log.heard == []
@@ -143,22 +143,22 @@ def test_node_that_no_configuration_file_could_name_is_not_taken_in(node: str, a
     [("n5", "host-5.example:7379"), ("n5", "[::1]:7379"), ("10.0.0.5:7379", "10.0.0.5:7379")],
     ids=["name", "version 6", "of a plain list"],
 )
-def test_node_that_a_configuration_file_could_name_is_taken_in(node: str, address: str) -> None:
+def test_valid_id_and_address_are_accepted(node: str, address: str) -> None:
     log = Log(of("n1 n2"))
     assert asked(log, lambda steward: steward.add_node(node, address, votes=True)) is None
     assert len(log.heard) == 1
 
 
-def test_node_is_not_sent_where_nobody_of_its_name_answers() -> None:
+def test_unreachable_new_address_is_rejected() -> None:
     log = Log(of("n1 n2"))
     refusal = asked(log, lambda steward: steward.add_node("n2", "n2:2", votes=True))
     assert isinstance(refusal, BadRequest)
-    assert "n2 is not to be found at n2:2: nobody answers" in refusal.text
+    assert "n2 was not found at n2:2: nobody answers" in refusal.text
     assert log.heard == []
     assert asked(log, lambda steward: steward.add_node("n2", "n2:1", votes=False)) is None
 
 
-def test_log_names_the_node_that_is_there_and_takes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stuck_follower_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     """n2 lacks nothing, n4 is not connected, n5 gets on, and one is frozen."""
     monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.POLL_SECONDS", 0.001)
     monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.STALL_SECONDS", 0.5)

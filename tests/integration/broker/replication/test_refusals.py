@@ -1,4 +1,4 @@
-"""Who is not let in: what it is told, what it tells, and what it has no part in meanwhile."""
+"""Refused peers learn the reason, log it and abstain from elections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_node_that_a_peer_refuses_is_told_why_and_tells_it_once() -> None:
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
         await until(lambda: len([None for _, _, message in ears.heard if type(message) is Refusal]) >= 3)
-        assert "b does not let this node in: a came with another data directory" in a.refusals["b"]
+        assert "b refuses this node: a connected with another data directory" in a.refusals["b"]
         assert len(log.lines("refused_by_peer")) == 1
         assert log.lines("refused_by_peer")[0]["message"] == a.refusals["b"]
         assert b.refusals == {}
@@ -51,14 +51,14 @@ def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> 
             b.send("a", Refusal(0, "it is none of ours"))
             b.send("a", WallTime(0, 1))
             await until(lambda: len(ears.heard) == 2)
-            assert a.refusals == {"b": "b does not let this node in: it is none of ours"}
+            assert a.refusals == {"b": "b refuses this node: it is none of ours"}
             b.send("a", PreVoteRequest(1, 5, 9, 1))
             await until(lambda: a.refusals == {})
 
     run(test)
 
 
-def test_stranger_is_not_told_why_it_is_refused() -> None:
+def test_outsider_is_not_told_why_it_is_refused() -> None:
     async def test() -> None:
         b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
@@ -75,9 +75,9 @@ def test_stranger_is_not_told_why_it_is_refused() -> None:
     run(test)
 
 
-def test_empty_node_that_a_peer_refuses_has_no_part_in_elections_until_a_leader_teaches_it() -> None:
+def test_refused_empty_node_abstains_until_it_receives_entries() -> None:
     bench = SingleCore()
-    bench.hear("b", Refusal(0, "a came with another data directory than before"))
+    bench.hear("b", Refusal(0, "a connected with another data directory than before"))
     bench.now += 100
     assert bench.turn() == []
     assert bench.hear("c", PreVoteRequest(1, 5, 9, 1)) == [("c", PreVote(0, 5, is_granted=False))]

@@ -114,7 +114,7 @@ def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path: Path)
     run(test)
 
 
-def test_transfer_goes_on_after_a_restart_of_the_receiver(tmp_path: Path) -> None:
+def test_transfer_continues_after_a_restart_of_the_receiver(tmp_path: Path) -> None:
     async def test() -> None:
         a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
         source, info = await made(a)
@@ -183,7 +183,7 @@ def test_crash_within_the_swap_is_finished_by_the_next_start(tmp_path: Path, cra
     run(test)
 
 
-def test_damaged_note_of_an_installation_is_not_guessed_at(tmp_path: Path) -> None:
+def test_corrupt_note_of_an_installation_is_not_guessed_at(tmp_path: Path) -> None:
     root = tmp_path / "snapshots"
     root.mkdir()
     (root / "installed.json").write_text('{"snapshot": [1, 2, 3, 4, "00", "00"], "crc32": 5}')
@@ -228,7 +228,7 @@ def test_unpacked_snapshot_is_on_the_disk_once(tmp_path: Path) -> None:
     run(test)
 
 
-def test_snapshot_is_refused_while_there_is_no_room_for_it(tmp_path: Path) -> None:
+def test_snapshot_is_refused_while_there_is_no_space_for_it(tmp_path: Path) -> None:
     async def test() -> None:
         a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
         source, info = await made(a)

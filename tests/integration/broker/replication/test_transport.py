@@ -1,4 +1,4 @@
-"""What comes over the Raft port before and after it is believed."""
+"""Raft message encoding, authentication and connection limits."""
 
 from __future__ import annotations
 
@@ -55,6 +55,7 @@ EXAMPLES: list[m.Message] = [
     m.Voucher(1, "n1", "disk/2"),
     m.Refusal(0, "no"),
     m.WallTime(0, 1_766_000_000_000),
+    m.StateDigest(0, 7, b"d" * 16),
 ]
 
 
@@ -149,17 +150,17 @@ def test_any_bytes_are_a_hello_or_a_protocol_error(frame: bytes) -> None:
         return
 
 
-def test_node_is_believed_with_the_disk_it_came_with_first_and_after_a_restart(tmp_path: Path) -> None:
+def test_node_is_trusted_with_the_disk_it_came_with_first_and_after_a_restart(tmp_path: Path) -> None:
     PeerDisks(tmp_path).check("n2", "disk/1")
     book = PeerDisks(tmp_path)
     book.check("n2", "disk/1")
-    with pytest.raises(AuthenticationFailed, match="own is lost.* start it with its own.* two nodes"):
+    with pytest.raises(AuthenticationFailed, match="data was lost.* start it with the original.* two nodes"):
         book.check("n2", "disk/2")
     book.forget("n2")
     book.check("n2", "disk/2")
 
 
-def test_damaged_peer_book_is_begun_anew_only_where_the_log_has_it_all(tmp_path: Path) -> None:
+def test_corrupt_peer_disk_file_is_reset_only_if_the_log_has_its_data(tmp_path: Path) -> None:
     PeerDisks(tmp_path).check("n2", "disk/1")
     file = tmp_path / "peers.json"
     file.write_bytes(file.read_bytes().replace(b"disk/1", b"disk/9"))
@@ -206,7 +207,7 @@ def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() ->
     ],
     ids=["http", "endless frame", "pickle", "for another node", "wrong proof", "message instead of a proof"],
 )
-def test_stranger_is_cut_and_never_heard(words: list[bytes]) -> None:
+def test_outsider_is_cut_and_never_heard(words: list[bytes]) -> None:
     async def test() -> None:
         ears = RecordingCallbacks()
         b = transport("b", ears)
@@ -305,7 +306,7 @@ def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pyte
         run(lambda: test(log))
 
 
-def test_stranger_who_comes_again_and_again_is_told_of_a_few_times_and_counted() -> None:
+def test_repeated_refusals_are_rate_limited_in_the_log() -> None:
     async def test(log: Logged) -> None:
         b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
@@ -317,7 +318,7 @@ def test_stranger_who_comes_again_and_again_is_told_of_a_few_times_and_counted()
             writer.close()
         told = log.lines("peer_refused")
         assert len(told) == LINES_MAX
-        assert all("a stranger at 127.0.0.1:" in str(line["message"]) for line in told)
+        assert all("an unauthenticated client at 127.0.0.1:" in str(line["message"]) for line in told)
         await b.close()
 
     with logged() as log:
@@ -349,7 +350,7 @@ def test_peers_without_number_take_bounded_memory() -> None:
         assert len(log.lines()) == TOPICS_MAX + LINES_MAX + 1
 
 
-def test_nodes_that_could_not_tell_each_other_from_strangers_do_not_start() -> None:
+def test_node_without_peer_authentication_does_not_start() -> None:
     with pytest.raises(Unsupported, match=r"raft\.secret"):
         load_peer_security(RaftSection(peers=(Peer("b", "h:1"),)))
 

@@ -317,7 +317,7 @@ def test_leader_that_hangs_is_left_for_the_next_one() -> None:
             if node == "b":
                 await Seat.open_tunnel(bench.seat, node, visitor)
 
-        bench.seat.open_tunnel = hang  # type: ignore[method-assign]
+        bench.seat.open_tunnel = hang
         waiting = bench.begin(SUBMIT)
         bench.seat.leader = "b"
         bench.backend.leader_changed("b")

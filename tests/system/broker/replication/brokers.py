@@ -1,4 +1,4 @@
-"""A cluster of real broker processes on one machine, for tests: started, killed, wiped, asked over their doors."""
+"""A cluster of real broker processes on loopback."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ ANSWER_SECONDS = 60.0
 
 
 class Brokers:
-    """n1, n2 and n3, running. `names` may be more than are started at once, for those that join later.
+    """Starts the nodes in `first`; the other `names` can join later.
 
-    settings: YAML lines of every node's file, beside what makes it a member. line: for a Raft port the one at which peers
-    reach it.
+    settings: extra YAML for every node. line: maps a Raft port to the port that peers dial, such as a
+    proxy's.
     """
 
     def __init__(
@@ -35,9 +35,12 @@ class Brokers:
         settings: str = "",
         as_list: bool = False,
         line: Callable[[int], int] = lambda port: port,
+        commands: dict[str, Sequence[str]] | None = None,
     ) -> None:
         self._directory = directory
         self._stack = stack
+        self.commands = commands or {}
+        """Programs to run instead of tq-broker, by node."""
         self._first = first
         self._settings = settings
         self._as_list = as_list
@@ -83,7 +86,7 @@ class Brokers:
             f"peers: {peers}, secret: {SECRET}}}\n"
             f"api: {{rest_port: 0, grpc_port: 0}}\n{self._settings}"
         )
-        command = [program("tq-broker"), "--config", str(home / "tq.yaml")]
+        command = [*self.commands.get(name, [program("tq-broker")]), "--config", str(home / "tq.yaml")]
         broker = self._stack.enter_context(Process(command, log_path=home / "log"))
         self.running = {**getattr(self, "running", {}), name: broker}
         return broker
@@ -119,7 +122,7 @@ class Brokers:
     # ------------------------------------------------------------ over HTTP
 
     def door(self, name: str, door: str) -> str:
-        """host:port of one of a node's doors: rest, grpc."""
+        """Return the host:port of a node's `rest` or `grpc` API."""
         broker = self.running[name]
         broker.wait_for_event("ready")
         # One that took over a snapshot has begun again, with other ports.

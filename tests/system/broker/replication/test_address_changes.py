@@ -1,4 +1,4 @@
-"""Nodes that have moved: found where the configuration file says, told of, and not sent where they are not."""
+"""Nodes whose addresses have changed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three real brokers: any node takes any client, whichever door it comes through."""
+"""Every node serves clients on every API."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ def test_waits_and_writes_at_a_follower_live_through_the_death_of_the_leader(
     assert brokers.ask(second, "GET", "/tasks?queue=after")[1]["total"] == len(ids)
     with start_worker(tmp_path, brokers.addresses):
         waiter.join(30)
-    assert [task["status"] for task in found] == ["completed"]  # type: ignore[index]
+    assert [task["status"] for task in found] == ["completed"]
     brokers.restart(leader)
 
 

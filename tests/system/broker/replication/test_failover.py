@@ -1,4 +1,4 @@
-"""What workers and running tasks feel when the leader changes: nothing."""
+"""Leader changes do not disturb running tasks."""
 
 from __future__ import annotations
 

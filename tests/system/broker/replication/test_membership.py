@@ -52,7 +52,7 @@ def test_node_joins_votes_survives_restarts_and_leaves(tmp_path: Path) -> None:
         assert {client.get_task(task_id).status for task_id in ids} == {"pending"}
 
 
-def test_wiped_and_damaged_nodes_come_back_as_observers_and_vote_again(tmp_path: Path) -> None:
+def test_wiped_and_corrupt_nodes_come_back_as_observers_and_vote_again(tmp_path: Path) -> None:
     with ExitStack() as stack:
         brokers = Brokers(tmp_path, stack, as_list=True)
         client = stack.enter_context(Client(brokers.addresses))

@@ -1,4 +1,4 @@
-"""Nodes that their cluster does not let in, and clusters without a majority: whoever asks is told why."""
+"""Health and errors explain refused nodes and lost quorums."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def until_held(brokers: Brokers, name: str, task_id: str) -> None:
     )
 
 
-def test_majority_that_lost_its_disks_founds_no_cluster_and_all_begin_again_with_what_the_third_has(
+def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
     tmp_path: Path,
 ) -> None:
     with ExitStack() as stack:
@@ -50,10 +50,10 @@ def test_majority_that_lost_its_disks_founds_no_cluster_and_all_begin_again_with
             brokers.start(name)
         for name in wiped:
             brokers.running[name].wait_for_event("refused_by_peer")
-            assert f"{keeper} does not let this node in" in problems(brokers, name)
+            assert f"{keeper} refuses this node" in problems(brokers, name)
         status, refusal = brokers.ask(wiped[0], "POST", "/tasks", {"task_type": "echo"})
         assert (status, "no leader is elected" in refusal["error"]) == (503, True)
-        assert "holds nothing" in refusal["error"]
+        assert "has an empty log" in refusal["error"]
 
         # The way back: a copy of what is left, made where it is, for every node to begin with.
         copy = tmp_path / "copy"
@@ -71,7 +71,7 @@ def test_majority_that_lost_its_disks_founds_no_cluster_and_all_begin_again_with
             assert client.get_task(task_id).status == "pending"
 
 
-def test_node_that_was_never_taken_in_is_told_how_and_then_is(tmp_path: Path) -> None:
+def test_node_that_was_never_added_is_told_how_and_then_is(tmp_path: Path) -> None:
     with ExitStack() as stack:
         brokers = Brokers(tmp_path, stack, names=("n1", "n2", "n3", "n4"))
         brokers.leader()
@@ -84,20 +84,20 @@ def test_node_that_was_never_taken_in_is_told_how_and_then_is(tmp_path: Path) ->
         assert problems(brokers, "n4") == ""
 
 
-def test_node_whose_record_of_its_peers_is_damaged_takes_them_from_the_log(tmp_path: Path) -> None:
+def test_node_whose_record_of_its_peers_is_corrupt_takes_them_from_the_log(tmp_path: Path) -> None:
     with ExitStack() as stack:
         brokers = Brokers(tmp_path, stack)
         record = brokers.data("n1") / "peers.json"
 
         def starts() -> bool:
-            """Before the log names all disks, which is in the first second, it ends as damaged and keeps its data."""
+            """Until the log records every disk, the node exits and keeps its data."""
             until_held(brokers, "n1", submitted(brokers))
             brokers.kill("n1")
             record.write_text("{")
             with suppress(ProcessFailed):
                 brokers.restart("n1")
                 return True
-            assert "peers.json is damaged; remove it" in brokers.running["n1"].log_tail()
+            assert "peers.json is corrupt; verify" in brokers.running["n1"].log_tail()
             record.unlink()
             brokers.restart("n1")
             return False
@@ -116,8 +116,8 @@ def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path, role: str)
         gone = [name for name in brokers.running if name != left]
         for name in gone:
             brokers.kill(name)
-        missing = f"{', '.join(gone)} cannot be reached, and 2 of the 3 nodes that vote must be up"
-        # A leader takes it into its log unless it has stepped down already, and then cannot know what becomes of it.
+        missing = f"{', '.join(gone)} cannot be reached, and 2 of the 3 voters must be up"
+        # A leader that has not stepped down yet appends the write, so its outcome is unknown.
         status, refusal = brokers.ask(left, "POST", "/tasks", {"task_type": "echo"})
         assert (status, refusal["outcome"]) in {(503, "unavailable"), (504, "unknown")}
         assert missing in refusal["error"]

@@ -1,4 +1,4 @@
-"""A large payload between nodes that are far from each other: it takes its time, and nobody is deposed over it."""
+"""Large payloads over slow links cause no elections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three real brokers: jobs that StackDuck's clients have in hand stay theirs when another node leads, and end anywhere."""
+"""StackDuck clients keep their jobs across leader changes and can finish them on any node."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class SingleCore:
             THREE,
             self.journal,
             self,
-            self,  # type: ignore[arg-type]
+            self,
             self,
             clock=lambda: self.now,
             chance=Random(1).random,

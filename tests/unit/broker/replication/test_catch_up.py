@@ -1,4 +1,4 @@
-"""How fast a follower that is behind is brought up: gently beside those who work, flat out when somebody waits for it."""
+"""Catch-up is throttled under load, unless the quorum needs the follower."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _lack(leader: Node, far: Node) -> int:
     return leader.journal.last.index - far.journal.last.index
 
 
-def test_follower_that_is_behind_gets_few_entries_at_once_and_rests_while_others_commit() -> None:
+def test_follower_that_is_behind_gets_few_entries_at_once_and_pauses_while_others_commit() -> None:
     rig = Watched()
     leader, far, _ = rig.fall_behind()
     while _lack(leader, far) > APPEND_ENTRIES_MAX + 4 * THROTTLED_ENTRIES_MIN:
@@ -63,14 +63,14 @@ def test_follower_that_is_behind_gets_few_entries_at_once_and_rests_while_others
         assert after - answered >= min(answered - before, PAUSE_SECONDS_MAX), f"no rest before {message.seq}"
 
 
-def test_follower_that_is_behind_gets_all_it_can_take_when_nothing_is_committed() -> None:
+def test_catch_up_is_unthrottled_when_idle() -> None:
     rig = Watched()
     leader, far, _ = rig.fall_behind()
     rig.run_until(lambda: not _lack(leader, far))
     assert max(len(message.entries) for _, message in rig.appends(far)) == APPEND_ENTRIES_MAX
 
 
-def test_follower_that_everybody_waits_for_gets_all_it_can_take() -> None:
+def test_catch_up_is_unthrottled_when_needed_for_the_quorum() -> None:
     rig = Watched()
     leader, far, other = rig.fall_behind()
     other.crash()
@@ -123,7 +123,7 @@ def test_reads_are_confirmed_in_a_rest() -> None:
     leader, far, _ = rig.fall_behind()
     rig.commit_on(leader, b"load")
     progress = leader.core._sender.peers[far.name]
-    rig.run_until(lambda: progress.pace.is_resting(rig.now))
+    rig.run_until(lambda: progress.pace.is_paused(rig.now))
     start = rig.now
     leader.core.read_index(lambda _: None)
     leader.poke()
@@ -133,7 +133,7 @@ def test_reads_are_confirmed_in_a_rest() -> None:
 
 
 @pytest.mark.parametrize("lacks", [250, 2_000])
-def test_commit_that_waits_for_a_follower_that_is_behind_does_not_wait_for_its_rests(lacks: int) -> None:
+def test_commit_that_waits_for_a_follower_that_is_behind_does_not_wait_for_its_pauses(lacks: int) -> None:
     rig = Watched()
     leader, _, other = rig.fall_behind(lacks)
     rig.commit_on(leader, b"load")
@@ -162,12 +162,12 @@ def test_leader_does_not_spin_when_a_follower_that_is_behind_comes_back_with_an_
         assert steps.count(rig.now) < 1_000, f"{leader.core.next_due} is due, and it is {rig.now}"
         return step()
 
-    leader.core.step = counted  # type: ignore[method-assign]
+    leader.core.step = counted
     far.start()
     for number in range(20):
         rig.commit_on(leader, b"more %d" % number)
     rig.run(0.3)
-    assert leader.core._sender.peers[far.name].is_short
+    assert leader.core._sender.peers[far.name].has_lost_entries
     assert leader.core.next_due > rig.now
 
 

@@ -55,7 +55,7 @@ def test_clock_that_is_set_right_counts_again_once_the_others_were_too() -> None
     assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
 
 
-def test_small_differences_and_old_words_leave_a_node_its_own_clock() -> None:
+def test_small_skew_and_stale_reports_are_ignored() -> None:
     own = ManualClock()
     clock = ClusterClock(own)
     for peer in ("n2", "n3"):
@@ -68,7 +68,7 @@ def test_small_differences_and_old_words_leave_a_node_its_own_clock() -> None:
 
 
 @pytest.mark.parametrize("stopped_ms", [4_000, 8_000, 60_000])
-def test_words_that_waited_while_the_node_was_stopped_do_not_set_it_back(stopped_ms: int) -> None:
+def test_reports_delayed_by_a_pause_do_not_set_the_clock_back(stopped_ms: int) -> None:
     own = ManualClock()
     clock = ClusterClock(own)
     clock.on_peer_time("n2", own.now_ms())
@@ -80,7 +80,7 @@ def test_words_that_waited_while_the_node_was_stopped_do_not_set_it_back(stopped
             assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
 
 
-def test_peer_that_stays_behind_is_believed() -> None:
+def test_peer_that_stays_behind_is_trusted() -> None:
     own = ManualClock()
     clock = ClusterClock(own)
     clock.on_peer_time("n2", own.now_ms())

@@ -144,7 +144,7 @@ def test_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
     assert b"under the new one" in [data for _, data in old.commands]
 
 
-def test_divergent_tail_of_hundreds_of_entries_gives_way_at_once() -> None:
+def test_divergent_tail_of_hundreds_of_entries_yields_at_once() -> None:
     rig = VirtualCluster(3)
     old = rig.elect()
     rig.commit(b"common")
@@ -210,8 +210,8 @@ def test_transfer_moves_the_leadership_without_an_election_timeout() -> None:
     rig.commit(b"goes on")
 
 
-def test_leader_that_is_silent_for_long_is_none_that_others_are_sent_to() -> None:
-    """A node that is left alone wins no pre-vote, so its term, and the leader it followed in it, stay as they are."""
+def test_clients_are_not_redirected_to_a_long_silent_leader() -> None:
+    """An isolated node wins no pre-vote, so it keeps its term and that term's leader."""
     rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"x")

@@ -1,4 +1,4 @@
-"""The files in deploy/ start what they say: three brokers that agree on who they are, and workers that find them."""
+"""The files in deploy/ configure a consistent cluster and its workers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def compose() -> dict[str, Any]:
 
 def unit(name: str) -> configparser.SectionProxy:
     parser = configparser.ConfigParser(strict=False, interpolation=None)
-    parser.optionxform = str  # type: ignore[method-assign,assignment]
+    parser.optionxform = str
     parser.read(DEPLOY / "systemd" / name)
     return parser["Service"]
 

@@ -1,4 +1,4 @@
-"""What people are told when nobody leads."""
+"""Explanations for a missing leader."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tq.broker.replication.cluster.diagnostics import diagnose_no_leader
 from tq.broker.replication.raft.membership import Configuration, MemberSpec
 
 THREE = Configuration.of({"n1": "", "n2": "", "n3": ""}, {})
-MISSING = "n2 cannot be reached, and 2 of the 3 nodes that vote must be up"
+MISSING = "n2 cannot be reached, and 2 of the 3 voters must be up"
 
 
 def told(
@@ -16,11 +16,11 @@ def told(
     *,
     connected: Collection[str] = (),
     refusals: Mapping[str, str] | None = None,
-    holds_nothing: bool = False,
+    has_empty_log: bool = False,
 ) -> tuple[str, ...]:
     """By n1."""
     return diagnose_no_leader(
-        configuration, "n1", connected=connected, refusals=refusals or {}, holds_nothing=holds_nothing
+        configuration, "n1", connected=connected, refusals=refusals or {}, has_empty_log=has_empty_log
     )
 
 
@@ -34,15 +34,15 @@ def test_node_whose_start_would_help_is_named_when_the_other_one_is_refused() ->
 
 
 def test_node_that_is_shut_out_names_who_is_missing_to_those_that_could_let_it_in() -> None:
-    missing, refused, own = told(refusals={"n3": "n3 does not let this node in"}, holds_nothing=True)
-    assert (missing, refused) == (MISSING, "n3 does not let this node in")
-    assert "holds nothing" in own
+    missing, refused, own = told(refusals={"n3": "n3 refuses this node"}, has_empty_log=True)
+    assert (missing, refused) == (MISSING, "n3 refuses this node")
+    assert "has an empty log" in own
 
 
-def test_node_that_waits_to_be_taken_in_says_how_a_new_cluster_begins() -> None:
+def test_node_that_waits_to_be_added_says_how_a_new_cluster_begins() -> None:
     joining = Configuration.of({"n2": "", "n3": ""}, {"n1": ""})
     alone = Configuration.of({}, {"n1": ""})
-    for said in (told(joining, connected=["n2", "n3"], holds_nothing=True), told(alone, holds_nothing=True)):
+    for said in (told(joining, connected=["n2", "n3"], has_empty_log=True), told(alone, has_empty_log=True)):
         assert len(said) == 1
         assert "start the nodes without `join`" in said[0]
 
@@ -50,8 +50,8 @@ def test_node_that_waits_to_be_taken_in_says_how_a_new_cluster_begins() -> None:
 def test_node_with_another_directory_than_the_cluster_knows_says_that_it_cannot_lead() -> None:
     alone = Configuration.from_specs({"n1": MemberSpec("", disk="uuid/1")})
     assert (
-        diagnose_no_leader(alone, "n1", connected=(), refusals={}, holds_nothing=False, disk="uuid/1") == ()
+        diagnose_no_leader(alone, "n1", connected=(), refusals={}, has_empty_log=False, disk="uuid/1") == ()
     )
-    said = diagnose_no_leader(alone, "n1", connected=(), refusals={}, holds_nothing=False, disk="uuid/2")
+    said = diagnose_no_leader(alone, "n1", connected=(), refusals={}, has_empty_log=False, disk="uuid/2")
     assert len(said) == 1
     assert "another data directory" in said[0]

@@ -1,4 +1,4 @@
-"""Who stands for election, when, and whom it leaves the way to."""
+"""Pre-vote and split-vote avoidance."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_leader_whose_disk_is_slow_now_and_then_stays_leader() -> None:
     assert (leader.core.is_leader, leader.core.status.term) == (True, term)
 
 
-def test_of_two_that_ask_each_other_the_one_whose_log_holds_less_gives_way() -> None:
+def test_of_two_that_ask_each_other_the_one_whose_log_holds_less_yields() -> None:
     for last_index, stands in ((5, True), (6, False)):
         bench = SingleCore(ONES)
         question = bench.ask()
@@ -68,8 +68,8 @@ def test_a_peer_that_asks_again_and_again_and_is_never_elected_holds_nobody_up()
     assert bench.core.next_due == due
 
 
-def test_what_was_answered_before_this_node_voted_lets_it_not_stand_against_that_vote() -> None:
-    """It stood as soon as its time was up, against a leader that had just been elected and was still to be heard."""
+def test_voting_discards_earlier_pre_votes() -> None:
+    """Otherwise the node would campaign against the leader it just elected."""
     bench = SingleCore(ONES)
     question = bench.ask()
     assert ("c", Vote(2)) in bench.hear("c", VoteRequest(2, 5, 1, False))
@@ -83,7 +83,7 @@ def test_what_was_answered_before_this_node_voted_lets_it_not_stand_against_that
 
 
 def test_answer_to_the_first_question_of_a_round_counts_after_the_second_was_asked() -> None:
-    """Where an answer took longer than the time to the next question, none ever counted, and nobody was elected."""
+    """Otherwise slow links would never complete a pre-vote."""
     bench = SingleCore(ONES)
     question = bench.ask()
     bench.now = bench.core.next_due

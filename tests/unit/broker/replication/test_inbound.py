@@ -120,7 +120,7 @@ def test_older_term_is_told_so_and_changes_nothing() -> None:
 
 
 def test_answer_from_another_term_or_connection_commits_nothing() -> None:
-    """A stale answer, of an earlier term or out of a replaced socket, committed what nobody held (reproduction t2)."""
+    """Reproduction t2."""
     bench = SingleCore(ONES)
     term = bench.lead()
     before = bench.core.status.commit_index
@@ -183,7 +183,7 @@ def test_candidate_that_does_not_vote_by_an_older_configuration_is_voted_for_whe
 
 
 def test_leader_that_observes_by_an_older_configuration_is_heard_where_no_other_speaks() -> None:
-    """It came back with another disk, caught up and was elected; who reads of that an entry at a time must go on."""
+    """The leader was rebuilt and elected, and the follower is partway through that history."""
     bench = SingleCore(ONES)
     last = bench.journal.last
     sent = bench.hear("watcher", Append(2, 1, last.index, last.term, last.crc, 0, ((2, b"x"),)))
@@ -191,8 +191,8 @@ def test_leader_that_observes_by_an_older_configuration_is_heard_where_no_other_
     assert bench.core.leader == "watcher"
 
 
-def test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_count() -> None:
-    """Who learns the log anew reads of disks that are gone; its leader may be on its third (see `trust`)."""
+def test_peer_that_is_not_trusted_is_followed_but_its_votes_and_answers_do_not_count() -> None:
+    """A resyncing node's log lists outdated disks; see `voter_identity`."""
     bench = SingleCore(ONES)
     bench.core.connected("b", 10, PeerIdentity("b's third/1", is_familiar=False))
     assert bench.hear("b", VoteRequest(9, 9, 9, True), epoch=10) == []
@@ -205,7 +205,7 @@ def test_peer_that_is_not_believed_is_followed_but_its_votes_and_answers_do_not_
 
 
 def test_follower_vouches_for_the_leader_it_hears_with_the_disk_that_is_committed() -> None:
-    """Who asks was away while that leader got another disk, and refuses it; an entry that may be cut off says nothing."""
+    """The requester knows only the leader's old disk. Uncommitted entries must not be vouched for."""
     bench = SingleCore(ONES)
     bench.append(5, [(2, pack_configuration(B_ANEW))], term=2)
     question = PreVoteRequest(1, 5, 5, 1)
@@ -234,8 +234,7 @@ def test_voter_without_a_leader_vouches_for_all_nodes_to_one_that_lacks_what_is_
 
 
 def test_candidate_that_a_voter_vouches_for_is_elected_with_that_disk_alone() -> None:
-    """Of five nodes one was away while another was rebuilt. Then two were lost: the rebuilt one held everything, and had
-    no majority without the one that took it for a stranger."""
+    """With two of five nodes lost, the rebuilt node needs the vote of one that missed its rebuild."""
     for disk, answer in (("b's second/1", [("b", Vote(9))]), ("b's third/1", [])):
         bench = SingleCore(ONES)
         bench.core.connected("b", 10, PeerIdentity(disk, is_familiar=False))
@@ -244,7 +243,7 @@ def test_candidate_that_a_voter_vouches_for_is_elected_with_that_disk_alone() ->
         assert bench.hear("b", VoteRequest(9, 9, 9, False), epoch=10) == answer
 
 
-def test_leader_that_a_voter_vouches_for_is_let_in_with_that_disk_alone() -> None:
+def test_leader_that_a_voter_vouches_for_is_accepted_with_that_disk_alone() -> None:
     bench = SingleCore(ONES)
     bench.hear("c", Voucher(2, "b", "b's second/1"))
     assert bench.core.trust.is_vouched_for("b", "b's second/1")
@@ -252,7 +251,7 @@ def test_leader_that_a_voter_vouches_for_is_let_in_with_that_disk_alone() -> Non
     assert not bench.core.trust.is_vouched_for("c", "b's second/1")
 
 
-def test_voucher_of_a_peer_that_is_not_believed_lets_nobody_in() -> None:
+def test_voucher_of_a_peer_that_is_not_trusted_lets_nobody_in() -> None:
     bench = SingleCore(ONES)
     bench.core.connected("c", 10, PeerIdentity("c's second/1", is_familiar=False))
     bench.hear("c", Voucher(2, "b", "b's second/1"), epoch=10)
@@ -284,7 +283,7 @@ def test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_ov
     assert bench.hear("c", VoteRequest(3, 9, 2, True)) == [("c", Vote(3))]
 
 
-def test_follower_that_lost_what_it_acknowledged_is_sent_no_more_and_still_counts_as_it_did() -> None:
+def test_follower_that_lost_acknowledged_entries_gets_no_more() -> None:
     bench = SingleCore(ONES)
     term = bench.lead()
     bench.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False))

@@ -48,7 +48,7 @@ def entries(journal: Journal) -> list[tuple[int, int, bytes]]:
 
 
 def tamper(path: Path, change: Callable[[Database], None]) -> None:
-    """Change rows behind the journal's back, as a bug or a mixed-up restore would; RocksDB finds nothing wrong."""
+    """Change rows directly, in a way that RocksDB's checksums cannot detect."""
     database = Database.open(str(path), FAMILIES, create=False, cache_bytes=1024**2)
     change(database)
     database.close()
@@ -194,7 +194,7 @@ def test_trimming_never_goes_beyond_what_was_released_nor_for_a_trifle(tmp_path:
 
 @pytest.mark.usefixtures("small_windows")
 def test_trimming_is_durable_as_a_whole_whenever_the_disk_thread_comes_by(tmp_path: Path) -> None:
-    """A log without peers trims while the disk thread gathers a batch: killed then, the log had a hole at its beginning."""
+    """The loop can trim while the disk thread builds a batch."""
     filled(tmp_path / "j", 100)
     copies = 0
     with opened(tmp_path / "j") as journal:
@@ -226,7 +226,7 @@ def test_trimming_is_durable_as_a_whole_whenever_the_disk_thread_comes_by(tmp_pa
 
 
 @pytest.mark.usefixtures("small_windows")
-def test_log_that_is_trimmed_while_it_is_read_for_a_new_node_is_not_taken_for_damaged(tmp_path: Path) -> None:
+def test_log_that_is_trimmed_while_it_is_read_for_a_new_node_is_not_taken_for_corrupt(tmp_path: Path) -> None:
     """The disk thread reads, the loop trims: the leader ended with `entry 0 is missing`."""
     filled(tmp_path / "j", 100)
     with opened(tmp_path / "j") as journal:
@@ -249,7 +249,7 @@ def test_log_that_is_trimmed_while_it_is_read_for_a_new_node_is_not_taken_for_da
 
 
 @pytest.mark.usefixtures("small_windows")
-def test_truncating_back_to_the_trimmed_part_leaves_an_empty_log_that_goes_on(tmp_path: Path) -> None:
+def test_truncating_back_to_the_trimmed_part_leaves_an_empty_log_that_continues(tmp_path: Path) -> None:
     with opened(tmp_path / "j", create=True) as journal:
         for number in range(1, 101):
             journal.append(1, b"%d" % number)
@@ -262,7 +262,7 @@ def test_truncating_back_to_the_trimmed_part_leaves_an_empty_log_that_goes_on(tm
         assert entries(journal) == [(81, 2, b"new")]
 
 
-def test_reset_goes_on_behind_the_base(tmp_path: Path) -> None:
+def test_reset_continues_behind_the_base(tmp_path: Path) -> None:
     filled(tmp_path / "j", 5)
     for base in (50, 20):
         with opened(tmp_path / "j") as journal:
@@ -307,7 +307,7 @@ LINK_2, RECORD_2 = pack_entry(EntryId(1, 1, 99), 1, b"not what entry 1 leads to"
         (2, RECORD_2, "entry 2 does not follow"),
         (2, b"short", "too short"),
         (2, RECORD_2[:-1] + b"!", "does not match its checksum"),
-        (4, RECORD_2, "entry 2 stands where entry 4 should"),
+        (4, RECORD_2, "entry 2 was found in place of entry 4"),
         (5, None, "ends with entry 4, and entry 5 was synced"),
         (7, RECORD_2, "entry 6 is missing"),
     ],

@@ -79,7 +79,7 @@ def test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_e
 
 
 def test_second_change_is_refused_until_the_first_is_committed() -> None:
-    """The library admitted both, and a leader cut off from all shrank the cluster to itself (reproduction t3)."""
+    """With both, an isolated leader could shrink the cluster to itself (reproduction t3)."""
     rig = VirtualCluster(3)
     leader = rig.elect()
     rig.commit(b"x")
@@ -157,7 +157,7 @@ def test_removed_node_disturbs_nobody() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_change_that_gives_way_to_another_leader_is_undone(seed: int) -> None:
+def test_change_that_yields_to_another_leader_is_undone(seed: int) -> None:
     rig = VirtualCluster(3, seed=seed)
     leader = rig.elect()
     rig.commit(b"x")
@@ -174,7 +174,7 @@ def test_change_that_gives_way_to_another_leader_is_undone(seed: int) -> None:
 
 
 def test_what_a_node_acknowledged_on_another_disk_counts_no_more() -> None:
-    """It was counted, once: the node came back empty, was taken for caught up, and voted on what it had lost."""
+    """Otherwise a wiped node would be promoted as caught up."""
     rig = VirtualCluster(3)
     for number in range(20):
         rig.commit(b"%d" % number)

@@ -21,7 +21,7 @@ def test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone()
 
     before = dict(vars(package))
     one, two = load(1.0), load(2.0)
-    assert (one.monotonicTime(), two.monotonicTime()) == (1.0, 2.0)  # type: ignore[attr-defined]
+    assert (one.monotonicTime(), two.monotonicTime()) == (1.0, 2.0)
     assert dict(vars(package)) == before
 
 
@@ -37,8 +37,8 @@ def test_changed_source_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 def test_pickle_is_closed() -> None:
     for name in ("loads", "dumps", "load", "dump"):
-        with pytest.raises(AssertionError, match="closed"):
-            getattr(load().pickle, name)(b"")  # type: ignore[attr-defined]
+        with pytest.raises(AssertionError, match="disabled"):
+            getattr(load().pickle, name)(b"")
 
 
 def test_library_sees_the_log_without_data_from_its_base_on() -> None:

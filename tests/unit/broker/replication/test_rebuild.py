@@ -20,7 +20,7 @@ def used(path: Path) -> DataDir:
     return directory
 
 
-def test_damaged_data_is_set_aside_and_the_node_begins_a_new_disk_generation(tmp_path: Path) -> None:
+def test_corrupt_data_is_set_aside_and_the_node_begins_a_new_disk_generation(tmp_path: Path) -> None:
     before = used(tmp_path)
     aside = quarantine(tmp_path, ManualClock())
     assert aside is not None
@@ -37,7 +37,7 @@ def test_directory_that_was_never_used_is_left_alone(tmp_path: Path) -> None:
     assert list(tmp_path.glob("damaged-*")) == []
 
 
-def test_directory_whose_marker_is_damaged_becomes_another_nodes_disk(tmp_path: Path) -> None:
+def test_directory_whose_marker_is_corrupt_becomes_another_nodes_disk(tmp_path: Path) -> None:
     before = used(tmp_path)
     (tmp_path / "node.json").write_text("torn")
     assert quarantine(tmp_path, ManualClock()) is not None
@@ -47,7 +47,7 @@ def test_directory_whose_marker_is_damaged_becomes_another_nodes_disk(tmp_path: 
     assert marker.disk_generation > 1
 
 
-def test_marker_that_is_damaged_again_takes_nothing_from_what_was_set_aside(tmp_path: Path) -> None:
+def test_marker_that_is_corrupt_again_takes_nothing_from_what_was_set_aside(tmp_path: Path) -> None:
     for content in ("first", "second"):
         used(tmp_path)
         (tmp_path / "store").mkdir(exist_ok=True)
@@ -58,7 +58,7 @@ def test_marker_that_is_damaged_again_takes_nothing_from_what_was_set_aside(tmp_
     assert kept == ["first", "second"]
 
 
-def test_only_the_last_damaged_ones_are_kept(tmp_path: Path) -> None:
+def test_only_the_last_corrupt_ones_are_kept(tmp_path: Path) -> None:
     for _ in range(QUARANTINES_MAX + 2):
         used(tmp_path)
         quarantine(tmp_path, ManualClock())

@@ -28,7 +28,7 @@ def leave_behind(rig: VirtualCluster, entries: int = 60) -> Node:
     return lagging
 
 
-def test_node_behind_the_log_is_brought_up_by_a_snapshot_and_goes_on_from_the_log() -> None:
+def test_node_behind_the_log_is_caught_up_by_a_snapshot_and_continues_from_the_log() -> None:
     rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
@@ -39,7 +39,7 @@ def test_node_behind_the_log_is_brought_up_by_a_snapshot_and_goes_on_from_the_lo
     assert not any(isinstance(m, SnapshotChunk) and target != lagging.name for _, target, m in rig.sent)
 
 
-def test_transfer_goes_on_where_the_connection_was_cut() -> None:
+def test_transfer_continues_where_the_connection_was_cut() -> None:
     rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     rig.heal()
@@ -73,7 +73,7 @@ def test_snapshot_that_does_not_match_its_digest_changes_nothing_and_is_sent_aga
     rig.settle()
 
 
-def test_damaged_snapshot_is_not_sent_for_ever_but_made_anew() -> None:
+def test_corrupt_snapshot_is_not_sent_for_ever_but_made_anew() -> None:
     rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     leader = rig.elect()
@@ -88,7 +88,7 @@ def test_damaged_snapshot_is_not_sent_for_ever_but_made_anew() -> None:
     rig.settle()
 
 
-def test_node_without_room_for_a_snapshot_goes_on_and_is_given_one_when_there_is() -> None:
+def test_node_without_space_for_a_snapshot_continues_and_is_given_one_when_there_is() -> None:
     rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
     lagging.snapshots.has_room = False

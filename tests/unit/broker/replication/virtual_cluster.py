@@ -116,7 +116,7 @@ class Node:
         self.is_paused = False
         self.sync_seconds = SYNC
         self._is_syncing = False
-        self._alarm = 0.0
+        self._step_timer = 0.0
 
     @property
     def applied(self) -> int:
@@ -212,10 +212,10 @@ class Node:
     def _sleep(self) -> None:
         due = max(self.core.next_due, self.rig.now)
         incarnation = self.incarnation
-        self._alarm = due
+        self._step_timer = due
 
         def ring() -> None:
-            if incarnation == self.incarnation and self._alarm == due:
+            if incarnation == self.incarnation and self._step_timer == due:
                 self.poke()
 
         self.rig.at(due, ring)

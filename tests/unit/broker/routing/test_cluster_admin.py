@@ -43,7 +43,7 @@ class Around:
     def view(self) -> Cluster:
         return ANEW
 
-    async def ask(self, peer: str, request: object, seconds: float) -> Cluster:
+    async def call(self, peer: str, request: object, seconds: float) -> Cluster:
         return {"n2": LEADERS_WORD, "n3": N3}[peer]
 
 
@@ -51,7 +51,7 @@ def test_who_votes_is_the_leaders_word_even_where_a_node_asks_itself() -> None:
     async def ask() -> Cluster:
         answered: asyncio.Future[Reply | TqError] = asyncio.get_running_loop().create_future()
         answer: Answer = answered.set_result
-        ClusterAdmin(Around(), Around()).show(GetCluster(), answer)  # type: ignore[arg-type]
+        ClusterAdmin(Around(), Around()).show(GetCluster(), answer)
         cluster = await answered
         assert isinstance(cluster, Cluster)
         return cluster

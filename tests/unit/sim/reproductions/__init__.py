@@ -1,5 +1,4 @@
-"""What pysyncobj 0.3.17 does wrong, one deterministic script each, beside what tq does in the same place.
+"""Deterministic reproductions of pysyncobj 0.3.17 defects, each paired by number (t1-t23) with a test of tq.
 
-The tests on the bare library assert the defect: one that stops failing there means that the library has changed, and
-the audit has to be done again. Numbers t1 ... t23 are those of the audit.
+The tests of the bare library assert the defect. If one fails, the library has changed and needs a new review.
 """

@@ -20,7 +20,7 @@ NO_OP, MEMBERSHIP, VERSION = b"\1", b"\2", b"\3"
 NEVER = 10**9
 
 
-class HandTransport(Transport):  # type: ignore[misc]
+class ManualTransport(Transport):
     """out: what the node sent, as (peer, message)."""
 
     def __init__(self) -> None:
@@ -32,11 +32,11 @@ class HandTransport(Transport):  # type: ignore[misc]
         return True
 
 
-class Bare(syncobj.SyncObj):  # type: ignore[misc]
+class Bare(syncobj.SyncObj):
     """data: the replicated state, a list of what was put."""
 
     def __init__(self, me: str, others: str, **settings: Any) -> None:
-        self.wire = HandTransport()
+        self.wire = ManualTransport()
         defaults: dict[str, Any] = {
             "autoTick": False,
             "raftMinTimeout": 0.4,
@@ -49,7 +49,7 @@ class Bare(syncobj.SyncObj):  # type: ignore[misc]
         super().__init__(Node(me), [Node(other) for other in others], conf, transport=self.wire)
         self.data: list[Any] = []
 
-    @syncobj.replicated  # type: ignore[untyped-decorator]
+    @syncobj.replicated
     def put(self, item: Any) -> Any:
         self.data.append(item)
         return item

@@ -1,4 +1,4 @@
-"""One production core, with its messages given and taken by hand, for the scenes that break the bare library."""
+"""One production core with manually delivered messages."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def chunk(term: int, seq: int, link: EntryId, whole: bytes, data: bytes, *, offs
     return SnapshotChunk(term, seq, link.index, link.term, link.crc, len(whole), digest, b"", offset, data)
 
 
-class Copies:
+class MemorySnapshots:
     """Snapshots in memory: none of its own ever gets done."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Copies:
         done(is_whole)
 
 
-class Lone:
+class ManualCore:
     """out: what it sent, as (peer, message). told: what it said to be committed, as (index, data)."""
 
     def __init__(
@@ -96,7 +96,7 @@ class Lone:
         self.me = me
         self.now = 1_000.0
         self.journal = journal or MemoryJournal()
-        self.copies = Copies()
+        self.copies = MemorySnapshots()
         self.out: list[tuple[str, Message]] = []
         self.told: list[tuple[int, bytes]] = []
         self.core = RaftCore(

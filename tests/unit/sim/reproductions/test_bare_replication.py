@@ -143,13 +143,13 @@ def test_t21_a_follower_that_needs_a_dump_while_one_is_written_is_flooded() -> N
             time.now += 2e-6
             return send(node, message)
 
-        leader.wire.send = slow_send  # type: ignore[method-assign]
+        leader.wire.send = slow_send
         leader.look("sendAppendEntries")()
 
         assert sum(peer == "G" and "serialized" in message for peer, message in leader.wire.out) > 10_000
 
 
-def test_t22_a_deposed_leader_commits_and_acknowledges_its_own_tail_on_the_first_piece_of_a_dump() -> None:
+def test_t22_a_deposed_leader_commits_and_acknowledges_its_own_tail_on_the_first_chunk_of_a_dump() -> None:
     answers: list[tuple[Any, int]] = []
     with bare_library() as time:
         leader = time.elect("L", "FG", "F")

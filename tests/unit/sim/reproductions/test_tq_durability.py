@@ -1,4 +1,4 @@
-"""The scenes of `test_bare_durability` and `test_bare_applying`, played to the production core and journal."""
+"""The scenarios of `test_bare_durability` and `test_bare_applying`, run against tq."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
-from tests.unit.sim.reproductions.lone import Lone, append, chain, chunk
+from tests.unit.sim.reproductions.lone import ManualCore, append, chain, chunk
 from tq.broker.replication.journal.memory import MemoryJournal
 from tq.broker.replication.journal.records import EntryId, entry_key
 from tq.broker.replication.journal.rocks import FAMILIES, Journal
@@ -24,14 +24,14 @@ def database() -> SimDatabase:
 
 
 def journal_on(disk: SimDatabase) -> Journal:
-    journal = Journal(disk)  # type: ignore[arg-type]
+    journal = Journal(disk)
     journal._load(may_be_new=not disk.image.is_made)
     return journal
 
 
 def test_t8_a_restart_behind_a_snapshot_keeps_what_was_acknowledged_after_it() -> None:
     journal = MemoryJournal(trailing_entries=2)
-    node = Lone("F", "LG", journal=journal)
+    node = ManualCore("F", "LG", journal=journal)
     node.hear("L", append(1, 1, LINKS[0], ENTRIES, commit=5))
     node.core.release(5)
     node.go()
@@ -39,11 +39,11 @@ def test_t8_a_restart_behind_a_snapshot_keeps_what_was_acknowledged_after_it() -
     journal.crash()
 
     assert (journal.base.index, journal.last) == (5, LINKS[-1])
-    assert Lone("F", "LG", journal=journal, applied=5).journal.last == LINKS[-1]
+    assert ManualCore("F", "LG", journal=journal, applied=5).journal.last == LINKS[-1]
 
 
 def test_t9_a_snapshot_that_cannot_be_read_never_takes_the_place_of_the_state() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
 
     node.hear("L", chunk(1, 1, LINKS[5], b"right", b"wrong"))
 
@@ -57,8 +57,8 @@ def test_t9_state_and_log_that_do_not_meet_keep_the_node_from_starting() -> None
     journal.set_term(3, "")
     journal.reset(EntryId(50, 3, 1))
 
-    with pytest.raises(StoreDamaged, match="what was between is lost"):
-        Lone("F", "LG", journal=journal)
+    with pytest.raises(StoreDamaged, match="entries are missing"):
+        ManualCore("F", "LG", journal=journal)
 
 
 def test_t10_a_crash_while_the_log_is_trimmed_loses_nothing_of_its_end() -> None:
@@ -94,7 +94,7 @@ def test_t12_a_commit_index_ahead_of_a_cut_log_commits_nothing_of_the_next_leade
     journal.set_commit_index(10)
     journal.set_term(1, "")
     journal.sync()
-    node = Lone("F", "LG", journal=journal)
+    node = ManualCore("F", "LG", journal=journal)
 
     node.hear("L", append(2, 1, LINKS[5], [(2, b"uncommitted")], commit=5))
 
@@ -102,12 +102,12 @@ def test_t12_a_commit_index_ahead_of_a_cut_log_commits_nothing_of_the_next_leade
 
 
 def test_t5_what_cannot_be_applied_stops_the_process_instead_of_its_heartbeats() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
 
     def refuse(index: int, data: bytes) -> None:
         raise ZeroDivisionError
 
-    node.on_commit = refuse  # type: ignore[method-assign]
+    node.on_commit = refuse
 
     with pytest.raises(ZeroDivisionError):
         node.hear("L", append(1, 1, LINKS[0], ENTRIES, commit=1))
@@ -116,7 +116,7 @@ def test_t5_what_cannot_be_applied_stops_the_process_instead_of_its_heartbeats()
 def test_t6_every_entry_is_told_once_whatever_it_looks_like_to_the_library() -> None:
     version, membership, no_op = b"\3\x80\x02K\x07.", b"\2\x80\x02K\x07.", b"\1"
     texts = [b"a", version, b"b", membership, no_op, b"c"]
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
 
     node.hear("L", append(1, 1, LINKS[0], [(1, text) for text in texts], commit=6))
 
@@ -124,7 +124,7 @@ def test_t6_every_entry_is_told_once_whatever_it_looks_like_to_the_library() -> 
 
 
 def test_t13_what_waits_on_a_leader_whose_log_a_snapshot_replaces_ends_as_unknown() -> None:
-    node = Lone("L", "FG")
+    node = ManualCore("L", "FG")
     node.lead("F")
     ended = node.propose(b"x")
 
@@ -135,7 +135,7 @@ def test_t13_what_waits_on_a_leader_whose_log_a_snapshot_replaces_ends_as_unknow
 
 
 def test_t16_commands_are_not_forwarded_so_no_answer_can_be_taken_for_another() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], []))
 
     ended = node.propose(b"not by way of a follower")

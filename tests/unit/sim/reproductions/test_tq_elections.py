@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.sim.reproductions.lone import Lone, append, chain
+from tests.unit.sim.reproductions.lone import ManualCore, append, chain
 from tq.broker.replication.journal.memory import MemoryJournal
 from tq.broker.replication.raft.membership import Configuration, pack_configuration
 from tq.broker.replication.raft.messages import Ack, TermNotice, VoteRequest
@@ -10,7 +10,7 @@ from tq.errors import BrokerUnavailable, TqError
 
 
 def test_t14_one_voter_who_answers_twice_does_not_elect() -> None:
-    node = Lone("L", "ABCD")
+    node = ManualCore("L", "ABCD")
 
     node.campaign("AA")
     assert not node.sent(VoteRequest), "its questions are counted once, too"
@@ -22,7 +22,7 @@ def test_t14_one_voter_who_answers_twice_does_not_elect() -> None:
 
 
 def test_t15_an_observer_deposes_nobody_and_has_nothing_applied() -> None:
-    node = Lone("L", "FG", observers="0")
+    node = ManualCore("L", "FG", observers="0")
     node.lead("F")
 
     node.hear("0", append(10**9, 1, chain()[0], [(10**9, b"evil")], commit=1))
@@ -33,7 +33,7 @@ def test_t15_an_observer_deposes_nobody_and_has_nothing_applied() -> None:
 
 def test_t18_a_leader_whose_term_is_over_gives_up_at_once() -> None:
     for message in (TermNotice(99), Ack(99, 1, 1, is_match=False, is_reject=False)):
-        node = Lone("L", "FG")
+        node = ManualCore("L", "FG")
         node.lead("F")
 
         node.hear("F", message)
@@ -43,7 +43,7 @@ def test_t18_a_leader_whose_term_is_over_gives_up_at_once() -> None:
 
 
 def test_t3_the_second_change_of_members_waits_for_the_first() -> None:
-    node = Lone("A", "BC")
+    node = ManualCore("A", "BC")
     node.lead("B")
     ended: list[int | TqError] = []
 
@@ -59,7 +59,7 @@ def test_t3_the_second_change_of_members_waits_for_the_first() -> None:
 
 def test_t4_of_two_nodes_one_removes_the_other_without_hearing_from_it() -> None:
     """As with the bare library: Raft allows it, and whoever operates two nodes must know it."""
-    node = Lone("A", "B")
+    node = ManualCore("A", "B")
     node.lead("B")
     ended: list[int | TqError] = []
 
@@ -73,12 +73,12 @@ def test_t19_after_a_restart_the_members_in_the_log_count() -> None:
     four = pack_configuration(Configuration(tuple("ABCD"), (), tuple("ABCD")))
     five = pack_configuration(Configuration(tuple("ABCDE"), (), tuple("ABCDE")))
     journal = MemoryJournal()
-    node = Lone("A", "BC", journal=journal)
+    node = ManualCore("A", "BC", journal=journal)
     node.hear("B", append(1, 1, chain()[0], [(1, four), (1, five)]))
     assert node.core.configuration.voters == tuple("ABCDE")
 
     journal.crash()
-    again = Lone("A", "BC", journal=journal)
+    again = ManualCore("A", "BC", journal=journal)
     again.campaign("B")
 
     assert again.core.configuration.voters == tuple("ABCDE")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.sim.reproductions.lone import Lone, ack, append, chain, chunk
+from tests.unit.sim.reproductions.lone import ManualCore, ack, append, chain, chunk
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.messages import APPEND_BYTES_MAX, Ack, Append, LeaderHeartbeat, SnapshotAck
 from tq.errors import OutcomeUnknown
@@ -11,9 +11,9 @@ ENTRIES = [(1, b"%d" % number) for number in range(10)]
 LINKS = chain(*ENTRIES)
 
 
-def follower() -> Lone:
+def follower() -> ManualCore:
     """One that has acknowledged all of ENTRIES."""
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES))
     assert node.journal.last == LINKS[-1]
     return node
@@ -30,7 +30,7 @@ def test_t1_an_append_that_arrives_twice_cuts_nothing_off() -> None:
 
 
 def test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing() -> None:
-    node = Lone("L", "FG")
+    node = ManualCore("L", "FG")
     node.lead("F")
     first = node.core.status.term
     node.hear("G", append(first + 1, 1, node.journal.last, [(first + 1, b"G's")]))
@@ -45,7 +45,7 @@ def test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing() -> None:
 
 
 def test_t7_a_snapshot_that_cannot_be_read_is_not_acknowledged_and_commits_nothing() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES))
     node.out.clear()
     link = EntryId(40, 2, 7)
@@ -60,7 +60,7 @@ def test_t7_a_snapshot_that_cannot_be_read_is_not_acknowledged_and_commits_nothi
 
 def test_t17_an_entry_larger_than_a_message_travels_whole() -> None:
     data = b"y" * (APPEND_BYTES_MAX + 1)
-    node = Lone("L", "FG")
+    node = ManualCore("L", "FG")
     node.lead("FG")
     node.out.clear()
 
@@ -70,7 +70,7 @@ def test_t17_an_entry_larger_than_a_message_travels_whole() -> None:
 
 
 def test_t20_a_snapshot_of_what_is_committed_changes_nothing() -> None:
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES, commit=10))
     told = list(node.told)
     assert len(told) == 10
@@ -81,8 +81,8 @@ def test_t20_a_snapshot_of_what_is_committed_changes_nothing() -> None:
     assert node.sent(Ack)[-1].next_index == 11
 
 
-def test_t21_a_follower_that_needs_a_snapshot_while_one_is_made_hears_heartbeats_only() -> None:
-    node = Lone("L", "FG")
+def test_t21_follower_gets_only_heartbeats_while_a_snapshot_is_made() -> None:
+    node = ManualCore("L", "FG")
     node.lead("F")
     node.journal._trailing_entries = 1
     for number in range(10):
@@ -98,8 +98,8 @@ def test_t21_a_follower_that_needs_a_snapshot_while_one_is_made_hears_heartbeats
     assert 5 <= len(to_g) <= 30
 
 
-def test_t22_a_deposed_leader_commits_nothing_on_the_first_piece_of_a_snapshot() -> None:
-    node = Lone("L", "FG")
+def test_t22_a_deposed_leader_commits_nothing_on_the_first_chunk_of_a_snapshot() -> None:
+    node = ManualCore("L", "FG")
     node.lead("F")
     ended = [outcome for number in range(5) for outcome in [node.propose(b"%d" % number)]]
     before = node.commit
@@ -114,12 +114,12 @@ def test_t22_a_deposed_leader_commits_nothing_on_the_first_piece_of_a_snapshot()
 
 
 def test_t23_a_follower_with_a_tail_of_its_own_catches_up() -> None:
-    leader = Lone("L", "FG")
+    leader = ManualCore("L", "FG")
     leader.lead("G")
     for number in range(60):
         leader.propose(b"z%d" % number)
         leader.acknowledge("G")
-    node = Lone("F", "LG")
+    node = ManualCore("F", "LG")
     tail = [(0, b"a"), (0, b"b"), (0, b"c")]
     node.hear("G", append(0, 1, LINKS[0], tail))
     assert node.journal.last.index == 3

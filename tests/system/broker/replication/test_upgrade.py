@@ -1,0 +1,133 @@
+"""Rolling upgrades from release 0.1.0, rollbacks and divergence, with real broker processes."""
+
+import sys
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from threading import Event
+
+import pytest
+
+from lab.processes import start_worker
+from tests.support.release import extract_release
+from tests.support.waiting import wait_until
+from tests.system.broker.replication.brokers import NAMES, Brokers
+from tq import Client, Task
+from tq.errors import Unsupported
+
+SECONDS = 90
+BATCHES_MAX = 5_000
+CURRENT = (sys.executable, "-m", "tq.broker")
+HELD = (*CURRENT, "--max-cluster-version", "1")
+DIFFERENT_RULE = (
+    sys.executable,
+    "-c",
+    "import runpy, tq.task, tq.broker.machine.finalize as rules;"
+    "rules.DEAD_LETTER = tq.task.CANCELLED; runpy.run_module('tq.broker', run_name='__main__')",
+)
+"""A broker that cancels the dependents of a failed task instead of dead-lettering them."""
+
+pytestmark = pytest.mark.timeout(400)
+
+
+@contextmanager
+def steady_load(brokers: Brokers) -> Iterator[dict[str, bytes]]:
+    """Submit echo tasks until the block ends. Yields the acknowledged payloads by task id."""
+    acknowledged, stop = {}, Event()
+
+    def submit() -> None:
+        with Client(brokers.addresses, timeout=SECONDS) as client:
+            for batch in range(BATCHES_MAX):
+                payloads = [b"%d.%d" % (batch, number) for number in range(4)]
+                ids = client.submit_tasks([Task("echo", payload) for payload in payloads])
+                acknowledged.update(zip(ids, payloads, strict=True))
+                if stop.wait(0.05):
+                    return
+
+    with ThreadPoolExecutor(1) as pool:
+        submitting = pool.submit(submit)
+        try:
+            yield acknowledged
+        finally:
+            stop.set()
+            submitting.result()
+
+
+def replace(brokers: Brokers, name: str, command: Sequence[str]) -> None:
+    """Restart a node with another program, and make it the leader once it has caught up."""
+    brokers.running[name].stop()
+    brokers.commands[name] = command
+    brokers.restart(name)
+    wait_until(
+        lambda: brokers.ask(name, "POST", "/cluster/transfer", {"node_id": name})[1].get("leader") == name,
+        SECONDS,
+        every=0.2,
+    )
+
+
+def logged(brokers: Brokers, event: str) -> set[str]:
+    return {
+        name
+        for name, broker in brokers.running.items()
+        if any(line.get("event") == event for line in broker.events())
+    }
+
+
+def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(tmp_path: Path) -> None:
+    old = extract_release(tmp_path / "release").command("tq.broker")
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack, commands=dict.fromkeys(NAMES, old))
+        client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
+        stack.enter_context(start_worker(tmp_path, brokers.addresses))
+        scheduled = client.submit_task("echo", b"early", delay="1d")
+
+        with steady_load(brokers) as acknowledged:
+            for name, command in (("n1", CURRENT), ("n2", HELD), ("n3", CURRENT), ("n2", old)):
+                replace(brokers, name, command)
+                # At least two seconds of writes: time enough for a wrong raise, and for a digest.
+                target = len(acknowledged) + 170
+                wait_until(lambda target=target: len(acknowledged) >= target, SECONDS)
+                with pytest.raises(Unsupported, match="UpdateTask"):
+                    client.run_now(scheduled)
+                assert all(broker.is_running for broker in brokers.running.values())
+                assert not logged(brokers, "peer_refused") | logged(brokers, "cluster_version_raised")
+            replace(brokers, "n2", CURRENT)
+            wait_until(lambda: logged(brokers, "cluster_version_raised") == set(NAMES), SECONDS)
+
+        assert {member["cluster_version"] for member in brokers.members("n1").values()} == {2}
+        client.run_now(scheduled)
+        acknowledged[scheduled] = b"early"
+        assert client.wait_for_results(list(acknowledged), timeout=SECONDS) == list(acknowledged.values())
+        assert not logged(brokers, "state_diverged")
+
+        brokers.running["n3"].stop()
+        brokers.commands["n3"] = old
+        too_old = brokers.start("n3")
+        wait_until(lambda: not too_old.is_running, SECONDS)
+        assert "written by a newer tq" in too_old.log_tail()
+
+        brokers.data("n3").rename(tmp_path / "upgraded")
+        assert "upgrade n3" in str(brokers.start("n3").wait_for_event("refused_by_peer"))
+
+
+def test_node_that_applies_a_different_rule_is_reported_in_health(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        brokers = Brokers(tmp_path, stack, commands={"n3": DIFFERENT_RULE})
+        client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
+        root = client.submit_task("root")
+        client.submit_task("leaf", dependencies=[root])
+
+        client.cancel_task(root)
+
+        wait_until(lambda: logged(brokers, "state_diverged") == set(NAMES), SECONDS)
+        with Client(brokers.tcp("n1")) as local:
+            (problem,) = local.health().problems
+        assert "differs from n3" in problem
+
+        brokers.running["n3"].stop()
+        brokers.data("n3").rename(tmp_path / "diverged")
+        brokers.commands.clear()
+        brokers.restart("n3")
+        with Client(brokers.tcp("n1")) as local:
+            wait_until(lambda: not local.health().problems, SECONDS, every=0.2)
