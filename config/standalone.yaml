@@ -28,8 +28,8 @@ auth:
       rate_limit_per_second: 100
     - name: workers
       key_hash: ${TQ_KEY_HASH_WORKERS}
-      # Cron schedules and subtasks need submit_tasks; reading subtask results needs read_tasks.
-      permissions: [work_tasks, submit_tasks, read_tasks]
+      # Cron schedules and subtasks need submit_tasks. Add read_tasks if tasks read results.
+      permissions: [work_tasks, submit_tasks]
       rate_limit_per_second: null
     - name: operator
       key_hash: ${TQ_KEY_HASH_OPERATOR}

@@ -1,4 +1,4 @@
-"""Runs `tq-admin`: inside this process where only the answer matters, as a process where signals and terminals do."""
+"""Runs `tq-admin` in-process, or as a subprocess for tests of signals and terminals."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Admin:
         self.address = address
 
     def run(self, *arguments: str, stdin: bytes = b"", **env: str) -> CommandResult:
-        """Run the program's own main with streams that are no terminals."""
+        """Call `main` with captured, non-terminal streams."""
         out, errors = io.StringIO(), io.StringIO()
         given = io.TextIOWrapper(io.BytesIO(stdin))
         with (
@@ -47,7 +47,7 @@ class Admin:
         return CommandResult(exit_code, out.getvalue(), errors.getvalue())
 
     def document(self, *arguments: str, stdin: bytes = b"") -> Any:
-        """What a command prints as JSON, once it has ended well."""
+        """Run a command that must succeed and return its JSON output."""
         done = self.run(*arguments, "--format", "json", stdin=stdin)
         assert done.exit_code == 0, done.errors
         return json.loads(done.out)

@@ -192,8 +192,8 @@ def _raft_members(config: BrokerConfig) -> Iterator[Violation]:
         if peer.address == own_address and peer.node_id not in (raft.node_id, peer.address):
             yield Violation(
                 (("raft", "node_id"), *paths),
-                f"{own_address} is this node's address, but is listed for {peer.node_id}, not {raft.node_id}",
-                "use the same id in raft.node_id and raft.peers",
+                f"{own_address} is this node's address, but is listed for {peer.node_id}",
+                f"use the same id in raft.node_id ({raft.node_id}) and raft.peers",
             )
     for peer in others:
         if peer.node_id == raft.node_id:

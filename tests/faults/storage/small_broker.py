@@ -1,7 +1,7 @@
-"""A broker cut down to its data directory: the real store, journal, log and disk thread, and a toy of a machine.
+"""A minimal broker: the real store, journal, log and disk thread under a toy state machine.
 
-Entry i puts a row and deletes an older one, so that the state after n entries is known from n alone: what damage or
-a crash left can be compared with what must be there. Run as a program it writes until it is killed:
+Each entry adds a row and deletes an older one, so the expected state follows from the number of entries.
+As a program, it writes entries and then closes cleanly or waits to be killed:
 
     python -m tests.faults.storage.small_broker DIR ENTRIES clean|hang
 """
@@ -63,8 +63,6 @@ def applied_index(store: Store) -> int:
 
 
 class SmallBroker:
-    """Open it, propose to it, close it; or be killed."""
-
     def __init__(self, path: Path, stack: ExitStack) -> None:
         self._directory = DataDir.open(path, ManualClock())
         stack.callback(self._directory.close)
@@ -108,7 +106,7 @@ class SmallBroker:
 
 
 def recovered(path: Path) -> tuple[int, dict[Table, list[tuple[bytes, bytes]]]]:
-    """Start as a broker does, and return (last index, what the store holds). Raises what refuses the start."""
+    """Run recovery and return the last index and the store's contents."""
 
     async def run() -> int:
         broker = SmallBroker(path, stack)

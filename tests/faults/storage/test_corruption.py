@@ -1,7 +1,7 @@
-"""One flipped bit or a cut-off file, in any file of store or journal: the broker refuses, or it has everything.
+"""After a bit flip or truncation in any file, the broker either has all its data or refuses to start.
 
-The directories come from real processes: one that was closed well and one that was killed while it was open, each
-after two earlier lives, so that there are tables, logs and a manifest with a history.
+The directories come from real processes, one closed cleanly and one killed. Each had two earlier runs, so it
+has tables, WALs and a manifest history.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from tq.errors import StoreDamaged
 
 SEED = int(os.environ.get("TQ_TEST_SEED", "1"))
 CASES = int(os.environ.get("TQ_TEST_CASES", "3"))
-"""Flips, and cuts, of each kind of file; a longer run sets TQ_TEST_CASES."""
+"""Bit flips and truncations per kind of file. Set TQ_TEST_CASES for a longer run."""
 IGNORED_BY_ROCKSDB = ("OPTIONS-*", "IDENTITY")
 """Damage to these changes nothing; one case of each sort is enough."""
 NOT_DATA = ("LOG", "LOCK")
-"""RocksDB's diary and its lock."""
+"""RocksDB's info log and lock file."""
 
 
 @pytest.fixture(scope="module", params=["clean", "hang"], ids=["closed well", "killed"])
@@ -39,7 +39,7 @@ def lived_in(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 def live(path: Path, entries: int, ending: str) -> int:
-    """Run the small broker; with "hang", kill it when it has written everything. Returns the last acknowledged entry."""
+    """Run the minimal broker and return the last acknowledged index. With "hang", kill it at the end."""
     command = [sys.executable, "-m", "tests.faults.storage.small_broker", str(path), str(entries), ending]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -53,7 +53,7 @@ def live(path: Path, entries: int, ending: str) -> int:
     return last
 
 
-def test_undamaged_directory_has_everything(lived_in: tuple[Path, int], tmp_path: Path) -> None:
+def test_intact_directory_has_everything(lived_in: tuple[Path, int], tmp_path: Path) -> None:
     path, acknowledged = lived_in
     shutil.copytree(path, tmp_path / "data")
 
@@ -67,7 +67,7 @@ def test_undamaged_directory_has_everything(lived_in: tuple[Path, int], tmp_path
 @pytest.mark.parametrize(
     "kind", ["*.sst", "*.log", "MANIFEST-*", "CURRENT", "OPTIONS-*", "IDENTITY", "WITNESS"]
 )
-def test_damaged_file_is_refused_or_everything_is_there(
+def test_corrupt_file_is_refused_or_everything_is_there(
     lived_in: tuple[Path, int], tmp_path: Path, database: str, kind: str
 ) -> None:
     path, acknowledged = lived_in
@@ -91,14 +91,14 @@ def test_damaged_file_is_refused_or_everything_is_there(
             assert last >= acknowledged, f"{what}: acknowledged entries are gone (TQ_TEST_SEED={SEED})"
             assert held == small_broker.expected(last), f"{what}: opened with less (TQ_TEST_SEED={SEED})"
         shutil.rmtree(copy)
-    # An empty log is all that a broker that was closed well leaves.
+    # A clean shutdown leaves only an empty WAL.
     assert cases or kind == "*.log"
     if kind in ("*.sst", "CURRENT", "MANIFEST-*"):
         assert refused, "a test of damage that never meets any proves nothing"
 
 
 def damages(files: list[Path], rng: Random, number: int) -> Iterator[tuple[str, Path, bytes]]:
-    """(description, file, what it holds instead): so many flips, and so many cuts."""
+    """Yield (description, file, corrupt contents) for each bit flip and truncation."""
     for _ in range(number if files else 0):
         file = rng.choice(files)
         content = bytearray(file.read_bytes())

@@ -1,4 +1,4 @@
-"""Verifying a directory: everything counted when it is whole, all damage listed when it is not."""
+"""Offline verification counts the rows of an intact directory and lists all corruption."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def directory(lived_in: Path, tmp_path: Path) -> Path:
 
 
 def contents(directory: Path) -> dict[str, bytes]:
-    """All but RocksDB's diary and the locks."""
+    """All files except RocksDB's info logs and the lock files."""
     return {str(p): p.read_bytes() for p in directory.rglob("*") if p.is_file() and "LO" not in p.name}
 
 
@@ -39,7 +39,7 @@ def unheard(place: str, rows: int) -> None:
     pass
 
 
-def test_whole_data_directory_is_counted_and_not_changed(directory: Path) -> None:
+def test_intact_data_directory_is_counted_and_not_changed(directory: Path) -> None:
     seen: dict[str, int] = {}
     before = contents(directory)
 
@@ -53,7 +53,7 @@ def test_whole_data_directory_is_counted_and_not_changed(directory: Path) -> Non
     assert contents(directory) == before
 
 
-def test_all_damage_is_listed(directory: Path) -> None:
+def test_all_corruption_is_listed(directory: Path) -> None:
     for table in (directory / "store").glob("*.sst"):
         content = bytearray(table.read_bytes())
         content[0] ^= 1
@@ -67,7 +67,7 @@ def test_all_damage_is_listed(directory: Path) -> None:
     assert any("journal" in line and "synced" in line for line in report.damage)
 
 
-def test_damaged_marker_is_listed(directory: Path) -> None:
+def test_corrupt_marker_is_listed(directory: Path) -> None:
     (directory / "node.json").write_text("{}")
 
     assert any("node.json" in line for line in verify_directory(directory, unheard).damage)

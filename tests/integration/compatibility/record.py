@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, read_openapi, serving
@@ -58,6 +58,8 @@ def record_python() -> None:
     described, aliases, first_paths = {}, {}, {}
     for path in public_paths():
         value = pkgutil.resolve_name(path)
+        if isinstance(value, TypeVar | ParamSpec):
+            continue
         if (inspect.isclass(value) or inspect.isfunction(value)) and value.__module__.startswith("tq."):
             first = first_paths.setdefault(value, path)
             if others := {path, f"{value.__module__}:{value.__name__}"} - {first}:

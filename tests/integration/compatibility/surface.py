@@ -235,12 +235,14 @@ def _of_schema(path: str, node: Any) -> Iterator[str]:
 
 @cache
 def _named_calls() -> list[tuple[str, ast.Call]]:
-    """The calls in tq's source whose first argument is a snake_case string literal."""
+    """The calls in tq's source that start with a snake_case literal, after the log level for `emit`."""
     return [
         (name, node)
         for path in Path(tq.__file__).parent.rglob("*.py")
         for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, ast.Call) and node.args and (name := _snake_case_literal(node.args[0]))
+        if isinstance(node, ast.Call)
+        for argument in (node.args[1:2] if getattr(node.func, "attr", "") == "emit" else node.args[:1])
+        if (name := _snake_case_literal(argument))
     ]
 
 

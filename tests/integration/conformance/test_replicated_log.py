@@ -1,4 +1,4 @@
-"""The rules of the `ReplicatedLog` port, kept by every driver on one node; `tests/system/broker/replication` has those of several."""
+"""The `ReplicatedLog` contract, for every implementation on a single node."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_entries_that_follow_each_other_are_numbered_without_gaps(node: Node) ->
     run(test)
 
 
-def test_commit_is_told_before_the_future_resolves_and_with_the_object_proposed(node: Node) -> None:
+def test_commit_is_reported_before_the_future_resolves_and_with_the_object_proposed(node: Node) -> None:
     async def test() -> None:
         async with node.opened() as log:
             await log.start(0, node.note)
@@ -165,7 +165,7 @@ def test_proposing_while_one_is_in_flight_is_a_programmers_error(node: Node) -> 
     run(test)
 
 
-def test_release_forgets_old_entries_and_never_what_was_not_released(node: Node) -> None:
+def test_release_trims_only_released_entries(node: Node) -> None:
     async def test() -> None:
         data = bytes(1_000_000)
         async with node.opened() as log:
@@ -185,7 +185,7 @@ def test_release_forgets_old_entries_and_never_what_was_not_released(node: Node)
     run(test)
 
 
-def test_journal_of_a_broker_alone_does_not_become_a_clusters_and_the_other_way_round(tmp_path: Path) -> None:
+def test_standalone_and_cluster_journals_are_not_interchangeable(tmp_path: Path) -> None:
     async def test() -> None:
         for first, second in (("local", "raft of one"), ("raft of one", "local")):
             path = tmp_path / first

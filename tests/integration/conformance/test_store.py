@@ -1,4 +1,4 @@
-"""The rules of the `Store` port, kept by every driver."""
+"""The `Store` contract, for every implementation."""
 
 from __future__ import annotations
 
@@ -115,9 +115,7 @@ def test_scan_given_up_early_leaves_the_store_usable(store: Store) -> None:
     assert next(store.scan(Table.INDEX))[0] == b"\1"
 
 
-def test_checkpoint_is_a_store_of_its_own_and_stays_as_it_was(
-    driver: tuple[MakeStore, OpenCopy], tmp_path: Path
-) -> None:
+def test_checkpoint_is_an_independent_store(driver: tuple[MakeStore, OpenCopy], tmp_path: Path) -> None:
     make, open_copy = driver
     store = make()
     store.write([(Table.LIVE, b"a", b"before"), (Table.META, b"m", b"1")])

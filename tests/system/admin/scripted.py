@@ -1,4 +1,4 @@
-"""A broker that answers as it is told, or not at all: the protocol's own other half on a plain socket."""
+"""A broker with scripted replies, built on the real protocol implementation."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ Answer = Callable[[Request], Reply | TqError | None]
 
 @contextmanager
 def scripted_broker(answer: Answer, *, refusal: TqError | None = None) -> Iterator[str]:
-    """host:port of a broker that answers pings itself and everything else by `answer`. refusal: of the hello."""
+    """Yield the address of a broker that replies through `answer`. `refusal` rejects the handshake."""
     listener = socket.create_server(("127.0.0.1", 0))
     thread = threading.Thread(target=_serve, args=(listener, answer, refusal))
     thread.start()
     try:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
     finally:
-        # Waking accept takes a connection: closing a socket under it does not.
+        # Closing the listener would not interrupt accept().
         socket.create_connection(listener.getsockname()).close()
         thread.join()
         listener.close()
 
 
 def _serve(listener: socket.socket, answer: Answer, refusal: TqError | None) -> None:
-    """One connection after the other; a connection that says nothing ends it."""
+    """Serve connections in turn, until one closes without sending anything."""
     while True:
         peer, _ = listener.accept()
         with peer:

@@ -9,6 +9,7 @@ import pytest
 
 from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.support.admin import Admin
+from tq.broker.storage.data_dir import FORMAT_MAX, read_marker
 
 
 def test_a_hash_is_made_of_the_key_which_is_never_shown() -> None:
@@ -41,6 +42,7 @@ def test_a_backup_becomes_a_broker_with_the_same_tasks(tmp_path: Path) -> None:
     assert offline.document("verify", str(copy))["status"] == "good"
     assert offline.document("restore", str(copy), "--data-dir", str(data))["data_dir"] == str(data)
     assert offline.run("restore", str(copy), "--data-dir", str(data)).exit_code == 1
+    assert read_marker(data).format == FORMAT_MAX, "an older release must refuse the restored directory"
 
     with start_broker(data.parent, *TCP_ONLY) as broker:
         second = Admin(broker_address(broker))
@@ -50,14 +52,14 @@ def test_a_backup_becomes_a_broker_with_the_same_tasks(tmp_path: Path) -> None:
         assert second.document("status", later)["status"] == "pending"
 
 
-def test_a_damaged_backup_is_told_and_not_restored(tmp_path: Path) -> None:
+def test_a_corrupt_backup_is_reported_and_not_restored(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     with start_broker(tmp_path, *TCP_ONLY) as broker:
         assert Admin(broker_address(broker)).run("backup", str(copy)).exit_code == 0
     table = max((copy / "store").iterdir(), key=lambda path: path.stat().st_size)
     content = bytearray(table.read_bytes())
     content[len(content) // 2] ^= 1
-    # A backup's files may be links to the store's own: a new file, not a change to this one.
+    # Replace the file, because it may be a hard link into the live store.
     table.unlink()
     table.write_bytes(content)
 

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
 import yaml
 
-from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker, wait_until
+from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
 from tests.support.admin import COMMAND_SECONDS_MAX, Admin
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
 from tests.system.broker.replication.slow_tasks import VARIABLE
+from tq import Client, RetryPolicy
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.ids import new_id, to_text
 
 
@@ -36,7 +41,7 @@ def admin(address: str) -> Admin:
 # ---------------------------------------------------------------- tasks
 
 
-def test_a_submitted_task_can_be_looked_at_with_the_rest_names(admin: Admin) -> None:
+def test_status_uses_the_rest_field_names(admin: Admin) -> None:
     submitted = admin.document(
         "submit", "--type", "t", "--payload", "hi", "--priority", "high", "--queue", "look"
     )
@@ -59,7 +64,7 @@ def test_submit_waits_for_the_result(admin: Admin) -> None:
     assert "waiting for task" in done.errors
 
 
-def test_a_task_that_did_not_complete_makes_waiting_end_with_one(admin: Admin) -> None:
+def test_wait_exits_1_unless_the_task_completes(admin: Admin) -> None:
     done = admin.run("submit", "--type", "fail", "--payload", "no luck", "--max-retries", "0", "--wait")
     assert done.exit_code == 1
     assert "dead-lettered" in done.errors
@@ -127,7 +132,7 @@ def test_lists_are_filtered_and_paged(admin: Admin) -> None:
     assert ids[0] in admin.run("list", "--queue", "paged").out
 
 
-def test_purge_counts_asks_and_forgets(admin: Admin) -> None:
+def test_purge_counts_confirms_and_deletes(admin: Admin) -> None:
     task_id = admin.submit("--type", "t", "--queue", "purged")
     command = ("purge", "--status", "pending", "--older-than", "0", "--queue", "purged")
 
@@ -139,13 +144,13 @@ def test_purge_counts_asks_and_forgets(admin: Admin) -> None:
     assert admin.document(*command, "--yes")["purged"] == 0
 
 
-def test_purge_leaves_what_is_young(admin: Admin) -> None:
+def test_purge_keeps_recent_tasks(admin: Admin) -> None:
     admin.submit("--type", "t", "--queue", "young")
     command = ("purge", "--status", "pending", "--older-than", "7d", "--queue", "young", "--yes")
     assert admin.document(*command)["purged"] == 0
 
 
-# ---------------------------------------------------------------- looking
+# ---------------------------------------------------------------- queues, workers and the cluster
 
 
 def test_a_paused_queue_says_so_until_it_is_resumed(admin: Admin) -> None:
@@ -174,7 +179,7 @@ def test_stats_depths_workers_health_and_cluster_are_documents_and_tables(admin:
         assert not any(line.endswith(" ") or "\x1b" in line for line in done.out.splitlines())
 
 
-def test_a_drained_worker_finishes_what_it_runs_and_goes(admin: Admin, address: str, tmp_path: Path) -> None:
+def test_a_drained_worker_finishes_its_tasks_and_exits(admin: Admin, address: str, tmp_path: Path) -> None:
     arguments = (
         "tests.system.broker.replication.slow_tasks:app",
         "--queues",
@@ -211,7 +216,7 @@ def test_yaml_is_the_same_document(admin: Admin) -> None:
     assert yaml.safe_load(done.out) == admin.document("status", task_id)
 
 
-def test_what_the_broker_refuses_ends_with_one(admin: Admin) -> None:
+def test_a_rejected_request_exits_1(admin: Admin) -> None:
     done = admin.run("status", to_text(new_id()))
     assert (done.exit_code, done.out) == (1, "")
     assert "TASK_NOT_FOUND" in done.errors
@@ -222,3 +227,70 @@ def test_changing_a_cluster_of_one_is_refused(admin: Admin) -> None:
         done = admin.run(*command)
         assert done.exit_code == 1
         assert "not part of a cluster" in done.errors
+
+
+def test_set_priority_and_run_now_change_only_waiting_tasks(admin: Admin) -> None:
+    task_id = admin.submit("--type", "t", "--queue", "urgent", "--schedule-at", "+1h")
+    assert admin.document("set-priority", task_id, "High") == {"task_id": task_id, "status": "scheduled"}
+    assert admin.document("run-now", task_id) == {"task_id": task_id, "status": "pending"}
+    assert admin.document("status", task_id)["priority"] == 200
+    assert admin.run("set-priority", task_id, "256").exit_code == 2
+
+    admin.document("cancel", task_id)
+    for done in (admin.run("set-priority", task_id, "1"), admin.run("run-now", task_id)):
+        assert done.exit_code == 1
+        assert "INVALID_STATUS" in done.errors
+
+
+def test_tables_say_retrying_where_json_says_failed(admin: Admin) -> None:
+    with Client(admin.address) as client:
+        task_id = client.submit_task("fail", b"", retry=RetryPolicy(base_ms=600_000, cap_ms=600_000))
+    wait_until(lambda: admin.document("status", task_id)["status"] == "failed")
+    assert re.search(f"{task_id} +fail +default +retrying", admin.run("list", "--status", "retrying").out)
+
+
+def test_cluster_status_shows_the_cluster_version(admin: Admin) -> None:
+    assert f"{SUPPORTED_VERSION} (max {SUPPORTED_VERSION})" in admin.run("cluster-status").out
+
+
+@pytest.mark.parametrize("status", ["Pending", "InProgress", "running", "dead-lettered"])
+def test_common_spellings_of_statuses_durations_and_addresses_work(admin: Admin, status: str) -> None:
+    done = admin.run(
+        "list", "--status", status, "--timeout", "1min", "--broker-addr", f"tq://{admin.address}"
+    )
+    assert done.exit_code == 0, done.errors
+
+
+def test_submit_explains_the_options_that_are_easily_misread(admin: Admin) -> None:
+    submit = ("submit", "--type", "t", "--queue", "notes")
+    assert "--timeout-seconds" in admin.run(*submit, "--timeout", "900").errors
+    assert admin.run(*submit, "--timeout", "900", "--timeout-seconds", "15min").errors == ""
+    assert admin.run(*submit, TQ_TIMEOUT="900").errors == ""
+    assert "2090-01-02T09:00:00" in admin.run(*submit, "--schedule-at", "2090-01-02 09:00").errors
+
+
+@pytest.mark.parametrize("timeout", ["0", "-1", "nan", "inf", "999d", "soon"])
+def test_an_invalid_task_timeout_is_a_usage_error(admin: Admin, timeout: str) -> None:
+    assert admin.run("submit", "--type", "t", "--timeout-seconds", timeout).exit_code == 2
+
+
+APP = """
+from decimal import Decimal
+from tq import App
+
+app = App()
+
+@app.task(queue="prices")
+def double(price: Decimal) -> dict:
+    return {"total": price * 2}
+"""
+
+
+def test_a_json_file_calls_an_app_task_and_values_are_readable(admin: Admin, tmp_path: Path) -> None:
+    (tmp_path / "prices.py").write_text(APP)
+    (tmp_path / "json").write_text('{"price": "1.25"}')
+    (tmp_path / "msgpack").write_bytes(msgpack.packb([[], {"price": 21}]))
+    submit = ("--type", "prices.double", "--queue", "prices", "--max-retries", "0", "--payload-file")
+    with start_worker(tmp_path, admin.address, "prices:app", "--queues", "prices", python_path=tmp_path):
+        assert '"total": "2.50"' in admin.run("submit", *submit, str(tmp_path / "json"), "--wait").out
+    assert '"price": 21' in admin.run("status", admin.submit(*submit, str(tmp_path / "msgpack"))).out

@@ -1,4 +1,4 @@
-"""How `tq-admin` ends: what it was told wrongly, what the broker refuses, what nobody answers."""
+"""Exit codes and messages for usage errors, rejections and unreachable brokers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tq.task import PENDING
 from tq.version import VERSION
 
 TOO_LATE_MS = 60_000
-"""A retry-after beyond any time-out used here: the client gives up at once instead of trying until the time is up."""
+"""A retry-after longer than any timeout here, so the client gives up immediately."""
 
 
 @pytest.mark.parametrize(
@@ -55,20 +55,20 @@ TOO_LATE_MS = 60_000
         ("hash-key", "two words"),
     ],
 )
-def test_a_mistake_on_the_command_line_ends_with_two(arguments: tuple[str, ...]) -> None:
+def test_a_mistake_on_the_command_line_exits_2(arguments: tuple[str, ...]) -> None:
     done = Admin().run(*arguments)
     assert (done.exit_code, done.out) == (2, "")
     assert done.errors
     assert "Traceback" not in done.errors
 
 
-def test_no_broker_ends_with_three_and_says_where_it_looked() -> None:
+def test_no_broker_exits_3_and_lists_the_addresses() -> None:
     done = Admin().run("stats")
     assert (done.exit_code, done.out) == (3, "")
     assert UNREACHABLE_ADDRESS in done.errors
 
 
-def test_brokers_that_are_silent_are_passed_over() -> None:
+def test_unresponsive_brokers_are_skipped() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as frozen,
         socket.create_server(("127.0.0.1", 0)) as cut_off,
@@ -79,7 +79,7 @@ def test_brokers_that_are_silent_are_passed_over() -> None:
     assert done.exit_code == 0, done.errors
 
 
-def test_a_submit_without_an_answer_ends_with_four_and_says_how_to_ask_again() -> None:
+def test_a_submit_without_a_reply_exits_4_and_explains_the_retry() -> None:
     task_id = to_text(new_id())
     with scripted_broker(lambda request: None) as address:
         done = Admin(address).run("submit", "--type", "t", "--task-id", task_id, "--timeout", "2")
@@ -87,7 +87,7 @@ def test_a_submit_without_an_answer_ends_with_four_and_says_how_to_ask_again() -
     assert f"--task-id {task_id}" in done.errors
 
 
-def test_ctrl_c_in_the_middle_of_a_change_ends_with_four() -> None:
+def test_ctrl_c_in_the_middle_of_a_change_exits_4() -> None:
     asked = threading.Event()
 
     def never(request: messages.Request) -> None:
@@ -104,7 +104,7 @@ def test_ctrl_c_in_the_middle_of_a_change_ends_with_four() -> None:
     assert b"--task-id" in errors
 
 
-def test_ctrl_c_in_the_middle_of_a_look_ends_with_130() -> None:
+def test_ctrl_c_during_a_query_exits_130() -> None:
     asked = threading.Event()
 
     def never(request: messages.Request) -> None:
@@ -129,14 +129,14 @@ def test_ctrl_c_in_the_middle_of_a_look_ends_with_130() -> None:
         (OutcomeUnknown("?", retry_after_ms=TOO_LATE_MS), 4),
     ],
 )
-def test_the_exit_code_says_what_became_of_it(error: TqError, code: int) -> None:
+def test_the_exit_code_reflects_the_outcome(error: TqError, code: int) -> None:
     with scripted_broker(lambda request: error) as address:
         done = Admin(address).run("pause", "q", "--timeout", "20")
     assert done.exit_code == code, done.errors
     assert done.out == ""
 
 
-def test_a_key_the_broker_does_not_know_ends_with_one() -> None:
+def test_a_key_the_broker_does_not_know_exits_1() -> None:
     with scripted_broker(lambda request: None, refusal=AuthenticationFailed("who is that?")) as address:
         done = Admin(address).run("stats", TQ_API_KEY="hunter2")
     assert done.exit_code == 1
@@ -145,7 +145,7 @@ def test_a_key_the_broker_does_not_know_ends_with_one() -> None:
 
 
 @pytest.mark.parametrize("format", FORMATS)
-def test_an_answer_that_finds_no_room_ends_with_four_and_says_that_the_command_was_done(format: str) -> None:
+def test_unwritable_output_exits_4_and_says_that_the_request_succeeded(format: str) -> None:
     def accept(request: messages.Request) -> messages.Reply:
         return messages.Submitted(1, bytes([PENDING]))
 
@@ -164,7 +164,7 @@ def test_an_answer_that_finds_no_room_ends_with_four_and_says_that_the_command_w
     ]
 
 
-def test_a_purge_goes_on_while_there_is_more_and_says_what_went_before_a_failure() -> None:
+def test_purge_runs_in_batches_and_reports_progress_on_failure() -> None:
     steps: list[messages.Reply | TqError] = [messages.Purged(1000, True), messages.Purged(7, False)]
 
     def answer(request: messages.Request) -> messages.Reply | TqError:
@@ -181,7 +181,7 @@ def test_a_purge_goes_on_while_there_is_more_and_says_what_went_before_a_failure
     assert "1,000 tasks were purged before the failure" in failed.errors
 
 
-def test_an_unwell_broker_makes_health_end_with_one() -> None:
+def test_health_exits_1_for_a_degraded_broker() -> None:
     health = messages.Health("degraded", True, "n", 0, 0, "strict", ("the disk is slow",))
     with scripted_broker(lambda request: health) as address:
         done = Admin(address).run("health")
@@ -194,7 +194,7 @@ LEADERLESS = messages.Health(
 )
 
 
-def test_who_waits_for_a_leader_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_a_leader_prints_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     is_told = threading.Event()
 
     say = session.print_message
@@ -226,7 +226,7 @@ def test_status_of_a_cluster_without_a_leader_says_why() -> None:
         assert Admin(at).document("cluster-status")["problems"] == list(LEADERLESS.problems)
 
 
-def test_changes_of_a_cluster_are_asked_for_as_they_were_typed_and_show_what_came_of_them() -> None:
+def test_membership_commands_send_their_requests_and_show_the_result() -> None:
     asked: list[messages.Request] = []
     joining = messages.Member("n2", "h:2", "observer", 1, 1, 1, is_joining=True)
     cluster = messages.Cluster((messages.Member("n1", "h:1", "leader", 1, 1, 1, is_self=True), joining), "n1")

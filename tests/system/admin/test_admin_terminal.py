@@ -65,11 +65,12 @@ def test_watch_repaints_a_terminal_until_ctrl_c(admin: Admin) -> None:
     os.close(leader)
 
 
-def test_watch_waits_for_a_broker_that_went_away(tmp_path: Path) -> None:
+def test_watch_survives_a_broker_restart(tmp_path: Path) -> None:
     with ReservedPort() as port, start_broker(tmp_path, *TCP_ONLY, port=port.number) as broker:
         where = broker_address(broker)
-        with Admin(where).start("health", "--format", "json", "--watch", "0.1", "--timeout", "0.3",
-                      stdout=subprocess.PIPE) as process:  # fmt: skip
+        with Admin(where).start(
+            "health", "--format", "json", "--watch", "0.1", "--timeout", "0.3", stdout=subprocess.PIPE
+        ) as process:
             assert process.stdout is not None
             assert process.stderr is not None
             process.stdout.readline()
@@ -85,7 +86,7 @@ def test_watch_waits_for_a_broker_that_went_away(tmp_path: Path) -> None:
                 assert process.wait(timeout=COMMAND_SECONDS_MAX) == 0
 
 
-def test_a_reader_that_had_enough_is_no_error(admin: Admin) -> None:
+def test_a_closed_pipe_is_not_an_error(admin: Admin) -> None:
     with admin.start("health", "--format", "json", "--watch", "0.1", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
@@ -96,7 +97,7 @@ def test_a_reader_that_had_enough_is_no_error(admin: Admin) -> None:
 
 
 @pytest.mark.parametrize(("answer", "code", "left"), [(b"y\n", 0, 0), (b"n\n", 1, 1)])
-def test_purge_asks_whoever_sits_at_the_terminal(admin: Admin, answer: bytes, code: int, left: int) -> None:
+def test_purge_prompts_on_a_terminal(admin: Admin, answer: bytes, code: int, left: int) -> None:
     queue = f"asked-{code}"
     admin.submit("--type", "t", "--queue", queue)
     leader, follower = pty.openpty()

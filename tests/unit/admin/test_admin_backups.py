@@ -1,4 +1,4 @@
-"""A backup is believed only after every byte was looked at."""
+"""Reading, verifying and copying backups."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def found_in(directory: Path) -> list[str]:
     return list(verify_files(read_backup(directory), lambda step: None))
 
 
-def test_a_whole_backup_has_no_damage_and_every_byte_was_read(backup: Path) -> None:
+def test_an_intact_backup_passes_after_every_byte_is_read(backup: Path) -> None:
     steps: list[int] = []
     found = read_backup(backup)
     assert list(verify_files(found, steps.append)) == []
@@ -51,7 +51,7 @@ def test_one_flipped_bit_is_found(backup: Path) -> None:
     assert found_in(backup) == ["store/000001.sst has changed: its SHA-256 differs"]
 
 
-def test_a_cut_a_missing_and_a_strange_file_are_found(backup: Path) -> None:
+def test_truncated_missing_and_unexpected_files_are_found(backup: Path) -> None:
     (backup / "store/000001.sst").write_bytes(b"short")
     (backup / "store/CURRENT").unlink()
     (backup / "store/strange").write_bytes(b"?")
@@ -70,7 +70,7 @@ def test_a_directory_without_a_manifest_is_not_a_backup(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "{}", "[]", "nope", '{"format": 1, "index": 1, "files": [{}]}', "[" * 100_000]
 )
-def test_a_damaged_manifest_is_refused(text: str, backup: Path) -> None:
+def test_a_corrupt_manifest_is_refused(text: str, backup: Path) -> None:
     (backup / MANIFEST).write_text(text)
     with pytest.raises(NotABackup, match="damaged"):
         read_backup(backup)

@@ -1,4 +1,4 @@
-"""Numbers, bytes and arguments as people write and read them."""
+"""Formatting of values, and parsing of command-line arguments."""
 
 from __future__ import annotations
 
@@ -21,10 +21,18 @@ from tq.task import PAYLOAD_BYTES_MAX
 @pytest.mark.parametrize(
     ("ms", "text"),
     [
-        (0, "0ms"), (850, "850ms"), (1_000, "1s"), (59_999, "59s"), (192_000, "3m 12s"), (3_600_000, "1h"),
-        (7_260_000, "2h 1m"), (86_400_000, "1d"), (400 * 86_400_000 + 3_600_000, "400d 1h"), (-5, "0ms"),
+        (0, "0ms"),
+        (850, "850ms"),
+        (1_000, "1s"),
+        (59_999, "59s"),
+        (192_000, "3m 12s"),
+        (3_600_000, "1h"),
+        (7_260_000, "2h 1m"),
+        (86_400_000, "1d"),
+        (400 * 86_400_000 + 3_600_000, "400d 1h"),
+        (-5, "0ms"),
     ],
-)  # fmt: skip
+)
 def test_a_duration_is_its_two_largest_units(ms: int, text: str) -> None:
     assert humanize.duration(ms) == text
 
@@ -38,22 +46,27 @@ def test_an_age_says_never_ago_or_ahead() -> None:
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KB"), (10 * 1024**2, "10.0 MB")]
 )
-def test_a_size_is_said_in_powers_of_1024(count: int, text: str) -> None:
+def test_a_size_is_shown_in_powers_of_1024(count: int, text: str) -> None:
     assert humanize.size(count) == text
 
 
 @pytest.mark.parametrize(
     ("content", "shown"),
     [
-        (b"", ""), (b"hello", "hello"), (b'{"a":[1]}', '{\n  "a": [\n    1\n  ]\n}'), (b"7", "7"),
-        ("grüße".encode(), "grüße"), (b"\x00\x01\xff\xfe\x10", "0001fffe 10"), (b"\x1b[31mred", "1b5b3331 6d726564"),
+        (b"", ""),
+        (b"hello", "hello"),
+        (b'{"a":[1]}', '{\n  "a": [\n    1\n  ]\n}'),
+        (b"7", "7"),
+        ("grüße".encode(), "grüße"),
+        (b"\x00\x01\xff\xfe\x10", "0001fffe 10"),
+        (b"\x1b[31mred", "1b5b3331 6d726564"),
     ],
-)  # fmt: skip
+)
 def test_a_payload_is_shown_as_json_text_or_hexadecimal(content: bytes, shown: str) -> None:
     assert humanize.data(content) == shown
 
 
-def test_a_long_payload_is_cut_and_says_so() -> None:
+def test_a_long_payload_is_truncated_and_says_so() -> None:
     shown = humanize.data("ü".encode() * humanize.BYTES_SHOWN_MAX)
     assert shown.endswith(f"... {humanize.BYTES_SHOWN_MAX:,} bytes more")
 
@@ -68,7 +81,7 @@ def test_no_name_can_move_the_cursor_or_start_a_line(text: str) -> None:
     assert humanize.escape_line(text).isprintable()
 
 
-def test_a_bar_is_as_long_as_its_part_and_never_empty_for_something() -> None:
+def test_a_bar_is_proportional_and_visible_for_any_positive_value() -> None:
     assert len(humanize.bar(10, 10)) == humanize.BAR_CELLS
     assert len(humanize.bar(5, 10)) == humanize.BAR_CELLS // 2
     assert humanize.bar(1, 1_000_000) == "▏"
@@ -93,7 +106,7 @@ def test_a_bar_is_as_long_as_its_part_and_never_empty_for_something() -> None:
         ("stats --format", "--format stats"),
     ],
 )
-def test_options_of_every_command_may_stand_anywhere(given: str, moved: str) -> None:
+def test_global_options_may_come_anywhere(given: str, moved: str) -> None:
     assert hoist_global_options(given.split()) == moved.split()
 
 
@@ -117,7 +130,7 @@ def test_the_options_without_a_value_are_known() -> None:
     assert switches | {"--version", "--help"} == SWITCHES
 
 
-def test_every_command_has_a_summary_that_is_not_cut_and_examples() -> None:
+def test_every_command_has_a_summary_that_is_not_truncated_and_examples() -> None:
     for command in COMMANDS:
         assert 0 < len(command.function.__doc__.splitlines()[0]) <= 50, command.name
         assert command.examples, command.name

@@ -1,4 +1,4 @@
-"""Tables show what a person needs, whole, aligned, and without a client's markup or escape codes."""
+"""Tables are complete and aligned, and never interpret task data as markup or escape codes."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_a_task_shows_attempts_error_payload_and_result() -> None:
         Attempt(2, "w2", 9, NOW_MS - 1_000),
     )
     view = tables.of_task(
-        task(attempts=attempts, error="Traceback:\nValueError: no", payload=b'{"a":1}', result=b"\xff"),
+        task(attempts=attempts, error="Traceback:\nValueError: no", payload=b'{"a":1}', result=b"\xc1"),
         NOW_MS,
     )
 
@@ -96,7 +96,7 @@ def test_a_task_shows_attempts_error_payload_and_result() -> None:
         "ValueError: no",
         "running",
         'payload, 7 B\n{\n  "a": 1\n}',
-        "result, 1 B\nff",
+        "result, 1 B\nc1",
     ):
         assert part in shown
     assert "unique key" not in shown
@@ -125,7 +125,7 @@ def test_stats_say_why_a_queue_does_not_move() -> None:
     assert "paused: upgrade; no worker serves resize" in shown
 
 
-def test_no_workers_no_queues_and_no_tasks_are_said_in_words() -> None:
+def test_empty_results_have_a_message() -> None:
     assert "no worker is connected" in text_of(tables.of_workers(Workers(()), NOW_MS))
     assert "no queue has tasks" in text_of(tables.of_depths(Stats(*([0] * 17), queues=())))
     assert "0 of 0 tasks" in text_of(tables.of_page(TaskPage((), 0, 100, 0, 0), NOW_MS))
@@ -148,5 +148,5 @@ def test_workers_and_members_are_shown_with_what_matters() -> None:
     assert "on the broker's disk" in text_of(tables.of_backup(BackedUp("/b", 1, 2048, 3)))
 
 
-def test_a_word_and_lines_stand_by_themselves() -> None:
+def test_styled_text_and_text_blocks_render_alone() -> None:
     assert text_of([Styled("a"), TextBlock("b\tc")]).split() == ["a", "b", "c"]

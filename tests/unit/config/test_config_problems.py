@@ -1,4 +1,4 @@
-"""Every way a configuration can be wrong is told with place, fault and remedy, all at once."""
+"""Configuration errors are reported together, each with its location and a remedy."""
 
 from __future__ import annotations
 
@@ -136,7 +136,8 @@ BAD = {
         "bcrypt",
     ),
     "a hash that takes hours to check": (
-        f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH.replace('$12$', '$30$')}', permissions: [admin]}}",
+        f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH.replace('$12$', '$30$')}', "
+        "permissions: [admin]}",
         "auth.api_keys[0].key_hash",
         3,
         25,
@@ -144,7 +145,8 @@ BAD = {
         "a cost from 4 to 16",
     ),
     "a limit of zero": (
-        f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH}', permissions: [admin], rate_limit_per_second: 0}}",
+        f"auth:\n  api_keys:\n  - {{name: a, key_hash: '{HASH}', permissions: [admin], "
+        "rate_limit_per_second: 0}",
         "auth.api_keys[0].rate_limit_per_second",
         3,
         134,
@@ -181,7 +183,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("text", "path", "line", "column", "fault", "remedy"), BAD.values(), ids=BAD.keys())
-def test_a_fault_is_told_with_its_place_and_what_would_be_right(
+def test_an_error_has_a_location_and_a_remedy(
     text: str | bytes, path: str, line: int, column: int, fault: str, remedy: str, tmp_path: Path
 ) -> None:
     found = problems_of(text, tmp_path)
@@ -337,7 +339,7 @@ TOGETHER = {
 
 
 @pytest.mark.parametrize(("text", "path", "fault", "remedy"), TOGETHER.values(), ids=TOGETHER.keys())
-def test_settings_that_do_not_go_together_are_told(
+def test_conflicting_settings_are_reported(
     text: str, path: str, fault: str, remedy: str, tmp_path: Path
 ) -> None:
     found = problems_of(text, tmp_path)
@@ -366,7 +368,7 @@ def test_a_workers_certificates_go_together_and_can_be_read(
     assert [problem.path for problem in caught.value.problems if text in problem.text] == [path]
 
 
-def test_every_problem_is_told_at_once_in_the_order_of_the_file(tmp_path: Path) -> None:
+def test_every_problem_is_reported_at_once_in_the_order_of_the_file(tmp_path: Path) -> None:
     text = "broker:\n  port: x\n  prot: 1\nraft:\n  enabled: maybe\napi: {enable_tls: true}\nwroker: {}\n"
 
     found = problems_of(text, tmp_path)
@@ -374,7 +376,7 @@ def test_every_problem_is_told_at_once_in_the_order_of_the_file(tmp_path: Path) 
     assert [problem.line for problem in found] == [2, 3, 5, 6, 7]
 
 
-def test_what_follows_only_from_a_faulty_value_is_not_told(tmp_path: Path) -> None:
+def test_follow_on_errors_are_suppressed(tmp_path: Path) -> None:
     found = problems_of("auth:\n  enabled: true\n  api_keys:\n  - {name: a}\n", tmp_path)
 
     assert {problem.path for problem in found} == {
@@ -403,7 +405,7 @@ def test_a_secret_is_never_in_a_message_or_a_repr(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mark", "/#?@")
-def test_a_password_that_is_not_escaped_is_told_with_all_other_problems_and_not_shown(
+def test_a_password_that_is_not_escaped_is_reported_with_all_other_problems_and_not_shown(
     mark: str, tmp_path: Path
 ) -> None:
     text = f"broker: {{port: x}}\nbackend: {{database_url: 'postgres://duck:hunter{mark}2@db/duck'}}"
@@ -432,7 +434,7 @@ def test_a_huge_file_is_refused_without_being_read_whole(tmp_path: Path) -> None
     assert "larger than" in found.text
 
 
-def test_every_line_with_a_tab_is_told(tmp_path: Path) -> None:
+def test_every_line_with_a_tab_is_reported(tmp_path: Path) -> None:
     found = problems_of("broker:\n\tport: 1\n\thost: h\n", tmp_path)
     assert [problem.line for problem in found] == [2, 3]
 
@@ -442,7 +444,7 @@ def test_an_alias_that_holds_itself_is_walked_once(tmp_path: Path) -> None:
     assert problems_of("raft: {peers: &a [*a]}", tmp_path)
 
 
-def test_a_faulty_variable_or_flag_is_told_by_its_name() -> None:
+def test_a_faulty_variable_or_flag_is_reported_by_its_name() -> None:
     with pytest.raises(ConfigProblems) as caught:
         load_broker(None, {"TQ_PORT": "x"}, {"rest-port": 70000})
     assert [(problem.file, problem.path) for problem in caught.value.problems] == [
@@ -456,7 +458,7 @@ def test_a_port_variable_made_by_kubernetes_is_explained() -> None:
         load_broker(None, {"TQ_PORT": "tcp://10.0.0.1:6379"})
 
 
-def test_a_flag_no_setting_has_is_the_programmers_fault() -> None:
+def test_an_unknown_flag_raises_value_error() -> None:
     with pytest.raises(ValueError, match="colour"):
         load_broker(None, {}, {"colour": "red"})
 
@@ -494,3 +496,9 @@ def test_any_text_gives_values_or_problems_and_nothing_else(text: str) -> None:
         assert problems.problems
         return
     SettingsReader("f", {}, frozenset({"broker"})).document(File, node)
+
+
+@pytest.mark.parametrize("rest", ["", "  host: h\n"])
+def test_a_no_break_space_is_named_with_its_position(rest: str, tmp_path: Path) -> None:
+    found = problems_of(f"broker:\n  port:\u00a07000\n{rest}", tmp_path)
+    assert [(each.line, each.column) for each in found if "no-break space" in each.text] == [(2, 8)]

@@ -1,15 +1,19 @@
-"""What a configuration may hold, where it may come from, and who wins."""
+"""Valid configuration values, their sources and their precedence."""
 
 from __future__ import annotations
 
+import argparse
 import dataclasses
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
 from tq.config import BrokerConfig, ConfigProblems, Peer, WorkerConfig, flags_of, load_broker, load_worker
+from tq.config.flags import add_flags
 from tq.config.models import PERMISSIONS, File
 from tq.config.reference import reference
 from tq.config.settings import differences, settings_of
@@ -17,12 +21,15 @@ from tq.config.settings import differences, settings_of
 HASH = "$2b$12$" + "a" * 53
 CONTRACT = f"""
 broker:      {{host: 0.0.0.0, port: 6379, max_connections: 1000, queue_depth_threshold: 100000}}
-persistence: {{data_dir: ./data, durability: strict, wal_sync_interval_ms: 0, completed_task_retention_days: 7}}
+persistence: {{data_dir: ./data, durability: strict, wal_sync_interval_ms: 0,
+              completed_task_retention_days: 7}}
 raft:        {{enabled: false, node_id: node1, bind: 0.0.0.0:7379, advertise: host1:7379,
-              peers: {{node2: host2:7379, node3: host3:7379}}, election_timeout_ms: 1000, heartbeat_interval_ms: 100,
+              peers: {{node2: host2:7379, node3: host3:7379}},
+              election_timeout_ms: 1000, heartbeat_interval_ms: 100,
               secret: sixteen characters, tls_ca: null, tls_cert: null, tls_key: null}}
 api:         {{rest_port: 8080, grpc_port: 9090, enable_tls: false, tls_cert_path: null, tls_key_path: null}}
-auth:        {{enabled: false, api_keys: [{{name: ci, key_hash: "{HASH}", permissions: [submit_tasks, read_tasks],
+auth:        {{enabled: false, api_keys: [{{name: ci, key_hash: "{HASH}",
+              permissions: [submit_tasks, read_tasks],
               rate_limit_per_second: 100}}]}}
 monitoring:  {{prometheus_port: null, log_level: info, log_format: json}}
 worker:      {{concurrency: 4, heartbeat_interval_secs: 15, graceful_shutdown_timeout_secs: 60}}
@@ -70,7 +77,7 @@ def test_a_flag_beats_the_environment_which_beats_the_file_which_beats_the_defau
     assert config.api.grpc_port == 9090
 
 
-def test_an_empty_variable_and_a_flag_not_given_say_nothing() -> None:
+def test_empty_variables_and_absent_flags_are_ignored() -> None:
     assert load_broker(None, {"TQ_PORT": ""}, {"port": None, "host": None}) == BrokerConfig()
     assert load_worker(None, {}, {"burst": False}) == WorkerConfig()
 
@@ -80,7 +87,7 @@ def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("model", [BrokerConfig, WorkerConfig])
-def test_every_flag_has_a_twin_in_the_environment(model: type[BrokerConfig | WorkerConfig]) -> None:
+def test_every_flag_has_an_environment_variable(model: type[BrokerConfig | WorkerConfig]) -> None:
     for name, flag in flags_of(model).items():
         assert flag.variable == "TQ_" + name.upper().replace("-", "_")
 
@@ -118,7 +125,8 @@ def test_any_value_may_name_a_variable_in_block_and_in_flow_style(
 
 
 def test_a_variable_becomes_the_type_its_setting_has(tmp_path: Path) -> None:
-    text = "broker: {port: ${P}, session_grace_seconds: ${G:-2.5}}\nraft: {enabled: ${E}}\napi: {rest_port: ${N}}"
+    text = "broker: {port: ${P}, session_grace_seconds: ${G:-2.5}}\n"
+    text += "raft: {enabled: ${E}}\napi: {rest_port: ${N}}"
 
     config = load_broker(file_with(text, tmp_path), {"P": "7", "E": "off", "N": "8"})
 
@@ -159,7 +167,8 @@ def test_peers_may_be_a_plain_list_of_addresses(tmp_path: Path) -> None:
 
 
 def test_a_node_that_finds_itself_among_the_peers_is_not_its_own_peer(tmp_path: Path) -> None:
-    text = "raft: {enabled: true, node_id: a, secret: 0123456789abcdef, bind: 'h1:1', peers: {a: 'h1:1', b: 'h2:1'}}"
+    text = "raft: {enabled: true, node_id: a, secret: 0123456789abcdef,"
+    text += " bind: 'h1:1', peers: {a: 'h1:1', b: 'h2:1'}}"
     assert load_broker(file_with(text, tmp_path)).raft.peers == (Peer("b", "h2:1"),)
 
 
@@ -168,7 +177,7 @@ def test_words_that_yaml_takes_for_other_types_stay_text(tmp_path: Path) -> None
     assert load_broker(file_with("raft: {node_id: 1}", tmp_path)).raft.node_id == "1"
 
 
-def test_null_closes_a_door_and_a_quoted_null_does_not(tmp_path: Path) -> None:
+def test_null_disables_a_listener_and_a_quoted_null_does_not(tmp_path: Path) -> None:
     assert load_broker(file_with("api: {rest_port: null, grpc_port: ~}", tmp_path)).api.rest_port is None
     assert load_broker(None, {"TQ_REST_PORT": "none"}).api.rest_port is None
     with pytest.raises(ConfigProblems):
@@ -250,3 +259,41 @@ def test_the_permissions_are_those_the_broker_knows() -> None:
     from tq.broker.auth.permissions import Permission
 
     assert {permission.value for permission in Permission} == set(PERMISSIONS)
+
+
+def test_durations_are_converted_to_the_unit_of_the_setting(tmp_path: Path) -> None:
+    text = "raft: {election_timeout_ms: 2s}\npersistence: {completed_task_retention_days: 12h}\n"
+    file = file_with(text + "worker: {heartbeat_interval_secs: 1500ms}", tmp_path)
+    assert load_broker(file).raft.election_timeout_ms == 2000
+    assert load_broker(file).persistence.completed_task_retention_days == 0.5
+    assert load_worker(file).worker.heartbeat_interval_secs == 1.5
+    with pytest.raises(ConfigProblems, match="3600"):
+        load_worker(flags={"heartbeat-interval": "2h"})
+
+
+@pytest.mark.parametrize("size", ["512MB", "512m", "0.5 GiB", "536870912"])
+def test_sizes_take_binary_units(size: str) -> None:
+    assert load_worker(flags={"max-memory": size}).worker.max_memory == 512 * 1024**2
+
+
+@pytest.mark.parametrize("size", ["512", "2TB", "-1GB", "lots"])
+def test_an_invalid_size_is_rejected(size: str) -> None:
+    with pytest.raises(ConfigProblems, match="--max-memory"):
+        load_worker(flags={"max-memory": size})
+
+
+def test_a_worker_accepts_the_addresses_that_clients_do() -> None:
+    assert load_worker(None, {"TQ_BROKER_ADDR": "tq://a:7000,b"}).worker.broker_addrs == ("a:7000", "b")
+
+
+def test_help_shows_metavars_and_defaults_without_markdown() -> None:
+    parser = argparse.ArgumentParser()
+    add_flags(parser, WorkerConfig)
+    text = " ".join(parser.format_help().split())
+    assert re.search(r"--heartbeat-interval SECONDS Seconds[^-]* Default: 15\.", text)
+    assert "`" not in text
+
+
+def test_an_empty_file_logs_a_warning(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tq.broker", "--validate", "--config", file_with("", tmp_path)]
+    assert "is empty" in subprocess.run(command, capture_output=True, text=True, check=True).stderr

@@ -108,7 +108,7 @@ class _Verifier:
             if journal.STATE_KEY not in state_rows:
                 raise StoreDamaged(f"{path} is corrupt: the record of term, vote and commit index is missing")
             state = records.unpack_state(state_rows[journal.STATE_KEY])
-            sync_point = records.unpack_sync_point(read_sync_marker(str(path))[1].sync_point)
+            sync_point = records.unpack_sync_point(read_sync_marker(str(path))[1].note)
             last = synced = state.base
             held = _rows(rdict, journal.ENTRIES, str(path), records.entry_key(last.index + 1))
             for last, _ in records.verified_entries(held, state.base):

@@ -1,7 +1,7 @@
-"""A database with many tables and logs: what was synced is there, or opening it is refused.
+"""A database either has every synced write or refuses to open.
 
-Small buffers give, in a few megabytes, what production has after days: logs that ended, flushed and compacted tables,
-a manifest with many edits. The writer is a process of its own and is killed.
+Small memtables reproduce days of production use in a few megabytes: rotated WALs, compacted tables and a long
+manifest. The writer is a subprocess that gets killed.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
     path = tmp_path_factory.mktemp("killed") / "database"
     synced = 0
     for stop_at in (700, 2500):
-        code = f"from tests.integration.broker.rocksdb import test_database as t; t.write_forever(t.Path({str(path)!r}))"
+        code = f"import {__name__} as t; t.write_forever(t.Path({str(path)!r}))"
         with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as writer:
             assert writer.stdout is not None
             for line in writer.stdout:
@@ -101,7 +101,7 @@ def copy(killed: tuple[Path, int], tmp_path: Path) -> Path:
 
 
 def refused_or_whole(path: Path, synced: int) -> bool:
-    """Whether it was refused; fails when it opened with less."""
+    """Whether opening fails. Asserts that a successful open has all the data."""
     try:
         check(path, synced)
     except StoreDamaged:
@@ -115,7 +115,7 @@ def test_killed_database_has_everything(killed: tuple[Path, int], copy: Path) ->
     check(copy, killed[1])
 
 
-def test_log_cut_between_two_records_is_refused(killed: tuple[Path, int], copy: Path) -> None:
+def test_log_truncated_between_two_records_is_refused(killed: tuple[Path, int], copy: Path) -> None:
     """RocksDB itself opens every one of these, without the writes that were cut off."""
     logs = wal_files(str(copy))
     for number, path in logs:
@@ -138,7 +138,9 @@ def test_missing_log_is_refused(killed: tuple[Path, int], copy: Path, which: int
     assert refused_or_whole(copy, killed[1]) or which == -1, "the newest one may hold nothing that was synced"
 
 
-def test_manifest_cut_after_any_edit_is_refused_or_harmless(killed: tuple[Path, int], copy: Path) -> None:
+def test_manifest_truncated_after_any_edit_is_refused_or_harmless(
+    killed: tuple[Path, int], copy: Path
+) -> None:
     manifest = manifest_path(str(copy), manifest_number(str(copy)))
     stops = [record.stop for record in records(manifest)]
     refused = 0
@@ -180,12 +182,12 @@ def test_record_that_seems_to_be_of_a_recycled_log_is_refused(
     content[stops[len(stops) // 2] + 6] |= 4
     path.write_bytes(content)
 
-    with pytest.raises(StoreDamaged, match=f"{path.name} is damaged at byte"):
+    with pytest.raises(StoreDamaged, match=f"{path.name} is corrupt at byte"):
         open_database(copy)
 
 
 def test_refusal_changes_nothing(copy: Path) -> None:
-    # All of them: one alone may be what a flush that was killed left behind.
+    # All tables, because any single one may be left over from an interrupted flush.
     for table in copy.glob("*.sst"):
         content = bytearray(table.read_bytes())
         content[len(content) // 2] ^= 1
@@ -209,7 +211,7 @@ def test_flipped_bit_in_a_log_is_refused_and_the_log_is_named(killed: tuple[Path
         open_database(copy)
 
 
-def test_scan_over_a_damaged_block_raises_and_does_not_end_early(tmp_path: Path) -> None:
+def test_scan_over_a_corrupt_block_raises_and_does_not_end_early(tmp_path: Path) -> None:
     """rocksdict's own `items()` ends there as if there were no more rows."""
     database = open_database(tmp_path / "d", create=True)
     for number in range(1, 600):
@@ -341,7 +343,7 @@ def test_logs_that_follow_each_other_pass_with_torn_ends_and_empty_ones(
 
 
 @pytest.mark.parametrize(("what", "damage"), damaged_logs())
-def test_logs_with_a_hole_are_damage(
+def test_logs_with_a_hole_are_corruption(
     tmp_path: Path, what: str, damage: Callable[[list[bytes]], list[bytes]]
 ) -> None:
     lay(tmp_path, damage(GOOD_LOGS))
@@ -350,7 +352,7 @@ def test_logs_with_a_hole_are_damage(
         check_wals(str(tmp_path), needed_from=7, manifest=5)
 
 
-def test_logs_the_manifest_no_longer_needs_are_not_looked_at(tmp_path: Path) -> None:
+def test_obsolete_logs_are_ignored(tmp_path: Path) -> None:
     lay(tmp_path, [b"\xff" * 100, *GOOD_LOGS[1:]])
 
     check_wals(str(tmp_path), needed_from=8, manifest=5)

@@ -1,4 +1,4 @@
-"""What the disk costs the rest of the process: nothing. strace makes it slow, for a process of its own."""
+"""Syncs release the GIL. strace slows them down in a subprocess."""
 
 from __future__ import annotations
 
@@ -14,18 +14,17 @@ from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.options import Family
 
 SYNC_MS = 200
-"""What each sync is made to take."""
+"""Delay injected into each sync."""
 SLOW_DISK = (
     *("strace", "--follow-forks", "--quiet=all", "--output=/dev/null", "--trace=fdatasync"),
     f"--inject=fdatasync:delay_exit={SYNC_MS * 1000}",
 )
 TURNS_MIN = 10
-"""Of the 200 or so that fit into one sync; on a busy machine far fewer do, and beside a thread that keeps the interpreter
-there are one or two, however long it takes."""
+"""About 200 turns fit into one sync on an idle machine, but only one or two if the GIL is held."""
 
 
 def count_turns(path: str, job: str) -> None:
-    """In the child: say how often another thread has its turn during a synced write, or before a checkpoint is there."""
+    """In the subprocess: print how often another thread runs during a synced write or a checkpoint."""
     database = Database.open(path, (Family("rows"),), create=True, cache_bytes=1024**2)
     batch = database.batch()
     batch.put(b"key", b"value", database.handles["rows"])
@@ -45,7 +44,7 @@ def count_turns(path: str, job: str) -> None:
 
 
 @pytest.mark.parametrize("job", ["write", "checkpoint"])
-def test_the_event_loop_goes_on_while_the_disk_syncs(tmp_path: Path, job: str) -> None:
+def test_the_event_loop_continues_while_the_disk_syncs(tmp_path: Path, job: str) -> None:
     path = str(tmp_path / "database")
     code = f"from tests.system.broker.rocksdb.test_syncing import count_turns; count_turns({path!r}, {job!r})"
 

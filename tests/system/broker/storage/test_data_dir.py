@@ -1,4 +1,4 @@
-"""The data directory: made once, locked, and never begun anew over what was there."""
+"""The data directory is created once, locked, and never reinitialized over existing data."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def open_dir(path: Path) -> DataDir:
     return DataDir.open(path, ManualClock())
 
 
-def first_life(path: Path) -> str:
+def first_start(path: Path) -> str:
     """Open everything as a broker does, close it, and return the node's uuid."""
     directory = open_dir(path)
     RocksStore.open(directory.store_path, create=directory.is_new).close()
@@ -40,7 +40,7 @@ def test_directory_is_made_with_its_parents_and_keeps_its_identity(tmp_path: Pat
     assert first.is_new
     first.close()
 
-    uuid = first_life(path)
+    uuid = first_start(path)
 
     again = open_dir(path)
     assert (again.node_uuid, again.disk_generation, again.is_new) == (uuid, 1, False)
@@ -49,7 +49,7 @@ def test_directory_is_made_with_its_parents_and_keeps_its_identity(tmp_path: Pat
 
 
 def test_two_directories_are_two_nodes(tmp_path: Path) -> None:
-    assert first_life(tmp_path / "a") != first_life(tmp_path / "b")
+    assert first_start(tmp_path / "a") != first_start(tmp_path / "b")
 
 
 def test_second_broker_is_refused_with_the_process_id_of_the_first(tmp_path: Path) -> None:
@@ -72,35 +72,37 @@ def test_directory_is_free_again_when_its_broker_was_killed(tmp_path: Path) -> N
     open_dir(tmp_path).close()
 
 
-def test_start_that_was_cut_short_before_the_databases_were_made_is_finished(tmp_path: Path) -> None:
+def test_start_that_was_interrupted_before_the_databases_were_made_is_finished(tmp_path: Path) -> None:
     open_dir(tmp_path).close()
     directory = open_dir(tmp_path)
     assert directory.is_new
     RocksStore.open(directory.store_path, create=True).close()
     directory.close()
 
-    assert first_life(tmp_path) == directory.node_uuid
+    assert first_start(tmp_path) == directory.node_uuid
 
 
 def test_start_that_was_killed_at_any_step_of_the_first_is_finished(tmp_path: Path) -> None:
-    script = "import sys; from tests.system.broker.storage.test_data_dir import first_life; first_life(sys.argv[1])"
+    script = f"import sys; from {__name__} import first_start; first_start(sys.argv[1])"
     steps, is_killed = 0, True
     while is_killed:
         steps += 1
         path = tmp_path / str(steps)
-        # Each file that matters is written beside its place and renamed, RocksDB's own too.
+        # Every important file, RocksDB's included, is committed by a rename.
         killing = f"--inject=rename:signal=KILL:when={steps}"
         command = ["strace", "--follow-forks", "--trace=rename", killing, "--output=/dev/null"]
         ended = subprocess.run([*command, sys.executable, "-c", script, str(path)], check=False)
         is_killed = ended.returncode == -9
         assert is_killed or not ended.returncode
-        first_life(path)
+        first_start(path)
     assert steps > 5, "store, journal and marker are several files each"
 
 
 @pytest.mark.parametrize("missing", ["store", "journal"])
-def test_missing_database_is_damage_and_nothing_is_made_in_its_place(tmp_path: Path, missing: str) -> None:
-    first_life(tmp_path)
+def test_missing_database_is_corruption_and_nothing_is_made_in_its_place(
+    tmp_path: Path, missing: str
+) -> None:
+    first_start(tmp_path)
     shutil.rmtree(tmp_path / missing)
 
     with pytest.raises(StoreDamaged, match=f"{missing} is missing"):
@@ -109,8 +111,8 @@ def test_missing_database_is_damage_and_nothing_is_made_in_its_place(tmp_path: P
     assert not (tmp_path / missing).exists()
 
 
-def test_databases_without_a_marker_are_damage(tmp_path: Path) -> None:
-    first_life(tmp_path)
+def test_databases_without_a_marker_are_corruption(tmp_path: Path) -> None:
+    first_start(tmp_path)
     (tmp_path / "node.json").unlink()
 
     with pytest.raises(StoreDamaged, match="no node.json"):
@@ -119,8 +121,8 @@ def test_databases_without_a_marker_are_damage(tmp_path: Path) -> None:
     assert not (tmp_path / "node.json").exists()
 
 
-def test_changed_marker_is_damage(tmp_path: Path) -> None:
-    first_life(tmp_path)
+def test_changed_marker_is_corruption(tmp_path: Path) -> None:
+    first_start(tmp_path)
     marker = tmp_path / "node.json"
     content = marker.read_bytes()
     for place in range(0, len(content), 7):
@@ -136,7 +138,7 @@ def test_changed_marker_is_damage(tmp_path: Path) -> None:
 
 
 def test_directory_of_a_newer_version_is_refused(tmp_path: Path) -> None:
-    first_life(tmp_path)
+    first_start(tmp_path)
     marker = tmp_path / "node.json"
     fields = json.loads(marker.read_text())["node"] | {"format": 2}
     crc = zlib.crc32(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
@@ -156,3 +158,18 @@ def test_database_that_was_synced_is_never_taken_for_new(tmp_path: Path) -> None
 
     with pytest.raises(StoreDamaged):
         RocksStore.open(path, create=True)
+
+
+def test_the_format_starts_at_1_and_only_rises(tmp_path: Path) -> None:
+    first_start(tmp_path)
+    formats = []
+    for version in (1, 2, 1):
+        directory = open_dir(tmp_path)
+        directory.raise_format(version)
+        directory.close()
+        formats.append(read_marker(tmp_path).format)
+    assert formats == [1, 2, 2]
+
+
+def test_directories_and_backups_are_readable_up_to_the_supported_cluster_version() -> None:
+    assert FORMAT_MAX == backups.FORMAT_MAX == SUPPORTED_VERSION

@@ -1,4 +1,4 @@
-"""The disk thread: order, hand-back, failure, stopping."""
+"""The disk thread: ordering, callbacks, failures and shutdown."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_called_job_that_raises_hands_the_exception_to_done() -> None:
     run(test)
 
 
-def test_forgotten_job_that_raises_is_fatal_and_the_thread_goes_on() -> None:
+def test_an_exception_without_a_callback_is_fatal_and_later_jobs_run() -> None:
     async def test(disk: DiskThread, errors: list[BaseException]) -> None:
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
 
@@ -78,7 +78,7 @@ def test_forgotten_job_that_raises_is_fatal_and_the_thread_goes_on() -> None:
     run(test)
 
 
-def test_done_that_raises_is_fatal_and_the_others_still_hear() -> None:
+def test_a_failing_callback_is_fatal_and_the_others_still_run() -> None:
     async def test(disk: DiskThread, errors: list[BaseException]) -> None:
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
 
@@ -114,7 +114,7 @@ def test_stop_drains_what_was_given_before_and_takes_no_more() -> None:
     run(test)
 
 
-def test_jobs_without_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_job_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tq.broker.storage.disk.JOBS_MAX", 3)
 
     async def test(disk: DiskThread, errors: list[BaseException]) -> None:
@@ -124,7 +124,7 @@ def test_jobs_without_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None
         for _ in range(3):
             disk.run(lambda: None)
 
-        with pytest.raises(RuntimeError, match="3 jobs wait"):
+        with pytest.raises(RuntimeError, match="3 disk jobs"):
             disk.run(lambda: None)
         gate.set()
 

@@ -1,4 +1,4 @@
-"""What the in-memory store adds to the port: crashes, failures, a full disk."""
+"""Fault injection in the in-memory store: crashes, I/O errors and a full disk."""
 
 from __future__ import annotations
 

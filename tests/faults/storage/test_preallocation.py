@@ -1,4 +1,4 @@
-"""A log with room ahead: whatever a crash leaves of the last write, everything synced before it is there."""
+"""A torn last write in a preallocated WAL never loses an earlier synced write."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from tq.errors import StoreDamaged
 
 SEED = int(os.environ.get("TQ_TEST_SEED", "1"))
 CASES = int(os.environ.get("TQ_TEST_CASES", "12"))
-"""Pictures of each sort; a longer run sets TQ_TEST_CASES."""
+"""Crash images per scenario. Set TQ_TEST_CASES for a longer run."""
 SYNCED = 40
 SECTOR_BYTES = 512
-"""The least that a disk writes whole."""
+"""The unit of atomic disk writes."""
 PAGE_BYTES = 4096
 
 
 def entry(index: int) -> bytes:
-    """Some end with zeros, as the room does."""
+    """Some entries end in zeros, like the preallocated space."""
     rng = Random(index)
     return rng.randbytes(rng.choice((10, 700, 9_000))) + bytes(rng.choice((0, 3, 5_000)))
 
 
 class Killed:
-    """A journal with room, as it was before its last write and after it."""
+    """A preallocated journal before and after its last write."""
 
     def __init__(self, path: Path, last: bytes, *, starts_at: int | None = None) -> None:
-        """starts_at: of a sector, where the last write begins."""
+        """`starts_at` is the offset of the last write within a sector."""
         self.path = path
         journal = Journal.open(str(path), create=True)
         for index in range(1, SYNCED + 1):
@@ -51,7 +51,7 @@ class Killed:
             self._fill(journal, starts_at)
         self.start = end_of_records(self.log)
         self.before = self.log.read_bytes()
-        self.witness = (path / FILE_NAME).read_bytes()
+        self.marker = (path / FILE_NAME).read_bytes()
         journal.append(1, last)
         journal.sync()
         self.after = self.log.read_bytes()
@@ -69,14 +69,14 @@ class Killed:
         journal.append(1, b"f" * (SECTOR_BYTES + (starts_at - 2 * end + before) % SECTOR_BYTES))
         journal.sync()
 
-    def opened(self, content: bytes, witness: bytes) -> list[bytes]:
+    def opened(self, content: bytes, marker: bytes) -> list[bytes]:
         """Put these into a copy and open it: its entries. Raises StoreDamaged."""
         copy = self.path.with_name("case")
         shutil.rmtree(copy, ignore_errors=True)
         shutil.copytree(self.copy, copy)
         (copy / self.log.name).write_bytes(content.rstrip(b"\0"))
         os.truncate(copy / self.log.name, len(content))
-        (copy / FILE_NAME).write_bytes(witness)
+        (copy / FILE_NAME).write_bytes(marker)
         journal = Journal.open(str(copy), create=False)
         try:
             return [journal.entry(index).data for index in range(1, journal.last_index + 1)]
@@ -92,10 +92,10 @@ def test_syncs_do_not_change_the_length_of_a_log(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("piece", [SECTOR_BYTES, PAGE_BYTES])
 @pytest.mark.parametrize("last_bytes", [600, 20_000, 150_000])
-def test_of_a_torn_write_nothing_is_left_and_before_it_nothing_is_lost(
+def test_a_torn_write_is_removed_and_earlier_writes_are_kept(
     tmp_path: Path, last_bytes: int, piece: int
 ) -> None:
-    """A loss of power leaves any of its pieces, and the witness as it was up to a second before."""
+    """A power failure keeps any subset of the sectors, and a sync marker up to a second old."""
     killed = Killed(tmp_path / "journal", Random(0).randbytes(last_bytes))
     rng = Random(f"{SEED} {last_bytes} {piece}")
     synced = [entry(index) for index in range(1, SYNCED + 1)]
@@ -110,25 +110,25 @@ def test_of_a_torn_write_nothing_is_left_and_before_it_nothing_is_lost(
         for place in kept:
             picture[place : place + piece] = killed.after[place : place + piece]
 
-        held = killed.opened(bytes(picture), rng.choice((killed.witness, killed.old_witness)))
+        held = killed.opened(bytes(picture), rng.choice((killed.marker, killed.old_witness)))
 
         assert held[:SYNCED] == synced, f"TQ_TEST_SEED={SEED}"
         assert len(held) == SYNCED + (len(kept) == len(changed)), f"TQ_TEST_SEED={SEED}"
 
 
-def test_torn_write_whose_head_lies_across_two_sectors_is_cut(tmp_path: Path) -> None:
-    """Of the head only the type is left, and what follows reads like heads of records."""
+def test_torn_write_whose_head_lies_across_two_sectors_is_truncated(tmp_path: Path) -> None:
+    """Only the header's type byte survives, and the payload looks like record headers."""
     last = b"l" * 600 + bytes(20_000) + b"l"
     killed = Killed(tmp_path / "journal", last, starts_at=SECTOR_BYTES - 6)
     assert killed.start % SECTOR_BYTES == SECTOR_BYTES - 6
     lost = killed.start + 6
 
-    held = killed.opened(killed.before[:lost] + killed.after[lost:], killed.witness)
+    held = killed.opened(killed.before[:lost] + killed.after[lost:], killed.marker)
 
     assert len(held) == SYNCED + 2
 
 
-def test_changed_byte_of_what_was_synced_is_damage_and_nothing_is_cut(tmp_path: Path) -> None:
+def test_changed_byte_of_what_was_synced_is_corruption_and_nothing_is_truncated(tmp_path: Path) -> None:
     killed = Killed(tmp_path / "journal", Random(0).randbytes(600))
     rng = Random(SEED)
     somewhere = [rng.randrange(len(killed.after.rstrip(b"\0"))) * 8 + rng.randrange(8) for _ in range(CASES)]
@@ -146,7 +146,7 @@ def test_changed_byte_of_what_was_synced_is_damage_and_nothing_is_cut(tmp_path: 
 
 
 def test_more_than_one_write_is_never_taken_for_a_torn_one(tmp_path: Path) -> None:
-    """After a loss of power the witness may know nothing of the last second, and a page of that is gone."""
+    """After a power failure the sync marker may lag by a second, and a page of that second is lost."""
     killed = Killed(tmp_path / "journal", Random(0).randbytes(100_000))
     page = (killed.old_end // PAGE_BYTES + 1) * PAGE_BYTES
     damaged = killed.after[:page] + bytes(PAGE_BYTES) + killed.after[page + PAGE_BYTES :]
@@ -157,11 +157,9 @@ def test_more_than_one_write_is_never_taken_for_a_torn_one(tmp_path: Path) -> No
     assert (tmp_path / "case" / killed.log.name).read_bytes() == damaged
 
 
-def test_a_disk_without_enough_space_keeps_what_it_has(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_preallocation_returns_the_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run_out(descriptor: int, start: int, size: int) -> None:
-        """As ext4 does: what there was is taken first."""
+        """Allocate part of the space before failing, as ext4 does."""
         os.ftruncate(descriptor, start + size // 2)
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -173,7 +171,7 @@ def test_a_disk_without_enough_space_keeps_what_it_has(
 
 
 def test_checksum_is_crc32c() -> None:
-    """Values of RFC 3720, appendix B.4, and of every catalogue."""
+    """Test vectors from RFC 3720, appendix B.4, and the standard check value."""
     assert crc32c(bytes(32)) == 0x8A9136AA
     assert crc32c(b"\xff" * 32) == 0x62A8AB43
     assert crc32c(bytes(range(32))) == 0x46DD794E
