@@ -17,6 +17,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 NPM_INSTALL := npm install --silent --no-audit --no-fund --no-package-lock
 DASHBOARD := tq/broker/api/dashboard
 BROWSER_TESTS := tests/system/broker/api/dashboard
+API_TESTS := tests/integration/broker/api
 SOURCES := tq lab benchmarks examples scripts tests
 
 AS_ROOT := $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -36,7 +37,7 @@ COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -102,6 +103,14 @@ test: check dashboard bytecode node chromium servers tracers  ## every check and
 	  $(COVERAGE_DATA) $(BIN)/coverage report --skip-covered --show-missing $$gate >build/coverage.txt \
 	    || { cat build/coverage.txt; echo "coverage gate missed: $$gate"; exit 1; }; \
 	done
+
+test-ranges: | $(BIN)/python  ## test gRPC and REST on the newest dependencies, then gRPC on the oldest grpcio
+	@$(BIN)/python -m venv --clear build/ranges
+	@build/ranges/bin/pip install --quiet --editable . pytest pytest-timeout pytest-xdist hypothesis coverage httpx trustme
+	@build/ranges/bin/python -m pytest $(API_TESTS)/grpc $(API_TESTS)/rest
+	@build/ranges/bin/pip install --quiet 'grpcio==1.63.*' 'protobuf==4.25.*' 'grpcio-reflection==1.62.*' \
+	  'grpcio-health-checking==1.62.*'
+	@build/ranges/bin/python -m pytest $(API_TESTS)/grpc -k aio
 
 # Under PYTHONDONTWRITEBYTECODE, each of the hundreds of brokers that tests start would compile tq again.
 bytecode: setup

@@ -28,7 +28,7 @@ VERSION_CHECKS = re.compile(
 )
 """The compiler makes its own version the minimum, which would force an upgrade on every application.
 
-The generated code also runs on the lower bounds in pyproject.toml; `make test-grpc-range` checks that.
+The generated code also runs on the lower bounds in pyproject.toml; `make test-ranges` checks that.
 """
 
 

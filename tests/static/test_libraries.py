@@ -11,7 +11,7 @@ from tests.static.sources import ROOT, imports_of, name_of, sources
 IMPORTERS: dict[str, tuple[str, ...]] = {
     "aio_pika": ("tq/integrations/rustq/rabbitmq/connection.py",),
     "aiormq": ("tq/integrations/rustq/",),
-    "asyncpg": ("tq/broker/stackduck/backend/",),
+    "asyncpg": ("tq/broker/stackduck/stores/",),
     "bcrypt": ("tq/admin/commands/keys.py", "tq/broker/auth/api_keys.py"),
     "fastapi": ("tq/broker/api/rest/",),
     "google": ("tq/proto/", "tq/broker/api/grpc/"),
@@ -20,9 +20,12 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "grpc_reflection": ("tq/broker/api/grpc/reflection.py",),
     "cronsim": ("tq/app/cron.py",),
     "hiredis": ("tq/broker/stackduck/stores/redis_connection.py", "tq/integrations/rustq/redis_storage.py"),
-    "h11": ("tq/broker/api/rest/connection.py",),
+    "httptools": ("tq/broker/api/rest/connection.py",),
     "msgpack": (
         "tq/protocol/",
+        "tq/payloads.py",
+        "tq/app/value_types.py",
+        "tq/broker/engine/versioning.py",
         "tq/broker/engine/codec.py",
         "tq/broker/replication/transport/handshake.py",
         "tq/broker/replication/raft/membership.py",
@@ -33,12 +36,15 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     ),
     "opentelemetry": ("tq/telemetry/tracing.py",),
     "pamqp": ("tq/integrations/rustq/",),
-    "pydantic": ("tq/broker/api/rest/",),
+    "pydantic": (
+        "tq/app/json_arguments.py",
+        "tq/broker/api/rest/",
+    ),
     "pydantic_core": ("tq/broker/api/rest/",),
     "pytest": ("tq/testing/__init__.py",),
     "prometheus_client": ("tq/telemetry/metrics_server.py", "tq/broker/metrics/", "tq/worker/metrics.py"),
-    "psutil": ("tq/worker/heartbeat.py",),
-    "redis": ("tq/integrations/rustq/redis_storage.py", "tq/broker/stackduck/backend/"),
+    "psutil": ("tq/worker/",),
+    "redis": ("tq/integrations/rustq/redis_storage.py", "tq/broker/stackduck/stores/"),
     "rich": ("tq/admin/",),
     "rocksdict": (
         "tq/broker/rocksdb/",
@@ -50,7 +56,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "structlog": ("tq/telemetry/logs.py",),
     "typer": ("tq/admin/",),
     "uvicorn": ("tq/broker/api/rest/",),
-    "uvloop": ("tq/broker/main.py", "tq/worker/main.py", "tq/worker/executors/event_loop.py"),
+    "uvloop": ("tq/broker/main.py", "tq/worker/serve.py", "tq/worker/executors/event_loop.py"),
+    "watchfiles": ("tq/worker/dev.py",),
     "websockets": ("tq/broker/api/rest/websocket.py",),
     "yaml": ("tq/config/", "tq/admin/output/printer.py"),
 }
@@ -58,30 +65,32 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
 DISTRIBUTIONS = {
     "aio_pika": "aio-pika",
     "aiormq": "aio-pika",
+    "fastapi_offline": "fastapi-offline",
     "google": "protobuf",
     "grpc": "grpcio",
     "grpc_health": "grpcio-health-checking",
     "grpc_reflection": "grpcio-reflection",
-    "h11": "uvicorn",
     "hiredis": "redis",
     "opentelemetry": "opentelemetry-api",
     "pamqp": "aio-pika",
     "prometheus_client": "prometheus-client",
-    "pydantic": "fastapi",
-    "pydantic_core": "fastapi",
+    "pydantic_core": "pydantic",
     "starlette": "fastapi",
     "yaml": "pyyaml",
 }
 """library -> the distribution it comes in, where the two differ"""
-LOADED = {"pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py"}
-"""library -> where its audited source is loaded from, without an import statement"""
+LOADED = {
+    "fastapi_offline": "tq/broker/api/rest/routes/docs.py",
+    "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
+}
+"""library -> where its files are loaded, without an import statement"""
 EXTRAS = ("otel", "rustq", "stackduck", "testing")
 """Optional dependencies that tq itself imports, when they are there."""
 
 
 def foreign_imports() -> list[tuple[str, str]]:
     """(library, file) for every import of tq that is neither tq nor the standard library."""
-    known = {*sys.stdlib_module_names, "tq"}
+    known = {*sys.stdlib_module_names, "annotationlib", "tq"}  # annotationlib: Python 3.14
     return [
         (library, name_of(path))
         for path in sources("tq/*.py")
@@ -117,5 +126,5 @@ def test_every_permitted_library_is_a_declared_dependency() -> None:
     declared = [*project["dependencies"], *extras]
     names = {re.split(r"[^a-z0-9_-]", requirement)[0] for requirement in declared}
 
-    assert names == {DISTRIBUTIONS.get(library, library) for library in IMPORTERS} | LOADED.keys()
+    assert names == {DISTRIBUTIONS.get(library, library) for library in (*IMPORTERS, *LOADED)}
     assert all(library in (ROOT / file).read_text() for library, file in LOADED.items())

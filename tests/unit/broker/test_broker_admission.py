@@ -17,7 +17,7 @@ def test_a_submit_that_would_pass_the_depth_limit_is_told_when_and_how_to_try_ag
 
     assert isinstance(refusal, QueueFull)
     assert refusal.retry_after_ms > 0
-    assert refusal.text.startswith("6 tasks wait and 5 more would pass the limit of 10")
+    assert refusal.text.startswith("6 tasks are waiting and 5 more would exceed the limit of 10")
     assert "--queue-depth-threshold" in refusal.text
 
 

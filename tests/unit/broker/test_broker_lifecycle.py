@@ -34,7 +34,7 @@ from tq.telemetry import logs
     [
         (OSError(errno.EADDRINUSE, "Address already in use"), EXIT_UNAVAILABLE, "choose another port"),
         (OSError(errno.EACCES, "Permission denied"), EXIT_PERMISSION, "owner or the mode"),
-        (OSError(errno.ENOSPC, "No space left on device"), EXIT_DISK, "make room"),
+        (OSError(errno.ENOSPC, "No space left on device"), EXIT_DISK, "free some space"),
         (OSError(errno.EIO, "Input/output error"), EXIT_DISK, "Input/output error"),
         (StoreDamaged("000042.sst has a bad block; run `tq-admin verify DIR`"), EXIT_DAMAGED, "000042.sst"),
         (BrokerUnavailable("another broker holds the lock"), EXIT_UNAVAILABLE, "another broker"),
@@ -54,7 +54,7 @@ def test_a_failed_opening_says_what_why_and_what_to_do(error: Exception, code: i
     ("error", "code", "remedy"),
     [
         (OSError(errno.EIO, "Input/output error"), EXIT_DISK, "tq-admin verify"),
-        (OSError(errno.ENOSPC, "No space left on device"), EXIT_DISK, "make room"),
+        (OSError(errno.ENOSPC, "No space left on device"), EXIT_DISK, "free some space"),
         (StoreDamaged("bad block"), EXIT_DISK, "tq-admin verify"),
         (AssertionError("a leased task is in no session"), EXIT_DEFECT, "report this line"),
         (AssertionError(), EXIT_DEFECT, "report this line"),

@@ -94,7 +94,7 @@ def test_who_comes_when_seconds_of_work_wait_is_told_to_come_again() -> None:
     async def scenario() -> None:
         offload = Offload(waiting_bytes_max=1_000)
         first, second = (asyncio.create_task(offload.run(partial(len, bytes(900)))) for _ in range(2))
-        with pytest.raises(BrokerUnavailable, match="waits to be read") as refusal:
+        with pytest.raises(BrokerUnavailable, match="waiting to be parsed") as refusal:
             await second
         assert refusal.value.retry_after_ms
         assert await first == 900

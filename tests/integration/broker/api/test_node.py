@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
@@ -25,15 +24,6 @@ from tq.task import PENDING, TaskSpec, TaskView
 MADE = 500_000
 WALKED_MAX = 250_000
 """New objects that one collection may walk: about 40 ms."""
-
-
-@pytest.fixture(autouse=True)
-def collector() -> Iterator[None]:
-    """A node tunes the collector of its process; this one has other tests to run."""
-    before = gc.get_threshold()
-    yield
-    gc.set_threshold(*before)
-    gc.unfreeze()
 
 
 def config(path: Path, port: int = 0, durability: str = "strict") -> BrokerConfig:

@@ -67,6 +67,7 @@ from tq.messages import (
     Settle,
     Submit,
     TransferLeadership,
+    UpdateTask,
     Watch,
 )
 from tq.proto import taskqueue_pb2 as pb
@@ -176,6 +177,7 @@ CALLS: dict[Verb, tuple[str, str, object]] = {
     Retry: ("POST", f"/tasks/{TASK}/retry", None),
     GetTask: ("GET", f"/tasks/{TASK}", None),
     ListTasks: ("GET", "/tasks", None),
+    UpdateTask: ("PATCH", f"/tasks/{TASK}", {"run_now": True}),
     Cancel: ("DELETE", f"/tasks/{TASK}", None),
     GetStats: ("GET", "/stats", None),
     GetSeries: ("GET", "/series", None),
@@ -272,6 +274,7 @@ UNARY: dict[Verb, tuple[str, object]] = {
     Submit: ("SubmitTask", pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))),
     GetTask: ("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK)),
     Watch: ("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK, wait_seconds=1)),
+    UpdateTask: ("UpdateTask", pb.UpdateTaskRequest(task_id=TASK, run_now=True)),
     Cancel: ("CancelTask", pb.CancelTaskRequest(task_id=TASK)),
     ListTasks: ("ListTasks", pb.ListTasksRequest()),
     GetStats: ("GetStats", pb.GetStatsRequest()),

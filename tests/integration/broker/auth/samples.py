@@ -39,6 +39,7 @@ from tq.messages import (
     SettleItem,
     Submit,
     TransferLeadership,
+    UpdateTask,
     Watch,
 )
 from tq.task import EndedTask, TaskSpec
@@ -53,6 +54,7 @@ SAMPLES: dict[type[Request], Request] = {
         Watch((TASK_ID,)),
         Cancel(TASK_ID),
         Retry(TASK_ID),
+        UpdateTask(TASK_ID, run_now=True),
         ListTasks(),
         Purge(state=6),
         PauseQueue("mail"),

@@ -48,7 +48,7 @@ class Checking(Checks):
         begun, self.begun = self.begun, []
         for check in begun:
             fits = [bcrypt.checkpw(check.token, each) for each in check.hashes]
-            check.told(fits.index(True) if True in fits else -1)
+            check.on_done(fits.index(True) if True in fits else -1)
 
 
 def at_once(_seconds: float, what: Callable[[], None]) -> None:
@@ -132,7 +132,7 @@ def test_no_more_wrong_tokens_are_remembered_than_stated_and_the_oldest_go_first
     access.replace([hashless])
     for number in range(REFUSED_MAX + 1):
         access.authenticate(f"wrong{number}", lambda _: None)
-        checks.begun.pop().told(-1)
+        checks.begun.pop().on_done(-1)
     checks.seen.clear()
 
     ask(access, f"wrong{REFUSED_MAX}")

@@ -46,13 +46,14 @@ from tq.messages import (
     Settle,
     Submit,
     TransferLeadership,
+    UpdateTask,
     Watch,
 )
 
 VERBS: frozenset[Verb] = frozenset(get_args(Request))
 
 RULES: dict[str, frozenset[Verb]] = {
-    "submit_tasks": frozenset({Submit, Retry, RetryMany}),
+    "submit_tasks": frozenset({Submit, UpdateTask, Retry, RetryMany}),
     "read_tasks": frozenset(
         {
             GetTask,

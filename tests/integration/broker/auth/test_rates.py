@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.logged import logged
 from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.broker.auth.rate_limit import BUCKETS_MAX, UNMETERED, Bucket, Quota, Rates
 from tq.clock import ManualClock
@@ -44,6 +45,17 @@ def test_one_seconds_worth_passes_at_once_and_the_next_is_told_when() -> None:
     clock.advance(1)
     assert of_key(rates, GetStats()) is None
     assert of_key(rates, GetStats()) is not None
+
+
+def test_throttling_names_the_setting_and_is_logged_once_per_interval():
+    rates = Rates(ManualClock().monotonic_ms)
+    of_key(rates, submit(1_000))
+
+    with logged() as log:
+        errors = [of_key(rates, submit(1)) for _ in range(3)]
+
+    assert "rate_limit_per_second" in errors[0].text
+    assert [line["message"] for line in log.lines("rate_limited")] == [errors[0].text]
 
 
 def test_a_batch_costs_what_it_holds() -> None:

@@ -50,7 +50,7 @@ def test_a_reload_brings_keys_and_certificates_and_takes_them_away_while_others_
         assert reload(broker)[-1]["event"] == "reloaded"
 
         kept.call(GetStats(), monotonic() + 60)
-        with pytest.raises(TqError, match="withdrawn or changed"):
+        with pytest.raises(TqError, match="revoked or changed"):
             gone.call(GetStats(), monotonic() + 60)
         with Client(address, api_key="ci-token-2", tls=new) as night:
             night.stats()

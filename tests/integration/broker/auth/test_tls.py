@@ -86,7 +86,7 @@ def test_a_client_is_asked_for_a_certificate_of_the_named_authority(
 
     out = logged()
     run(scenario())
-    assert events(out)[0] == "a client showed no certificate; this broker asks for one"
+    assert events(out)[0] == "a client presented no certificate; this broker requires one"
     assert "certificate verify failed" in events(out)[1]
 
 
@@ -248,7 +248,7 @@ def test_a_plain_client_is_told_that_tls_is_on_and_so_is_the_log(ours: Authority
 
     out = logged()
     run(scenario())
-    assert events(out) == ["a client without TLS dialled a port where TLS is on"]
+    assert events(out) == ["a client without TLS connected to a port where TLS is on"]
 
 
 def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None:

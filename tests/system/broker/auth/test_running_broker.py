@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from lab.processes import Process, program, start_broker, start_worker, wait_until
-from lab.servers import command_output
+from lab.servers import probe
 from tests.integration.broker.auth.broker_files import TOKENS, reload, running, write_config
 from tests.integration.broker.auth.certificates import Authority, Pair
 from tests.support.admin import Admin
@@ -91,7 +91,7 @@ def test_a_client_without_tls_is_told_that_it_is_on_there(guarded: tuple[Process
         pytest.raises(ProtocolError, match="switch TLS on"),
     ):
         client.ping()
-    told = "a client without TLS dialled a port where TLS is on"
+    told = "a client without TLS connected to a port where TLS is on"
     wait_until(
         lambda: any(line["message"] == told for line in guarded[0].events()),
         60,
@@ -138,7 +138,7 @@ def test_what_tq_admin_does_not_check_it_warns_of(guarded: tuple[Process, str], 
         timeout=60,
         check=True,
     )
-    assert "without checking who answers" in done.stderr
+    assert "verification is disabled" in done.stderr
 
 
 def test_a_worker_with_a_key_and_a_certificate_runs_tasks(
@@ -169,7 +169,7 @@ def test_the_metrics_port_takes_the_keys_and_certificates_of_the_other_doors(
     assert (page.status_code, "tq_tasks_pending" in page.text) == (200, True)
     assert scrape("ops-token-1").status_code == 200
     for token, status, words in (
-        ("", 401, "asks for a key"),
+        ("", 401, "requires an API key"),
         ("wrong", 401, "not known"),
         ("worker-token-3", 403, "read_tasks"),
     ):
@@ -225,7 +225,7 @@ def test_a_tls_client_on_a_plain_port_is_told_so_and_so_is_the_log(
             pytest.raises(ProtocolError, match="does not speak TLS"),
         ):
             client.ping()
-        told = "a TLS client dialled this port, where TLS is off"
+        told = "a TLS client connected to this port, where TLS is off"
         wait_until(
             lambda: any(line["message"] == told for line in broker.events()),
             60,
@@ -313,6 +313,6 @@ def test_failed_handshakes_at_the_grpc_port_do_not_fill_the_log(guarded: tuple[P
     port = int(addresses["grpc"].rpartition(":")[2])
 
     for _ in range(20):
-        command_output(port, b"this is no handshake of TLS\r\n")
+        probe(port, b"this is no handshake of TLS\r\n")
 
     assert [line for line in broker.log_path.read_text().splitlines() if not line.startswith("{")] == []

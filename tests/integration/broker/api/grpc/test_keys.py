@@ -43,6 +43,7 @@ NEEDED: dict[str, Permission] = {
     "SubmitTasks": SUBMIT,
     "GetTaskStatus": READ,
     "CancelTask": CANCEL,
+    "UpdateTask": SUBMIT,
     "ListTasks": READ,
     "GetStats": READ,
     "StreamTaskUpdates": READ,

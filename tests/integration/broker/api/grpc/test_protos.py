@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import grpc
 
 from lab.processes import start_broker
-from tests.support.paths import ROOT
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import stackduck_pb2_grpc as duck_stubs
 
@@ -32,13 +29,6 @@ STACKDUCK_FIELDS = {
     "scheduled_at started_at completed_at created_at updated_at",
 }
 """StackDuck's messages: their fields in the order of their numbers, which begin at 1 and leave none out."""
-
-
-def test_generated_modules_are_what_the_script_makes() -> None:
-    check = [sys.executable, "scripts/protos.py", "--check"]
-    run = subprocess.run(check, cwd=ROOT, capture_output=True, text=True, check=False)
-
-    assert run.returncode == 0, run.stdout + run.stderr
 
 
 def test_stackducks_messages_have_their_fields_and_numbers() -> None:

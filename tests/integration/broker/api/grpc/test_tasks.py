@@ -381,3 +381,26 @@ def test_a_queue_that_is_full_says_when_to_try_again() -> None:
             assert found["tq-retry-after-ms"] == found["grpc-retry-pushback-ms"] == "1000"
 
     run(scenario())
+
+
+def test_update_changes_the_priority_and_runs_a_scheduled_task_now():
+    async def scenario():
+        async with serving() as here:
+            ask = here.client.ask
+            task_id = (
+                await ask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t", delay_seconds=60)))
+            ).task_id
+
+            assert (
+                await ask(pb.UpdateTaskRequest(task_id=task_id, priority=0))
+            ).status == pb.TASK_STATUS_SCHEDULED
+            assert (
+                await ask(pb.UpdateTaskRequest(task_id=task_id, run_now=True))
+            ).status == pb.TASK_STATUS_PENDING
+            assert (await here.client.status(task_id)).priority == 0
+            for invalid in ({}, {"priority": 256}):
+                error = await refused(ask(pb.UpdateTaskRequest(task_id=task_id, **invalid)))
+                assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
+                assert "priority" in error.details()
+
+    run(scenario())
