@@ -12,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from tq.admin import backups
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.replication.journal.rocks import Journal
-from tq.broker.storage.data_dir import DataDir
+from tq.broker.storage.data_dir import FORMAT_MAX, DataDir, read_marker
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 from tq.clock import ManualClock
@@ -140,7 +142,7 @@ def test_changed_marker_is_corruption(tmp_path: Path) -> None:
 def test_directory_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     first_start(tmp_path)
     marker = tmp_path / "node.json"
-    fields = json.loads(marker.read_text())["node"] | {"format": 2}
+    fields = json.loads(marker.read_text())["node"] | {"format": FORMAT_MAX + 1}
     crc = zlib.crc32(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
     marker.write_text(json.dumps({"node": fields, "crc32": crc}))
 
