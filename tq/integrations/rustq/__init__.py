@@ -1,4 +1,4 @@
-"""rustq for Python: the same queues, the same jobs, beside its Rust producers and workers or in their place.
+"""A Python implementation of rustq that shares queues with its Rust producers and workers.
 
     from tq.integrations.rustq import JobOptions, Queue, WorkerOptions
 
@@ -8,7 +8,7 @@
         worker.process_sync("send_email", send_email)
         worker.run()
 
-`AsyncQueue` is the same for asyncio. With a tq:// address both run on a tq broker. docs/rustq.md says what differs.
+`AsyncQueue` is the asyncio version. Given a tq:// URL, both use a tq broker. See docs/rustq.md.
 """
 
 from tq.integrations.rustq.aio import AsyncQueue, AsyncWorker

@@ -1,4 +1,4 @@
-"""Where the async Queue runs: on the caller's event loop. `sync_home` is the twin for threads."""
+"""Runs AsyncQueue's engine on the caller's event loop. `sync_runner` is the blocking counterpart."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ from tq.errors import BadRequest
 T = TypeVar("T")
 
 
-class Home:
-    """Runs what the engine does."""
-
+class Runner:
     def __init__(self, open_engine: Callable[[], object]) -> None:
-        """open_engine: makes what runs here; called at once."""
+        """Calls `open_engine` immediately."""
         open_engine()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
@@ -23,18 +21,18 @@ class Home:
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Raises BadRequest after `close`."""
         if self._is_closed:
-            raise BadRequest("this queue is closed; make a new one")
+            raise BadRequest("this queue is closed; create a new one")
         self._loop = asyncio.get_running_loop()
         return await work()
 
     def call(self, function: Callable[[], object]) -> None:
-        """Call this where the engine runs; from any thread."""
+        """Call the function on the engine's event loop. Thread-safe."""
         if self._loop is None or self._loop.is_closed() or self._loop is asyncio._get_running_loop():
             function()
         else:
             self._loop.call_soon_threadsafe(function)
 
     async def close(self, last: Callable[[], Awaitable[None]]) -> None:
-        """Run this, and nothing any more."""
+        """Run `last`, then reject further work."""
         await self.run(last)
         self._is_closed = True

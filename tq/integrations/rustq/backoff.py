@@ -1,4 +1,4 @@
-"""How long a failed job waits before its next attempt, as rustq writes it in its jobs."""
+"""Retry delays in rustq's format."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from tq.errors import BadRequest
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, EXPONENTIAL, FIXED, RetryPolicy
 
 DELAY_MS_CAP = 2**32 - 1
-"""RabbitMQ's longest time to live, 49 days; rustq cuts longer delays off to their low 32 bits, here they end at it."""
+"""RabbitMQ's maximum TTL, 49 days. tq caps longer delays; rustq truncates them to 32 bits."""
 NANOS_PER_SECOND = 1_000_000_000
 NANOS_PER_MS = 1_000_000
 SECONDS_MAX = 2**64 - 1
-"""What a Rust Duration holds."""
+"""The range of a Rust Duration."""
 
 
 class Kind(StrEnum):
-    """The tags of the wire."""
+    """The serialized variant names."""
 
     FIXED = "Fixed"
     EXPONENTIAL = "Exponential"
@@ -32,9 +32,9 @@ _KINDS = frozenset(Kind)
 
 @dataclass(frozen=True, slots=True)
 class BackoffStrategy:
-    """When a failed job runs again. Make one with `fixed`, `exponential` or `custom`.
+    """The delays between attempts. Create one with `fixed`, `exponential` or `custom`.
 
-    nanos: the durations in nanoseconds: exactly one, but for CUSTOM.
+    `nanos` holds one duration in nanoseconds, or several for CUSTOM.
     """
 
     kind: Kind
@@ -42,34 +42,34 @@ class BackoffStrategy:
 
     @classmethod
     def fixed(cls, delay: Duration) -> Self:
-        """Always the same delay. Raises BadRequest."""
+        """A constant delay. Raises BadRequest."""
         return cls(Kind.FIXED, (_nanos(delay),))
 
     @classmethod
     def exponential(cls, base: Duration) -> Self:
-        """base, then twice as long each time; no delay is longer than 49 days. Raises BadRequest."""
+        """Start at `base` and double each time, up to 49 days. Raises BadRequest."""
         return cls(Kind.EXPONENTIAL, (_nanos(base),))
 
     @classmethod
     def custom(cls, delays: Sequence[Duration]) -> Self:
-        """The delays one by one, the last one again when they run out; 1 to 100 of them. Raises BadRequest."""
+        """Use 1 to 100 delays in order, repeating the last. Raises BadRequest."""
         if not 1 <= len(delays) <= CUSTOM_DELAYS_MAX:
-            raise BadRequest(f"backoff has {len(delays)} delays; it takes 1 to {CUSTOM_DELAYS_MAX}")
+            raise BadRequest(f"backoff has {len(delays)} delays; it must have 1 to {CUSTOM_DELAYS_MAX}")
         return cls(Kind.CUSTOM, tuple(_nanos(delay) for delay in delays))
 
     def delay_ms(self, retry_count: int) -> int:
-        """Milliseconds to wait after a failure. retry_count: the job's, before this failure counts."""
+        """The delay after a failure. `retry_count` excludes that failure."""
         if not self.nanos:
-            return 0  # an empty Custom, which rustq writes and then panics over
+            return 0  # rustq can write an empty Custom list, although it panics on it.
         if self.kind is Kind.CUSTOM:
             nanos = self.nanos[min(retry_count, len(self.nanos) - 1)]
         else:
-            # 2^64 times anything above nothing is past the cap; without the bound the number would grow with the count.
+            # 64 doublings always exceed the cap, so there is no need to compute more.
             nanos = self.nanos[0] << min(retry_count, 64) * (self.kind is Kind.EXPONENTIAL)
         return min(-(-nanos // NANOS_PER_MS), DELAY_MS_CAP)
 
     def policy(self) -> RetryPolicy:
-        """The same for a tq broker. Delays past a year, which a broker does not take, end at a year."""
+        """The equivalent tq retry policy, with delays capped at the broker's limit of one year."""
         delays = tuple(min(-(-nanos // NANOS_PER_MS), DELAY_MS_MAX) for nanos in self.nanos) or (0,)
         if self.kind is Kind.CUSTOM:
             delays = delays[:CUSTOM_DELAYS_MAX]
@@ -98,7 +98,7 @@ class BackoffStrategy:
 
     @classmethod
     def from_wire(cls, value: object) -> Self:
-        """Raises ValueError saying what is wrong."""
+        """Parse serde's representation. Raises ValueError."""
         if not isinstance(value, Mapping) or len(value) != 1:
             raise ValueError("backoff is not an object with one key")
         ((tag, content),) = value.items()
@@ -113,7 +113,7 @@ class BackoffStrategy:
 
 
 DEFAULT_BACKOFF = BackoffStrategy(Kind.EXPONENTIAL, (NANOS_PER_SECOND,))
-"""What rustq gives every job: 1 s, 2 s, 4 s."""
+"""rustq's backoff for every job: 1 s, 2 s, 4 s."""
 
 
 def _nanos(delay: Duration) -> int:

@@ -1,4 +1,4 @@
-"""The port behind `Queue` and `Worker`: RabbitMQ with a job store, or a tq broker, or whatever plugs in."""
+"""The interface behind `Queue` and `Worker`, implemented for RabbitMQ, for a tq broker and by plugins."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.integrations.rustq.storage import JobStorage
 
 
 class NewJob(NamedTuple):
-    """job_id: UUID text, the caller's: adding it again adds nothing."""
+    """A job to add. `job_id` is a client-generated UUID, which makes adding idempotent."""
 
     job_id: str
     job_type: str
@@ -24,7 +24,7 @@ class NewJob(NamedTuple):
 
 @dataclass(frozen=True)
 class EngineOptions:
-    """What a Queue was made with. storage: None = as redis_url says."""
+    """The arguments of a Queue. If `storage` is None, `redis_url` selects the store."""
 
     name: str
     redis_url: str
@@ -37,10 +37,11 @@ class EngineOptions:
 
 @dataclass(slots=True)
 class WorkerMetrics:
-    """Numbers of one worker. The first three are now, the others since it was made.
+    """A worker's metrics: three gauges, then counters since its creation.
 
-    set_aside: dead-lettered, retries spent or unfit. duplicates: copies of what had ended or runs, answered without
-    running. reconnects: channels made after the first.
+    `set_aside` counts dead-lettered jobs, `handed_back` requeued ones, and `duplicates` messages acknowledged
+    without running because their job was running or finished. `reconnects` counts channels opened after the
+    first.
     """
 
     active_tasks: int = 0
@@ -58,28 +59,31 @@ class WorkerEngine(Protocol):
     """One worker."""
 
     async def run(self) -> None:
-        """Work until `stop`, then drain. Raises BadRequest when it can never work. Cancelled: hands back at once."""
+        """Process jobs until `stop`, then drain. Cancellation requeues running jobs immediately.
+
+        Raises BadRequest for a permanent failure.
+        """
         ...
 
     def stop(self) -> None:
-        """Take nothing new; `run` returns when what runs has ended, or the grace is over and it is handed back."""
+        """Stop taking jobs. `run` returns when running jobs finish or the grace period ends."""
         ...
 
     def metrics(self) -> WorkerMetrics:
-        """The numbers now."""
+        """The current metrics."""
         ...
 
 
 class Engine(Protocol):
-    """Where one queue lives."""
+    """The backend of one queue."""
 
     @property
     def storage(self) -> JobStorage:
-        """Raises Unsupported where documents are not kept in one."""
+        """Raises Unsupported if the engine has no separate job store."""
         ...
 
     async def add(self, jobs: Sequence[NewJob]) -> None:
-        """Return once every job is safe. Raises BadRequest, BrokerUnavailable, OutcomeUnknown; see `AsyncQueue.add`."""
+        """Return once every job is durable. See `AsyncQueue.add` for the errors."""
         ...
 
     async def get_job(self, job_id: str) -> Job | None: ...

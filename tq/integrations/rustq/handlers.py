@@ -1,4 +1,4 @@
-"""The functions that run jobs, by job type, and what becomes of one run."""
+"""Registers job handlers and runs attempts."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ from tq.integrations.rustq.job import Job
 from tq.task import NAME_CHARS_MAX
 
 Decode: TypeAlias = Callable[[Any], Any]
-"""From the JSON value to what the handler takes, such as a dataclass made of it. What it raises sets the job aside."""
+"""Converts the JSON value to the handler's argument. An exception dead-letters the job."""
 AsyncHandler: TypeAlias = Callable[[Any], Awaitable[object]]
 SyncHandler: TypeAlias = Callable[[Any], object]
 
 
-class Ending(Enum):
-    """How one run of a job ended."""
+class OutcomeKind(Enum):
+    """How an attempt ended."""
 
     DONE = "done"
     FAILED = "failed"
-    """It may be tried again."""
-    UNFIT = "unfit"
-    """Trying again is useless."""
+    """Retryable."""
+    FATAL = "unfit"
+    """Not retryable."""
     STOPPED = "stopped"
-    """The worker is going; it has not been run."""
+    """Interrupted by worker shutdown."""
 
 
 class Outcome(NamedTuple):
-    """error: with rustq's prefix, as `last_error` shows it."""
+    """`error` includes rustq's prefix, as stored in `last_error`."""
 
-    ending: Ending
+    kind: OutcomeKind
     error: str = ""
 
 
-DONE = Outcome(Ending.DONE)
-STOPPED = Outcome(Ending.STOPPED)
+DONE = Outcome(OutcomeKind.DONE)
+STOPPED = Outcome(OutcomeKind.STOPPED)
 
 
-class Unfit(Exception):
-    """The handler cannot take this payload, now or later."""
+class PayloadError(Exception):
+    """The payload cannot be decoded for its handler."""
 
 
 class Handler(NamedTuple):
@@ -55,7 +55,7 @@ class Handler(NamedTuple):
 
 
 class Handlers:
-    """job type -> function. Those of a thread share a pool of as many threads as the worker has slots."""
+    """Handlers by job type. Blocking handlers share a pool with one thread per slot."""
 
     def __init__(self) -> None:
         self._handlers: dict[str, Handler] = {}
@@ -65,13 +65,13 @@ class Handlers:
     def add(
         self, job_type: str, function: Callable[[Any], object], *, is_async: bool, decode: Decode | None
     ) -> None:
-        """Raises BadRequest for a type that is there already or cannot be."""
+        """Raises BadRequest for an invalid or duplicate job type."""
         if not isinstance(job_type, str) or not 1 <= len(job_type) <= NAME_CHARS_MAX:
             raise BadRequest(
-                f"the job type is {job_type!r:.80}; it is a text of 1 to {NAME_CHARS_MAX} characters"
+                f"the job type is {job_type!r:.80}; it must be a string of 1 to {NAME_CHARS_MAX} characters"
             )
         if job_type in self._handlers:
-            raise BadRequest(f"job type {job_type!r} has a handler already")
+            raise BadRequest(f"job type {job_type!r} already has a handler")
         self._handlers[job_type] = Handler(function, is_async, decode)
 
     @property
@@ -83,54 +83,54 @@ class Handlers:
         return self._handlers
 
     def open(self, concurrency: int, hold: Callable[[int], None]) -> None:
-        """Make the threads, if a handler needs any.
+        """Create the thread pool if any handler needs it.
 
-        hold: told 1 when a function is given up that runs on, and -1 when it returns: it keeps its thread, so that its slot is
-            taken until then. A job that was begun for it would wait for a thread while its time runs out.
+        `hold(1)` is called when a running function is abandoned, and `hold(-1)` when it returns. Its slot
+        must stay occupied meanwhile, or the next job would time out waiting for a thread.
         """
         self._hold = hold
         if self._threads is None and not all(handler.is_async for handler in self._handlers.values()):
             self._threads = ThreadPoolExecutor(concurrency, thread_name_prefix="rustq")
 
     def close(self) -> None:
-        """Let the threads go; one whose function still runs ends with it."""
+        """Shut down the pool without waiting for running functions."""
         threads, self._threads = self._threads, None
         if threads is not None:
             threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, job: Job) -> Outcome:
-        """Run the job once, within its time. Raises CancelledError only when this run itself is cancelled."""
+        """Run one attempt with the job's timeout. Raises CancelledError only if the caller is cancelled."""
         handler = self._handlers.get(job.job_type)
         if handler is None:
-            return Outcome(Ending.FAILED, f"Handler error: no handler for job type {job.job_type!r}")
+            return Outcome(OutcomeKind.FAILED, f"Handler error: no handler for job type {job.job_type!r}")
         try:
             data = decoded(handler, job.payload)
-        except Unfit as unfit:
-            return Outcome(Ending.UNFIT, str(unfit))
-        return await self._timed(handler, data, job.additions.timeout_ms)
+        except PayloadError as error:
+            return Outcome(OutcomeKind.FATAL, str(error))
+        return await self._run_with_timeout(handler, data, job.additions.timeout_ms)
 
-    async def _timed(self, handler: Handler, data: object, timeout_ms: int) -> Outcome:
+    async def _run_with_timeout(self, handler: Handler, data: object, timeout_ms: int) -> Outcome:
         timeout = asyncio.timeout(timeout_ms / 1000) if timeout_ms else None
         try:
             if timeout is None:
-                await self._called(handler, data)
+                await self._call(handler, data)
             else:
                 async with timeout:
-                    await self._called(handler, data)
+                    await self._call(handler, data)
         except TimeoutError as error:
             if timeout is not None and timeout.expired():
-                return Outcome(Ending.FAILED, f"Handler error: it ran longer than {timeout_ms / 1000:g} s")
+                return Outcome(OutcomeKind.FAILED, f"Handler error: timed out after {timeout_ms / 1000:g} s")
             return _failed(error)
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            return _failed(error)  # the handler's own
-        except BaseException as error:  # noqa: BLE001  whatever a handler raises, SystemExit too, is its job's end only
+            return _failed(error)  # Raised by the handler itself.
+        except BaseException as error:  # noqa: BLE001  even SystemExit fails only the job
             return _failed(error)
         return DONE
 
-    async def _called(self, handler: Handler, data: object) -> None:
+    async def _call(self, handler: Handler, data: object) -> None:
         if handler.is_async:
             called = handler.function(data)
             assert isinstance(called, Awaitable)
@@ -138,12 +138,12 @@ class Handlers:
             return
         assert self._threads is not None, "open() comes first"
         context = contextvars.copy_context()
-        thread = self._threads.submit(context.run, _guarded, handler.function, data)
+        thread = self._threads.submit(context.run, _capture_error, handler.function, data)
         run = asyncio.wrap_future(thread)
         try:
             failure = await asyncio.shield(run)
         except asyncio.CancelledError:
-            if not thread.cancel():  # it has begun, and a thread cannot be stopped
+            if not thread.cancel():  # Already running; threads cannot be stopped.
                 self._hold(1)
                 run.add_done_callback(lambda _: self._hold(-1))
             raise
@@ -152,12 +152,12 @@ class Handlers:
 
 
 def decoded(handler: Handler, payload: bytes) -> object:
-    """What the handler takes. Raises Unfit."""
+    """Return the handler's argument. Raises PayloadError."""
     try:
         data = json.loads(payload)
         return data if handler.decode is None else handler.decode(data)
-    except Exception as error:  # noqa: BLE001  a decoder is the user's, and raises what it likes
-        raise Unfit(f"Deserialization error: {type(error).__name__}: {error}") from error
+    except Exception as error:  # noqa: BLE001  user code may raise anything
+        raise PayloadError(f"Deserialization error: {type(error).__name__}: {error}") from error
 
 
 def is_async_handler(function: Callable[[Any], object]) -> bool:
@@ -166,18 +166,18 @@ def is_async_handler(function: Callable[[Any], object]) -> bool:
 
 
 def call_plain(function: SyncHandler, data: object) -> None:
-    """Raises what it raises, and TypeError when it returns its work undone: in a thread nobody awaits it."""
+    """Call a blocking handler. Raises TypeError if it returns an awaitable, which would never run."""
     returned = function(data)
     if inspect.isawaitable(returned):
         if inspect.iscoroutine(returned):
             returned.close()
         raise TypeError(
-            "a plain handler returned an awaitable; give process_async an async def that awaits it"
+            "a blocking handler returned an awaitable; register an async function with process_async"
         )
 
 
-def _guarded(function: SyncHandler, data: object) -> BaseException | None:
-    """The error as a value: a future would take StopIteration or SystemExit for something else."""
+def _capture_error(function: SyncHandler, data: object) -> BaseException | None:
+    """Return the exception as a value, because futures treat StopIteration and SystemExit specially."""
     try:
         call_plain(function, data)
     except BaseException as error:  # noqa: BLE001  as above
@@ -190,4 +190,4 @@ def _failed(error: BaseException) -> Outcome:
         text = f"{type(error).__name__}: {error}"
     except Exception:  # noqa: BLE001  a handler's exception may fail in its own __str__
         text = type(error).__name__
-    return Outcome(Ending.FAILED, f"Handler error: {text}")
+    return Outcome(OutcomeKind.FAILED, f"Handler error: {text}")

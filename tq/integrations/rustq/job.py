@@ -1,7 +1,6 @@
-"""One job as rustq keeps it, in a message and in the store alike: JSON with the keys in rustq's order.
+"""rustq's job document, used in messages and in the store: JSON with keys in rustq's order.
 
-What tq adds stands in one more key, `tq`, which rustq's readers pass over and its writers drop. A job without it
-is one of rustq's own.
+tq's extra fields go under the key `tq`, which rustq ignores when reading and drops when writing.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from tq.integrations.rustq.backoff import DEFAULT_BACKOFF, BackoffStrategy
 from tq.task import NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 
 DOCUMENT_BYTES_MAX = 5 * PAYLOAD_BYTES_MAX
-"""A payload byte takes up to four characters as a number with its comma; the rest is small."""
+"""The payload is an array of numbers, which takes up to four characters per byte."""
 ERROR_CHARS_MAX = 4_000
 COUNT_MAX = 2**32 - 1
 SECONDS_MAX = 2**63 - 1
 
 
 class JobStatus(StrEnum):
-    """The words of the wire."""
+    """rustq's status names."""
 
     PENDING = "Pending"
     PROCESSING = "Processing"
@@ -33,7 +32,7 @@ class JobStatus(StrEnum):
 
     @classmethod
     def of(cls, text: str) -> JobStatus:
-        """As rustq reads it: a word it does not know is Pending."""
+        """Parse a status. As in rustq, an unknown one is Pending."""
         return cls(text) if text in _STATUSES else cls.PENDING
 
 
@@ -41,18 +40,18 @@ _STATUSES = frozenset(JobStatus)
 
 
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
-"""One for all: to make it costs more than to use it."""
+"""Shared, because creating an encoder costs more than using it."""
 
 
 class BadJob(ValueError):
-    """These bytes are not a job. The text says why, and quotes nothing of them."""
+    """The document is not a valid job. The message never quotes its contents."""
 
 
 class Additions(NamedTuple):
-    """What tq's options need beyond rustq's fields.
+    """The fields that tq adds to a job.
 
-    queue: the one it was added to. priority: 0-255. timeout_ms: 0 = as long as it takes.
-    due_ms: wall milliseconds before which it must not start; 0 = at once.
+    `priority` is 0-255, `timeout_ms` is 0 for no limit, and `due_ms` is the earliest start in Unix
+    milliseconds, or 0.
     """
 
     queue: str = ""
@@ -65,7 +64,7 @@ NO_ADDITIONS = Additions()
 
 
 class Job(NamedTuple):
-    """One job. created_at, updated_at: Unix seconds. status: as in the document; the store's own word counts."""
+    """A job. Times are Unix seconds. The store's status key takes precedence over `status`."""
 
     id: str
     job_type: str
@@ -81,7 +80,7 @@ class Job(NamedTuple):
 
     @property
     def data(self) -> object:
-        """The payload as the value it stands for. Raises ValueError when it is not JSON."""
+        """The decoded payload. Raises ValueError if it is not JSON."""
         return json.loads(self.payload)
 
     @property
@@ -89,7 +88,7 @@ class Job(NamedTuple):
         return self.retry_count < self.max_retries
 
     def failed_again(self, error: str, now_s: int) -> Job:
-        """The job of the next attempt."""
+        """Return the job for its next attempt."""
         return self._replace(
             retry_count=self.retry_count + 1,
             last_error=cut(error),
@@ -102,12 +101,12 @@ class Job(NamedTuple):
 
 
 def cut(error: str) -> str:
-    """At most ERROR_CHARS_MAX characters, without what UTF-8 cannot carry."""
+    """Truncate to ERROR_CHARS_MAX characters and replace any that UTF-8 cannot encode."""
     return error[:ERROR_CHARS_MAX].encode("utf-8", "replace").decode()
 
 
 def encode_data(data: object) -> bytes:
-    """A job's payload. Raises BadRequest for what JSON cannot say, or too much of it."""
+    """Serialize a payload. Raises BadRequest if it is too large or not JSON-serializable."""
     try:
         payload = _encode(data).encode()
     except (TypeError, ValueError, RecursionError) as error:
@@ -127,12 +126,13 @@ _BACKOFFS: Mapping[BackoffStrategy, str] = {
 
 
 def to_json(job: Job) -> bytes:
-    """The document. Byte for byte what rustq's serde would write of the same job, but for the key `tq`."""
+    """Serialize a job, byte for byte as rustq does apart from the `tq` key."""
     backoff = _BACKOFFS.get(job.backoff) or json.dumps(job.backoff.to_wire(), separators=(",", ":"))
     error = "null" if job.last_error is None else _text(job.last_error)
     payload = str(list(job.payload)).replace(" ", "")
     return (
-        f'{{"id":{_text(job.id)},"job_type":{_text(job.job_type)},"payload":{payload},"status":"{job.status.value}",'
+        f'{{"id":{_text(job.id)},"job_type":{_text(job.job_type)},"payload":{payload},'
+        f'"status":"{job.status.value}",'
         f'"created_at":{job.created_at},"updated_at":{job.updated_at},"retry_count":{job.retry_count},'
         f'"max_retries":{job.max_retries},"last_error":{error},"backoff":{backoff}{_added(job.additions)}}}'
     ).encode()
@@ -155,7 +155,7 @@ def _text(value: str) -> str:
 
 
 def from_json(document: bytes) -> Job:
-    """The job in a message or in the store. Raises BadJob saying which part is wrong."""
+    """Parse a job document. Raises BadJob, naming the invalid part."""
     if len(document) > DOCUMENT_BYTES_MAX:
         raise BadJob(f"{len(document)} bytes, at most {DOCUMENT_BYTES_MAX} are read")
     try:
@@ -207,7 +207,7 @@ def _string(value: dict[str, object], key: str) -> str:
         try:
             found.encode()
         except UnicodeEncodeError:
-            raise BadJob(f"{key} has half a surrogate") from None
+            raise BadJob(f"{key} has an unpaired surrogate") from None
     return found
 
 
@@ -221,7 +221,7 @@ def _name(value: dict[str, object], key: str) -> str:
 def _number(value: dict[str, object], key: str, low: int, high: int) -> int:
     found = _required(value, key)
     if type(found) is not int or not low <= found <= high:
-        raise BadJob(f"{key} is not a whole number in its range")
+        raise BadJob(f"{key} is not an integer in its range")
     return found
 
 
@@ -241,7 +241,7 @@ def _error(value: object) -> str | None:
 
 
 def _additions(value: object) -> Additions:
-    """Somebody else's `tq` key, or one from a later release, is passed over part by part."""
+    """Parse the `tq` key, ignoring invalid fields: another program or release may have written it."""
     if not isinstance(value, dict):
         return NO_ADDITIONS
     try:

@@ -1,9 +1,7 @@
-"""Moves one queue of a rustq deployment into a tq broker: its messages, and the jobs that only the store knows.
+"""Migrates a rustq queue to a tq broker: its messages, then the jobs that exist only in the store.
 
-Every step may be done again: a job keeps its id, and submitting an id again gives the task that exists; a message is
-acknowledged after its task is safe. What is not moved is counted and left where it is.
-
-A job of a deployment as a task of a broker: what carries over, and what is noted beside it.
+Every step is idempotent. Jobs keep their ids, and a message is acknowledged only after its task is durable.
+Anything not migrated is counted and left in place.
 """
 
 from __future__ import annotations
@@ -24,7 +22,13 @@ from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge
 from tq.integrations.rustq.backoff import NANOS_PER_MS, BackoffStrategy, Kind
 from tq.integrations.rustq.job import BadJob, Job, JobStatus, from_json
 from tq.integrations.rustq.names import QueueNames
-from tq.integrations.rustq.rabbitmq.connection import LOST, RPC_SECONDS, Link, answered, close_channel
+from tq.integrations.rustq.rabbitmq.connection import (
+    CONNECTION_ERRORS,
+    RPC_SECONDS,
+    Link,
+    close_channel,
+    guarded,
+)
 from tq.integrations.rustq.rabbitmq.recovery import Recovery
 from tq.integrations.rustq.storage import JobStorage
 from tq.limits import TIME_MS_MAX
@@ -32,20 +36,20 @@ from tq.retry import DELAY_MS_MAX
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, RETRIES_MAX, TIMEOUT_MS_MAX, EndedTask
 
 ID_SPACE = uuid.UUID("6f6b8a52-7c1d-5d1e-9a40-7471727573ff")
-"""Names of jobs that are no UUIDs become ids in it, the same ones every time."""
-NAME = "rustq_id"
-"""Metadata of an adopted task: its id when that was no UUID."""
+"""UUIDv5 namespace for job ids that are not UUIDs."""
+ORIGINAL_ID_KEY = "rustq_id"
+"""Metadata key for the original id of such a job."""
 STATE_OF = {
     JobStatus.COMPLETED: COMPLETED,
     JobStatus.FAILED: DEAD_LETTER,
     JobStatus.CANCELLED: CANCELLED,
 }
-"""How a job ended -> how its task did."""
+"""Task state for each terminal job status."""
 
 
 def task_of(job: Job, queue: str, delay_ms: int = 0) -> Task:
-    """A job that waits, with the retries it has left. Raises BadRequest, PayloadTooLarge."""
-    task_id, metadata = _named(job)
+    """Convert a waiting job, with its remaining retries. Raises BadRequest or PayloadTooLarge."""
+    task_id, metadata = _task_identity(job)
     return Task(
         job.job_type,
         job.payload,
@@ -55,14 +59,14 @@ def task_of(job: Job, queue: str, delay_ms: int = 0) -> Task:
         delay=min(delay_ms, DELAY_MS_MAX) / 1000 if delay_ms else None,
         timeout=_timeout_ms(job) / 1000,
         max_retries=min(max(job.max_retries - job.retry_count, 0), RETRIES_MAX),
-        retry=left_of(job.backoff, job.retry_count).policy(),
+        retry=remaining_backoff(job.backoff, job.retry_count).policy(),
         metadata=metadata,
     )
 
 
 def ended_of(job: Job, queue: str, status: JobStatus) -> EndedTask:
-    """A job that has ended so. rustq keeps neither results nor who ran it, and says when in seconds."""
-    task_id, metadata = _named(job)
+    """Convert a finished job. rustq records no result or worker, and its times are in seconds."""
+    task_id, metadata = _task_identity(job)
     state = STATE_OF[status]
     return EndedTask(
         task_id,
@@ -75,7 +79,7 @@ def ended_of(job: Job, queue: str, status: JobStatus) -> EndedTask:
         timeout_ms=_timeout_ms(job),
         max_retries=min(job.max_retries, RETRIES_MAX),
         retry=job.backoff.policy(),
-        # Its last run failed as well, and no retry followed.
+        # The final failure is not included in retry_count.
         failures=min(job.retry_count, RETRIES_MAX) + (state == DEAD_LETTER),
         created_ms=_ms(job.created_at),
         ended_ms=_ms(job.updated_at),
@@ -83,12 +87,12 @@ def ended_of(job: Job, queue: str, status: JobStatus) -> EndedTask:
     )
 
 
-def _named(job: Job) -> tuple[bytes, dict[str, str]]:
-    """The id of its task, and the metadata that say so when it is another one."""
+def _task_identity(job: Job) -> tuple[bytes, dict[str, str]]:
+    """Return the task id, and metadata with the original id if it differs."""
     try:
         return ids.from_text(job.id), {}
     except BadRequest:
-        return uuid.uuid5(ID_SPACE, job.id).bytes, {NAME: job.id}
+        return uuid.uuid5(ID_SPACE, job.id).bytes, {ORIGINAL_ID_KEY: job.id}
 
 
 def _timeout_ms(job: Job) -> int:
@@ -99,8 +103,8 @@ def _ms(seconds: int) -> int:
     return min(max(seconds, 0) * 1000, TIME_MS_MAX)
 
 
-def left_of(backoff: BackoffStrategy, retries: int) -> BackoffStrategy:
-    """What remains of a backoff after so many retries: a task begins to count anew."""
+def remaining_backoff(backoff: BackoffStrategy, retries: int) -> BackoffStrategy:
+    """Skip the first `retries` delays, because the task's retry count restarts at zero."""
     if backoff.kind is Kind.EXPONENTIAL:
         return BackoffStrategy(backoff.kind, (backoff.delay_ms(retries) * NANOS_PER_MS,))
     if backoff.kind is Kind.CUSTOM:
@@ -113,7 +117,7 @@ BATCH_MAX = 500
 Submit = Callable[[Sequence[Task]], Awaitable[int]]
 """Submits tasks; returns how many of them existed."""
 Import = Callable[[Sequence[EndedTask]], Awaitable[int]]
-"""Imports tasks that have ended; returns how many of them existed."""
+"""Imports finished tasks; returns how many of them existed."""
 
 
 class Count(NamedTuple):
@@ -125,27 +129,27 @@ class Count(NamedTuple):
 
 COUNTS = (
     Count("messages", "messages read from the queues"),
-    Count("moved", "jobs that are tasks now"),
-    Count("already_there", "jobs that were tasks before"),
-    Count("waiting", "of the moved: jobs without a message in the queue, with the delay that is left"),
-    Count("failed", "of the moved: jobs that had failed; dead letters now, `tq-admin retry` runs them"),
-    Count("completed", "of the moved: jobs that had completed"),
-    Count("cancelled", "of the moved: jobs that had been cancelled"),
-    Count("ended_messages", "of the messages: of jobs that the record says have ended; taken off the queue"),
-    Count("unreadable", "messages that are no jobs; left in the queue"),
-    Count("processing_left", "jobs that somebody still runs; left"),
-    Count("broken_left", "documents that are no jobs; left"),
-    Count("elsewhere_left", "jobs of other queues or types; left"),
-    Count("refused_left", "jobs that no task can be; left"),
+    Count("moved", "jobs migrated"),
+    Count("already_there", "jobs migrated earlier"),
+    Count("waiting", "migrated jobs that had no message; they keep their remaining delay"),
+    Count("failed", "migrated as dead letters; `tq-admin retry` reruns them"),
+    Count("completed", "migrated as completed"),
+    Count("cancelled", "migrated as cancelled"),
+    Count("ended_messages", "messages of finished jobs; removed from the queue"),
+    Count("unreadable", "invalid messages; left in the queue"),
+    Count("processing_left", "running jobs; skipped"),
+    Count("broken_left", "invalid documents; skipped"),
+    Count("elsewhere_left", "jobs of other queues or types; skipped"),
+    Count("refused_left", "jobs that are not valid tasks; skipped"),
 )
 
 
 @dataclass
 class Adoption:
-    """One run. submit, bring_in: how tasks get into the broker; when is_dry they must only count.
+    """One migration run. In a dry run, the two broker callbacks must only count.
 
-    job_types: of the documents that do not say their queue (rustq's never do) those of these types are taken; empty =
-        those of the messages that were found in the queue. on_step: told how many jobs each step dealt with.
+    rustq's documents do not name their queue, so they are selected by `job_types`, which defaults to the
+    types found in the queue's messages. `on_step` receives the number of jobs in each step.
     """
 
     names: QueueNames
@@ -159,21 +163,20 @@ class Adoption:
     on_step: Callable[[int], None] = lambda step: None
     counts: Counter[str] = field(default_factory=Counter)
     types_left: set[str] = field(default_factory=set)
-    """Of the documents that were left because nothing tells whose they are."""
+    """Types of the documents skipped because their queue is unknown."""
     refused: dict[str, str] = field(default_factory=dict)
-    """Job id -> why no task can be it."""
+    """The validation error for each rejected job id."""
     _types_found: set[str] = field(default_factory=set)
-    _unread: list[int] = field(default_factory=list)
     _seen: set[str] = field(default_factory=set)
 
     async def consumers(self) -> int | None:
-        """Workers that are still connected to the queue; None when RabbitMQ has no such queue."""
+        """The queue's consumer count, or None if it does not exist."""
         counts = await self.link.counts(self.names.main)
         return None if counts is None else counts.consumers
 
     async def run(self) -> None:
-        """Move everything. Raises BrokerUnavailable, OutcomeUnknown; running it again goes on."""
-        for queue in self.names.lanes:
+        """Migrate everything. After BrokerUnavailable or OutcomeUnknown, run it again to resume."""
+        for queue in self.names.by_priority:
             await self._move_messages(queue)
         for status in JobStatus:
             async for job_ids in self.storage.ids(status):
@@ -185,26 +188,25 @@ class Adoption:
     async def _move_messages(self, queue: str) -> None:
         channel = await self.link.channel(confirms=False)
         try:
-            if await self._look(channel, queue) is None:
+            if await self._inspect_queue(channel, queue) is None:
                 return
-            self._unread = []
             while batch := await self._read(channel, queue):
-                await self._move_waiting(await self._not_ended([job for _, job in batch]), are_due=True)
+                await self._move_waiting(await self._unfinished([job for _, job in batch]), are_due=True)
                 if not self.is_dry:
                     for tag, job in batch:
                         if job.id not in self.refused:
-                            await answered(channel.basic_ack(tag))
+                            await guarded(channel.basic_ack(tag))
                 self.on_step(len(batch))
-        except LOST as error:
-            raise BrokerUnavailable(f"RabbitMQ was lost on the way: {error}; run it again") from error
+        except CONNECTION_ERRORS as error:
+            raise BrokerUnavailable(f"lost the RabbitMQ connection: {error}; run again to resume") from error
         finally:
-            # What was read and not acknowledged goes back to its place in the queue.
+            # Closing the channel requeues unacknowledged messages in their original order.
             await close_channel(channel)
 
-    async def _look(self, channel: Channel, queue: str) -> spec.Queue.DeclareOk | None:
-        """None = there is no such queue."""
+    async def _inspect_queue(self, channel: Channel, queue: str) -> spec.Queue.DeclareOk | None:
+        """Return None if the queue does not exist."""
         try:
-            return await answered(channel.queue_declare(queue, passive=True, timeout=RPC_SECONDS))
+            return await guarded(channel.queue_declare(queue, passive=True, timeout=RPC_SECONDS))
         except exceptions.ChannelNotFoundEntity:
             return None
 
@@ -212,7 +214,7 @@ class Adoption:
         """Up to BATCH_MAX jobs, held unacknowledged; empty at the end of the queue."""
         batch: list[tuple[int, Job]] = []
         while len(batch) < BATCH_MAX:
-            message = await answered(channel.basic_get(queue, timeout=RPC_SECONDS))
+            message = await guarded(channel.basic_get(queue, timeout=RPC_SECONDS))
             if not isinstance(message.delivery, spec.Basic.GetOk) or message.delivery.delivery_tag is None:
                 break
             self.counts["messages"] += 1
@@ -231,7 +233,7 @@ class Adoption:
         moving: list[Job] = []
         for document, recorded in await self.storage.get_documents(job_ids):
             if document is None or recorded is not status:
-                continue  # a set may keep an id that has moved on
+                continue  # Status sets can contain stale ids.
             try:
                 job = from_json(document)
             except BadJob:
@@ -259,29 +261,29 @@ class Adoption:
 
     # ------------------------------------------------------------ into the broker
 
-    async def _not_ended(self, jobs: Sequence[Job]) -> list[Job]:
-        """Those of the messages that are to run. The record of an end outlives a message that was not acknowledged."""
+    async def _unfinished(self, jobs: Sequence[Job]) -> list[Job]:
+        """Filter out jobs that finished but whose message was never acknowledged."""
         documents = await self.storage.get_documents([job.id for job in jobs])
         left = [job for job, (_, status) in zip(jobs, documents, strict=True) if status not in STATE_OF]
         self.counts["ended_messages"] += len(jobs) - len(left)
         return left
 
     async def _move_waiting(self, jobs: Sequence[Job], *, are_due: bool) -> int:
-        """How many were new. are_due: their messages have arrived; otherwise what is left of their delay counts."""
+        """Return the number of new tasks. Unless `are_due`, each keeps its remaining delay."""
         self._seen.update(job.id for job in jobs)
-        tasks = self._fitting(
+        tasks = self._convert_valid(
             jobs, lambda job: task_of(job, self.names.main, 0 if are_due else self._left_ms(job))
         )
         existing = await self.submit(tasks) if tasks else 0
         return self._count(len(tasks), existing)
 
     async def _move_ended(self, jobs: Sequence[Job], status: JobStatus) -> None:
-        tasks = self._fitting(jobs, lambda job: ended_of(job, self.names.main, status))
+        tasks = self._convert_valid(jobs, lambda job: ended_of(job, self.names.main, status))
         existing = await self.bring_in(tasks) if tasks else 0
         self.counts[status.value.lower()] += self._count(len(tasks), existing)
 
-    def _fitting(self, jobs: Sequence[Job], task_for: Callable[[Job], Each]) -> list[Each]:
-        """The tasks for these jobs, but for those that none can be."""
+    def _convert_valid(self, jobs: Sequence[Job], task_for: Callable[[Job], Each]) -> list[Each]:
+        """Convert jobs, recording invalid ones in `refused`."""
         tasks = []
         for job in jobs:
             try:

@@ -1,9 +1,9 @@
-"""Names in RabbitMQ: rustq's main queue, and the queues that tq puts beside it under names of its own.
+"""RabbitMQ queue names: rustq's main queue, and tq's auxiliary queues.
 
-mail                    rustq's: durable, without arguments (any would make the other side's declare fail with 406)
-mail.tq.high, .tq.low   what was added with such a priority; rustq's workers do not know them
-mail.tq.dead            what will not run again, with the reason in a header
-mail.tq.delay.2000      waits for so many milliseconds, then goes to `mail`; deletes itself when not used
+mail                    rustq's queue: durable, no arguments (any would fail rustq's declare with 406)
+mail.tq.high, .tq.low   high- and low-priority jobs; rustq workers do not consume these
+mail.tq.dead            dead letters, with the reason in a header
+mail.tq.delay.2000      forwards to `mail` after that many milliseconds; expires when unused
 """
 
 from __future__ import annotations
@@ -16,13 +16,12 @@ from tq.errors import BadRequest
 from tq.integrations.rustq.backoff import DELAY_MS_CAP
 
 QUEUE_BYTES_MAX = 220
-"""AMQP's 255, less the longest ending that tq adds."""
+"""AMQP's limit of 255, less tq's longest suffix."""
 IDLE_MS = 3_600_000
-"""How long a delay queue stays after its last use is through. Deleting one deletes what is in it, so whoever publishes
-into it declares it anew more often than this."""
+"""How long a delay queue outlives its TTL. Expiry deletes its messages, so publishers redeclare it sooner."""
 HIGH_FROM, LOW_BELOW = 200, 100
 FIGURES = 3
-"""Delays are rounded up to so many decimal figures: at most 1 % late, and a bounded number of delay queues."""
+"""Delays are rounded up to this many significant digits (at most 1 %), which bounds the number of queues."""
 
 
 class Declaration(NamedTuple):
@@ -50,29 +49,31 @@ class QueueNames(NamedTuple):
         return f"{self.main}.tq.dead"
 
     @property
-    def lanes(self) -> tuple[str, str, str]:
-        """In the order in which their jobs go first."""
+    def by_priority(self) -> tuple[str, str, str]:
+        """Highest priority first."""
         return self.high, self.main, self.low
 
-    def lane(self, priority: int) -> str:
+    def for_priority(self, priority: int) -> str:
         if priority >= HIGH_FROM:
             return self.high
         return self.main if priority >= LOW_BELOW else self.low
 
 
 def names_of(queue: str) -> QueueNames:
-    """Raises BadRequest for what cannot be a queue's name."""
+    """Raises BadRequest for an invalid queue name."""
     if not isinstance(queue, str) or not 1 <= len(queue.encode("utf-8", "replace")) <= QUEUE_BYTES_MAX:
-        raise BadRequest(f"the queue's name is {queue!r:.80}; it is a text of 1 to {QUEUE_BYTES_MAX} bytes")
+        raise BadRequest(
+            f"the queue name is {queue!r:.80}; it must be a string of 1 to {QUEUE_BYTES_MAX} bytes"
+        )
     if queue.startswith("amq."):
-        raise BadRequest(f"the queue's name is {queue!r:.80}; RabbitMQ keeps amq. for itself")
+        raise BadRequest(f"the queue name is {queue!r:.80}; RabbitMQ reserves the prefix amq.")
     if re.search(r"[\r\n\ud800-\udfff]", queue):  # RabbitMQ drops line breaks from the name it declares
-        raise BadRequest(f"the queue's name is {queue!r:.80}; it is one line of valid Unicode")
+        raise BadRequest(f"the queue name is {queue!r:.80}; it must be one line of valid Unicode")
     return QueueNames(queue)
 
 
 def delay_queue(target: str, delay_ms: int) -> Declaration:
-    """The queue in which a message waits before it goes to the target. delay_ms: 1 to DELAY_MS_CAP."""
+    """The queue that delays messages for `target`. `delay_ms` is 1 to DELAY_MS_CAP."""
     ttl = rounded_up(delay_ms)
     arguments: dict[str, int | str] = {
         "x-message-ttl": ttl,
@@ -84,17 +85,17 @@ def delay_queue(target: str, delay_ms: int) -> Declaration:
 
 
 OVERDUE_MS = 5_000
-"""A delayed job that has not been begun so long after its time is looked for."""
+"""A delayed job that has not started this long after its due time may be lost."""
 DELAY_MS_LONGEST = DELAY_MS_CAP - 2 * IDLE_MS
-"""A delay queue must outlive what is in it, and RabbitMQ has one bound for both times."""
+"""A delay queue must outlive its messages, and RabbitMQ has the same limit for both TTLs."""
 
 
 def watch_ms(delay_ms: int) -> int:
-    """Within how long a delayed job should have been begun; 0 for one without a delay."""
+    """The time within which a delayed job should start; 0 if it has no delay."""
     return rounded_up(min(delay_ms, DELAY_MS_LONGEST)) + OVERDUE_MS if delay_ms else 0
 
 
 def rounded_up(delay_ms: int) -> int:
-    """The delay with FIGURES decimal figures, not shorter than asked for unless RabbitMQ has no longer one."""
+    """Round up to FIGURES significant digits, capped at DELAY_MS_LONGEST."""
     step = int(10 ** max(len(str(delay_ms)) - FIGURES, 0))
     return min(-(-delay_ms // step) * step, DELAY_MS_LONGEST)

@@ -1,4 +1,4 @@
-"""What is said of a job when it is added, and of a worker when it is made."""
+"""Job and worker options."""
 
 from __future__ import annotations
 
@@ -12,19 +12,20 @@ from tq.task import RETRIES_MAX, TIMEOUT_MS_MAX, Priority
 
 DEFAULT_RETRIES = 3
 CONCURRENCY_MAX = 10_000
-"""Above RabbitMQ's 65,535 unacknowledged messages nothing would be gained; long before that, memory."""
+"""Memory runs short well before RabbitMQ's prefetch limit of 65,535."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobOptions:
-    """Options of one job; checked when made, raises BadRequest.
+    """Options of one job. Raises BadRequest for an invalid value.
 
-    delay: not started before; at most 49 days, 1 % late at most.
-    attempts: executions in all; None = max_retries decides. Where both bound, the smaller one does.
-    max_retries: executions after the first.
-    backoff: the delays between them.
-    priority: 0-255 or "high", "normal", "low". On RabbitMQ there are these three levels.
-    timeout: longest run of one attempt; None = no limit.
+    Attributes:
+        delay: Time before the job may start; at most 49 days, rounded up by at most 1 %.
+        attempts: Maximum total attempts. The stricter of this and `max_retries` applies.
+        max_retries: Maximum attempts after the first.
+        backoff: The delays between attempts.
+        priority: 0-255, or "high", "normal" or "low". On RabbitMQ only these three levels differ.
+        timeout: Time limit per attempt, or None.
     """
 
     delay: Duration | None = None
@@ -40,13 +41,11 @@ class JobOptions:
     timeout_ms: int = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        retries = _whole(self.max_retries, "max_retries", 0, RETRIES_MAX)
+        retries = _check_int(self.max_retries, "max_retries", 0, RETRIES_MAX)
         if self.attempts is not None:
-            retries = min(retries, _whole(self.attempts, "attempts", 1, RETRIES_MAX + 1) - 1)
+            retries = min(retries, _check_int(self.attempts, "attempts", 1, RETRIES_MAX + 1) - 1)
         if not isinstance(self.backoff, BackoffStrategy):
-            raise BadRequest(
-                f"backoff is {self.backoff!r}; make one with BackoffStrategy.fixed(5) or the like"
-            )
+            raise BadRequest(f"backoff is {self.backoff!r}; use a strategy such as BackoffStrategy.fixed(5)")
         _set(self, "retries", retries)
         _set(self, "delay_ms", _bounded(self.delay, "delay", 0, DELAY_MS_CAP))
         _set(self, "timeout_ms", _bounded(self.timeout, "timeout", 1, TIMEOUT_MS_MAX))
@@ -55,11 +54,12 @@ class JobOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerOptions:
-    """How one worker works; raises BadRequest.
+    """Options of one worker. Raises BadRequest for an invalid value.
 
-    concurrency: jobs at once, and how many RabbitMQ hands out before their ends are known.
-    num_workers: consumers that share them; tq needs no more than one, rustq shows three.
-    grace: how long `close` lets running jobs finish before it hands them back.
+    Attributes:
+        concurrency: Maximum running jobs, and the RabbitMQ prefetch count.
+        num_workers: AMQP consumers that share the prefetch. One is enough; the default matches rustq.
+        grace: How long running jobs may finish after `close` before they are requeued.
     """
 
     concurrency: int = 5
@@ -67,25 +67,25 @@ class WorkerOptions:
     grace: Duration = 60
 
     def __post_init__(self) -> None:
-        _whole(self.concurrency, "concurrency", 1, CONCURRENCY_MAX)
-        _whole(self.num_workers, "num_workers", 1, CONCURRENCY_MAX)
+        _check_int(self.concurrency, "concurrency", 1, CONCURRENCY_MAX)
+        _check_int(self.num_workers, "num_workers", 1, CONCURRENCY_MAX)
         duration_ms(self.grace, "grace")
 
     @property
     def shares(self) -> tuple[int, ...]:
-        """The slots of each consumer: concurrency divided, and no consumer without a slot."""
+        """The prefetch count of each consumer: `concurrency` divided evenly, at least one each."""
         consumers = min(self.num_workers, self.concurrency)
         share, rest = divmod(self.concurrency, consumers)
         return tuple(share + (number < rest) for number in range(consumers))
 
 
 def _set(options: JobOptions, name: str, value: int) -> None:
-    object.__setattr__(options, name, value)  # how a frozen dataclass gives itself what it works out
+    object.__setattr__(options, name, value)  # The dataclass is frozen.
 
 
-def _whole(value: object, name: str, low: int, high: int) -> int:
+def _check_int(value: object, name: str, low: int, high: int) -> int:
     if type(value) is not int or not low <= value <= high:
-        raise BadRequest(f"{name} is {value!r}; it is a number from {low} to {high}")
+        raise BadRequest(f"{name} is {value!r}; it must be an integer from {low} to {high}")
     return value
 
 
@@ -94,7 +94,7 @@ def _bounded(value: Duration | None, name: str, low_ms: int, high_ms: int) -> in
         return 0
     ms = duration_ms(value, name)
     if not low_ms <= ms <= high_ms:
-        raise BadRequest(f"{name} is {value!r}; it is from {low_ms} ms to {high_ms // 86_400_000} days")
+        raise BadRequest(f"{name} is {value!r}; it must be from {low_ms} ms to {high_ms // 86_400_000} days")
     return ms
 
 

@@ -1,10 +1,10 @@
-"""What plugs in by entry point: stores, engines and handlers of job types.
+"""Loads job stores, engines and handlers from entry points, on demand.
 
-    [project.entry-points."tq.rustq.storages"]      name = scheme of the address, object = url -> JobStorage
-    [project.entry-points."tq.rustq.engines"]       name = scheme, object = EngineOptions -> Engine
-    [project.entry-points."tq.rustq.job_types"]     name = job type, object = its handler, async or plain
+    [project.entry-points."tq.rustq.storages"]      URL scheme = callable(url) -> JobStorage
+    [project.entry-points."tq.rustq.engines"]       URL scheme = callable(EngineOptions) -> Engine
+    [project.entry-points."tq.rustq.job_types"]     job type = async or blocking handler
 
-Each is loaded when it is needed. Redis, RabbitMQ and tq itself come the same way.
+The built-in Redis, RabbitMQ and tq implementations are registered the same way.
 """
 
 from __future__ import annotations
@@ -21,26 +21,27 @@ STORAGES, ENGINES, JOB_TYPES = "tq.rustq.storages", "tq.rustq.engines", "tq.rust
 
 
 def storage_of(url: str) -> JobStorage:
-    """The store at this address. Raises BadRequest for a scheme that nothing is installed for."""
+    """Create the store for a URL. Raises BadRequest for an unknown scheme."""
     make = cast("Callable[[str], JobStorage]", _load(STORAGES, _scheme(url), "job store"))
     return make(url)
 
 
 def engine_of(options: EngineOptions) -> Engine:
-    """What serves this queue. Both addresses name one system. Raises BadRequest."""
+    """Create the engine. Raises BadRequest unless the URLs select exactly one."""
     schemes = {_scheme(url) for url in (options.redis_url, options.amqp_url) if url}
     installed = {each.name for each in entry_points(group=ENGINES)}
     named = schemes & installed
     if len(named) != 1 or ("tq" in named and schemes != named):
         raise BadRequest(
-            f"a queue needs redis:// and amqp:// addresses, or tq:// alone; given were {', '.join(sorted(schemes)) or 'none'}"
+            "a queue needs redis:// and amqp:// addresses, or tq:// alone; "
+            f"got {', '.join(sorted(schemes)) or 'none'}"
         )
     make = cast("Callable[[EngineOptions], Engine]", _load(ENGINES, named.pop(), "engine"))
     return make(options)
 
 
 def job_types() -> Iterator[tuple[str, Callable[[object], object]]]:
-    """(job type, handler) of every installed package that brings some."""
+    """Yield the job type and handler of each installed entry point."""
     for each in sorted(entry_points(group=JOB_TYPES), key=lambda entry: entry.name):
         yield each.name, cast("Callable[[object], object]", _loaded(each))
 
@@ -51,7 +52,7 @@ def _load(group: str, scheme: str, what: str) -> object:
         if each.name == scheme:
             return _loaded(each)
     known = ", ".join(sorted({each.name for each in found})) or "none"
-    raise BadRequest(f"there is no {what} for {scheme}:// addresses; installed are {known}")
+    raise BadRequest(f"there is no {what} for {scheme}:// addresses; installed: {known}")
 
 
 def _loaded(entry: EntryPoint) -> object:
@@ -59,7 +60,7 @@ def _loaded(entry: EntryPoint) -> object:
         return entry.load()
     except ImportError as error:
         raise BadRequest(
-            f"{entry.value} cannot be imported ({error}); the rustq library needs `pip install 'tq[rustq]'`"
+            f"{entry.value} cannot be imported ({error}); install tq's `rustq` extra: pip install '.[rustq]'"
         ) from error
 
 

@@ -1,10 +1,16 @@
-"""What runs inside Redis, so that no other worker's step comes between a look and a change.
+"""Lua scripts that read and update jobs atomically.
 
-Keys are rustq's: `job:data:{id}`, `job:status:{id}`, `jobs:{Status}`, `jobs:by_created`, `job:types`. tq's own
-are `tq:rustq:lease:{id}` (who runs it), `tq:rustq:next:{id}` (the retry that was published) and
-`tq:rustq:crashes:{id}`, each with a time to live, `tq:rustq:due:{queue}` (delayed jobs by when they must have
-been begun) and `tq:rustq:served:{queue}` (a worker of tq was there; while jobs that RabbitMQ lost are queued again, until when that
-is believed, and their types). Many jobs go into one call as a flat list. A job whose keys hold something of another type fails alone.
+rustq's keys are `job:data:{id}`, `job:status:{id}`, `jobs:{Status}`, `jobs:by_created` and `job:types`.
+tq adds these, the first three with a TTL:
+
+    tq:rustq:lease:{id}         the worker running the job
+    tq:rustq:next:{id}          the retry count of the latest published retry
+    tq:rustq:crashes:{id}       how many workers died while running it
+    tq:rustq:due:{queue}        delayed jobs, scored by when they should have started
+    tq:rustq:served:{queue}     set once a tq worker has served the queue; during recovery of a lost
+                                queue, the recovery lease's deadline and the job types
+
+Each script takes a batch as a flat argument list. A key of the wrong type fails only its own job.
 """
 
 from __future__ import annotations
@@ -33,12 +39,14 @@ end
 """
 
 _ALONE = """
--- A job whose keys hold something else fails alone. All else that can be wrong (Redis is full, is a replica, cannot write its
--- files) is no job's fault: the call fails as a whole, and is made again.
+-- A key of the wrong type fails only its job. Any other error (out of memory, read-only replica, failed
+-- persistence) fails the whole call, which is retried.
 local function alone(ok, result, otherwise)
   if ok then return result end
   local text = type(result) == 'table' and result.err or tostring(result)
-  if text:find('WRONGTYPE') or text:find('not an integer') or text:find('attempt to ') then return otherwise end
+  if text:find('WRONGTYPE') or text:find('not an integer') or text:find('attempt to ') then
+    return otherwise
+  end
   error(result, 0)
 end
 """
@@ -47,12 +55,12 @@ STORE = (
     _WATCH
     + """
 -- queue, then id, document, type, created_at, watch ms ...
-local before = {} -- the status of each that was known; '' = new
+local before = {} -- each job's previous status; '' if new
 for i = 2, #ARGV, 5 do
   local id = ARGV[i]
   local status = redis.pcall('GET', 'job:status:' .. id)
   if status then
-    -- An error if it is no string: whoever reads its message sets it aside.
+    -- If the key has the wrong type, the worker that receives the message dead-letters it.
     before[#before + 1] = type(status) == 'string' and status or 'Pending'
   else
     redis.call('SET', 'job:data:' .. id, ARGV[i + 1])
@@ -84,9 +92,9 @@ local function begin(id, retries, redelivered, document, kind, created, queue)
   local following = redis.call('GET', 'tq:rustq:next:' .. id)
   if following and tonumber(following) > tonumber(retries) then return STALE end
   local owner = redis.call('GET', 'tq:rustq:lease:' .. id)
-  if owner == worker and status == 'Processing' then return RUN end -- asked again, for the answer was lost
+  if owner == worker and status == 'Processing' then return RUN end -- resent after a lost reply
   if owner and owner ~= worker then
-    -- The message takes the way through a delay queue now, and may be the only one.
+    -- The message, possibly the only copy, now goes through a delay queue.
     watch(queue, id, 2 * tonumber(lease_ms))
     return BUSY
   end
@@ -138,7 +146,7 @@ local function finish(id, status, document, following, queue, watch_ms)
   move(id, old, status)
   redis.call('DEL', 'tq:rustq:crashes:' .. id)
   if following == '-1' then
-    -- One that is handed back is still the retry that was published.
+    -- A requeued job is still the latest published retry.
     if status ~= 'Pending' then redis.call('DEL', 'tq:rustq:next:' .. id) end
   else
     redis.call('SET', 'tq:rustq:next:' .. id, following, 'PX', keep_ms + tonumber(watch_ms))
@@ -161,8 +169,8 @@ RENEW = """
 for i = 3, #ARGV do
   local lease = 'tq:rustq:lease:' .. ARGV[i]
   local owner = redis.call('GET', lease)
-  local status = redis.pcall('GET', 'job:status:' .. ARGV[i]) -- an error, which is no status, if it is no string
-  -- The end of a job may overtake this. A Redis that has lost the record is told anew who runs it.
+  local status = redis.pcall('GET', 'job:status:' .. ARGV[i]) -- pcall tolerates a key of the wrong type
+  -- Restore a lease that Redis lost, but not that of a job that has just finished.
   local runs = status == 'Processing' or not status
   if owner == ARGV[1] or (runs and not owner) then redis.call('SET', lease, ARGV[1], 'PX', ARGV[2]) end
 end
@@ -176,10 +184,10 @@ OVERDUE = (
 local key, now = 'tq:rustq:due:' .. ARGV[1], clock_ms()
 local lost = {}
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', key, '-inf', now, 'LIMIT', 0, ARGV[3])) do
-  local status = redis.pcall('GET', 'job:status:' .. id) -- an error, which is no status, if it is no string
+  local status = redis.pcall('GET', 'job:status:' .. id) -- pcall tolerates a key of the wrong type
   local runs = redis.call('EXISTS', 'tq:rustq:lease:' .. id) == 1
   if status == 'Pending' or status == 'Processing' then
-    -- Half a millisecond marks what has been told: who watches it anew writes whole ones.
+    -- The fraction marks the job as reported; watch() writes whole numbers.
     redis.call('ZADD', key, now + tonumber(ARGV[2]) + 0.5, id)
     if not runs then lost[#lost + 1] = id end
   else
@@ -203,7 +211,7 @@ return #ARGV - 1
 LOST = (
     _WATCH
     + """
--- queue, lease ms, then job types as JSON from who queues its jobs again
+-- queue, lease ms, then job types as JSON if the caller is doing the recovery
 local key, now, types = 'tq:rustq:served:' .. ARGV[1], clock_ms(), ARGV[3]
 local believed, before = (redis.call('GET', key) or ''):match('^(%d+) (.*)$')
 if types == '[]' then types = before or types end

@@ -1,4 +1,4 @@
-"""Job documents in Redis, on rustq's keys: what either side writes, the other reads."""
+"""The Redis job store, which uses the same keys as rustq."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from tq.urls import check_url, parse_redis_url
 
 CONNECTIONS_MAX = 16
 SOCKET_SECONDS = 10.0
-"""A Redis that is silent for so long is taken for away."""
+"""Redis is considered unavailable after this long without a reply."""
 CRASH_MS = 7 * 24 * 3600 * 1000
-"""How long a worker's death with a job is remembered."""
+"""TTL of a job's crash count."""
 KEEP_MS = 24 * 3600 * 1000
-"""How much longer than its delay a published retry is remembered."""
+"""How long the record of a published retry outlives its delay."""
 SCAN_COUNT = 1_000
 ARGUMENTS_MAX = 6_000
-"""Of one script call: Lua builds them into one table, and Redis does nothing else meanwhile."""
+"""Per script call. Lua puts them in one table, and Redis blocks while the script runs."""
 
 Argument: TypeAlias = bytes | str | int
 _T = TypeVar("_T")
-_AWAY = (
+_UNAVAILABLE = (
     exceptions.ConnectionError,
     exceptions.TimeoutError,
     exceptions.BusyLoadingError,
@@ -42,20 +42,19 @@ _AWAY = (
     OSError,
     RuntimeError,
 )
-"""The last is what uvloop says when a connection was closed a moment before something is written to it."""
+"""uvloop raises RuntimeError on a write to a connection that has just closed."""
 
 
 class _NotConnectedError(exceptions.ConnectionError):
-    """Nothing was asked."""
+    """The command was never sent."""
 
 
-_REFUSED = (exceptions.ResponseError, exceptions.BusyLoadingError, _NotConnectedError)
-"""What has surely not been done."""
+_NOT_APPLIED = (exceptions.ResponseError, exceptions.BusyLoadingError, _NotConnectedError)
+"""Errors after which the command has certainly not been applied."""
 
 
-class _Packing(AbstractConnection):
-    """The library's own connections with hiredis at both ends: they pack in Python, which takes three times as long as all
-    that Redis does with it."""
+class _HiredisPacking(AbstractConnection):
+    """Packs commands with hiredis. redis-py packs in Python, at three times the cost of executing them."""
 
     async def connect(self) -> None:
         try:
@@ -69,7 +68,7 @@ class _Packing(AbstractConnection):
         name = args[0]
         if isinstance(name, str) and " " not in name:
             return [hiredis.pack_command(args)]
-        return list(super().pack_command(*args))  # two words in one
+        return list(super().pack_command(*args))  # A two-word command name.
 
 
 class RedisStorage:
@@ -82,15 +81,15 @@ class RedisStorage:
             pool = BlockingConnectionPool.from_url(
                 parse_redis_url(url).url,
                 max_connections=CONNECTIONS_MAX,
-                timeout=SOCKET_SECONDS,  # of waiting for one of them
+                timeout=SOCKET_SECONDS,  # Waiting for a pooled connection.
                 socket_timeout=SOCKET_SECONDS,
                 socket_connect_timeout=SOCKET_SECONDS,
-                # Whoever asks knows whether asking again means the same; the library does not.
+                # Only the caller knows whether a command is idempotent.
                 retry=Retry(NoBackoff(), 0),
             )
         except ValueError as error:
             raise BadRequest(f"redis_url: {error}") from error
-        pool.connection_class = type("Connection", (_Packing, pool.connection_class), {})
+        pool.connection_class = type("Connection", (_HiredisPacking, pool.connection_class), {})
         self._redis = Redis.from_pool(pool)
         self._store = self._script(redis_scripts.STORE)
         self._begin = self._script(redis_scripts.BEGIN)
@@ -109,20 +108,20 @@ class RedisStorage:
         before: list[JobStatus | None] = []
         for arguments in _calls(rows, (queue,)):
             try:
-                found = await self._ask(self._store(args=arguments))
+                found = await self._call(self._store(args=arguments))
             except BrokerUnavailable as error:
-                if isinstance(error.__cause__, _REFUSED):
+                if isinstance(error.__cause__, _NOT_APPLIED):
                     raise
                 raise OutcomeUnknown(error.text) from error
             before += [_status(status or None) for status in cast("Sequence[bytes]", found)]
         return before
 
     async def get_job(self, job_id: str) -> Job | None:
-        document = await self._ask(self._redis.get(f"job:data:{job_id}"))
+        document = await self._call(self._redis.get(f"job:data:{job_id}"))
         return None if document is None else from_json(_bytes(document))
 
     async def get_job_status(self, job_id: str) -> JobStatus | None:
-        return _status(await self._ask(self._redis.get(f"job:status:{job_id}")))
+        return _status(await self._call(self._redis.get(f"job:status:{job_id}")))
 
     async def begin_jobs(self, claims: Sequence[Claim], worker_id: str) -> Sequence[Verdict]:
         head = (worker_id, LEASE_MS, CRASHES_MAX, CRASH_MS)
@@ -158,7 +157,7 @@ class RedisStorage:
         return written
 
     async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
-        found = await self._ask(self._overdue(args=[queue, again_ms, limit]))
+        found = await self._call(self._overdue(args=[queue, again_ms, limit]))
         return [text for job_id in cast("Sequence[bytes]", found) if (text := _text(job_id)) is not None]
 
     async def forget_overdue(self, queue: str, job_ids: Sequence[str]) -> None:
@@ -170,22 +169,22 @@ class RedisStorage:
             await self._run(self._forget, arguments)
 
     async def note_served(self, queue: str) -> None:
-        await self._ask(self._redis.set(f"tq:rustq:served:{queue}", 1))
+        await self._call(self._redis.set(f"tq:rustq:served:{queue}", 1))
 
     async def was_served(self, queue: str) -> bool:
-        return bool(await self._ask(self._redis.exists(f"tq:rustq:served:{queue}")))
+        return bool(await self._call(self._redis.exists(f"tq:rustq:served:{queue}")))
 
     async def take_lost(
         self, queue: str, lease_ms: int, job_types: Collection[str] | None = None
     ) -> Collection[str] | None:
-        said = () if job_types is None else (json.dumps(sorted(job_types)),)
-        found = await self._ask(self._lost(args=[queue, lease_ms, *said]))
+        types_json = () if job_types is None else (json.dumps(sorted(job_types)),)
+        found = await self._call(self._lost(args=[queue, lease_ms, *types_json]))
         return None if found is None else cast("list[str]", json.loads(found))
 
     async def ids(self, status: JobStatus) -> AsyncIterator[Sequence[str]]:
         cursor = 0
         while True:
-            cursor, members = await self._ask(
+            cursor, members = await self._call(
                 self._redis.sscan(f"jobs:{status.value}", cursor, count=SCAN_COUNT)
             )
             yield [text for member in members if (text := _text(member)) is not None]
@@ -196,27 +195,27 @@ class RedisStorage:
         if not job_ids:
             return []
         keys = [f"job:{kind}:{job_id}" for kind in ("data", "status") for job_id in job_ids]
-        values = await self._ask(self._redis.mget(keys))
+        values = await self._call(self._redis.mget(keys))
         documents = [None if value is None else _bytes(value) for value in values[: len(job_ids)]]
         return list(zip(documents, map(_status, values[len(job_ids) :]), strict=True))
 
     async def get_job_types(self) -> set[str]:
-        members = await self._ask(self._redis.smembers("job:types"))
+        members = await self._call(self._redis.smembers("job:types"))
         return {text for member in members if (text := _text(member)) is not None}
 
     async def get_job_count_by_status(self, status: JobStatus) -> int:
-        return int(await self._ask(self._redis.scard(f"jobs:{status.value}")))
+        return int(await self._call(self._redis.scard(f"jobs:{status.value}")))
 
     async def health_check(self) -> Sequence[str]:
         try:
-            info = await self._ask(self._redis.info("persistence"))
+            info = await self._call(self._redis.info("persistence"))
         except BrokerUnavailable as error:
             if isinstance(error.__cause__, exceptions.ResponseError):
-                return [f"Redis does not tell whether it keeps an append-only file: {error.__cause__}"]
+                return [f"cannot check whether Redis has an append-only file: {error.__cause__}"]
             raise
         if info.get("aof_enabled"):
             return []
-        return ["Redis keeps no append-only file: when it dies, statuses of ended jobs are lost with it"]
+        return ["Redis has no append-only file, so a crash loses job statuses; enable appendonly"]
 
     async def close(self) -> None:
         await self._redis.aclose()
@@ -225,24 +224,24 @@ class RedisStorage:
         return self._redis.register_script(text)
 
     async def _run(self, script: AsyncScript, arguments: Sequence[Argument]) -> Sequence[int]:
-        return cast("Sequence[int]", await self._ask(script(args=arguments)))
+        return cast("Sequence[int]", await self._call(script(args=arguments)))
 
-    async def _ask(self, call: Awaitable[_T]) -> _T:
-        """Raises BrokerUnavailable; BadJob for a key that holds another type."""
+    async def _call(self, call: Awaitable[_T]) -> _T:
+        """Translate redis-py errors to BrokerUnavailable, BadRequest, or BadJob for a key of the wrong type."""
         try:
             return await call
         except exceptions.AuthenticationError as error:
-            raise BadRequest(f"Redis does not take the password: {error}") from error
-        except _AWAY as error:
+            raise BadRequest(f"Redis rejected the password: {error}") from error
+        except _UNAVAILABLE as error:
             raise BrokerUnavailable(f"Redis cannot be reached: {error}") from error
         except exceptions.ResponseError as error:
             if "WRONGTYPE" in str(error):
                 raise BadJob("a key of the job holds another type") from error
-            raise BrokerUnavailable(f"Redis cannot do it: {error}") from error
+            raise BrokerUnavailable(f"Redis rejected the command: {error}") from error
 
 
 def _calls(rows: Iterable[tuple[Argument, ...]], head: tuple[Argument, ...]) -> Iterable[list[Argument]]:
-    """The rows as flat arguments behind the head, in as many calls as they need."""
+    """Flatten rows into argument lists that start with `head` and fit ARGUMENTS_MAX."""
     arguments = list(head)
     for row in rows:
         if len(arguments) + len(row) > ARGUMENTS_MAX:
@@ -258,12 +257,12 @@ def _status(value: bytes | str | None) -> JobStatus | None:
 
 
 def _bytes(value: bytes | str) -> bytes:
-    """As they came; text comes only when the address asks for it."""
+    """Replies are strings only if the URL sets `decode_responses`."""
     return value.encode() if isinstance(value, str) else value
 
 
 def _text(member: bytes | str) -> str | None:
-    """A member that is not UTF-8 is nobody's job id."""
+    """Return None for invalid UTF-8, which cannot be a job id."""
     try:
         return _bytes(member).decode()
     except UnicodeDecodeError:

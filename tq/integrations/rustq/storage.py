@@ -1,7 +1,8 @@
-"""The port to wherever job documents are kept. Redis is one driver; others plug in by entry point (`plugins`).
+"""The job store interface. Redis is built in; other drivers are loaded by `plugins`.
 
-Everything that is done for every job takes many at once. A driver raises BrokerUnavailable when its store cannot be
-reached (nothing may be assumed of what was asked), and never for one job's sake: what is wrong with one is its verdict.
+Per-job operations take batches. A driver raises BrokerUnavailable if the store is unreachable, in which case
+the operation may or may not have been applied. A problem with a single job is reported in its verdict
+instead.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from typing import NamedTuple, Protocol
 from tq.integrations.rustq.job import Job, JobStatus
 
 LEASE_MS = 15_000
-"""How long a worker's word that it runs a job holds. It is given again while the job runs."""
+"""Duration of a worker's lease on a job, which is renewed while the job runs."""
 RENEW_SECONDS = 5.0
 CRASHES_MAX = 3
-"""The third time a job's worker dies with it, the job is set aside: it may be what kills them."""
+"""A job is dead-lettered after this many workers die while running it."""
 
 
 class Entry(NamedTuple):
-    """A new job. document: what is kept of it. watch_ms: how long it may take to be begun; 0 = however long."""
+    """A new job and its document. `watch_ms` is the time within which it should start, or 0."""
 
     job: Job
     document: bytes
@@ -28,10 +29,10 @@ class Entry(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A worker has this job in hand and asks whether to run it.
+    """A worker's request to run a delivered job.
 
-    queue: the one it serves. document: the job as it came, stored when the store does not know the job.
-    is_redelivered: somebody had it in hand before and did not answer for it.
+    `document` is stored if the job is unknown. `is_redelivered` means that an earlier delivery was not
+    acknowledged. `queue` is the queue that the worker serves.
     """
 
     job: Job
@@ -44,25 +45,27 @@ class Verdict(IntEnum):
     """What to do with a claimed job."""
 
     RUN = 0
-    """It is Processing now, and leased to the one who asked."""
+    """The job is now Processing and leased to the caller."""
     ENDED = 1
-    """The record says that it has ended, or is cancelled: this message is a copy."""
+    """A duplicate message: the job is finished or cancelled."""
     STALE = 2
-    """A later attempt of it has been published: so is this one."""
+    """A duplicate message: a later attempt has been published."""
     BUSY = 3
-    """Another worker says that it runs it."""
+    """Another worker holds the lease."""
     POISONED = 4
-    """Its workers died with it CRASHES_MAX times."""
+    """CRASHES_MAX workers died while running the job."""
     BROKEN = 5
-    """Its keys in the store hold something else."""
+    """The job's keys hold invalid data."""
 
 
 class End(NamedTuple):
-    """How an attempt ended.
+    """The outcome of an attempt.
 
-    status: COMPLETED, FAILED, or PENDING when it will run again. document: replaces the stored one; empty = stays.
-    next_retry: the retry_count of the message that has been published for the next attempt; -1 = none.
-    queue, watch_ms: that message should be read on this queue within so long; see `take_overdue`.
+    Attributes:
+        status: COMPLETED, FAILED, or PENDING if the job will run again.
+        document: Replaces the stored document unless empty.
+        next_retry: The retry count of the message published for the next attempt, or -1.
+        queue, watch_ms: Where and within what time that message should arrive; see `take_overdue`.
     """
 
     job_id: str
@@ -77,81 +80,82 @@ class JobStorage(Protocol):
     """Documents and statuses of jobs."""
 
     async def store_jobs(self, entries: Sequence[Entry], queue: str) -> Sequence[JobStatus | None]:
-        """Keep new jobs of a queue as Pending. One whose id is known already stays as it is, so doing it again is safe.
+        """Store jobs as Pending. Idempotent: an existing job is unchanged.
 
-        Returns the status of each that was known; None = it is new. A driver that returns nothing takes all for new.
-        Raises OutcomeUnknown when they may have been kept: workers may find them there, and run them.
+        Returns each job's previous status, or None if it is new. An empty result means that all are new.
+        Raises OutcomeUnknown if they may have been stored, in which case workers may still run them.
         """
         ...
 
     async def get_job(self, job_id: str) -> Job | None:
-        """The document. Raises BadJob when something else is kept there."""
+        """Return the job, or None. Raises BadJob if its document is invalid."""
         ...
 
     async def get_job_status(self, job_id: str) -> JobStatus | None:
-        """The status that counts; None = no such job."""
+        """Return the authoritative status, or None if the job does not exist."""
         ...
 
     async def begin_jobs(self, claims: Sequence[Claim], worker_id: str) -> Sequence[Verdict]:
-        """Decide on each, one after the other, as one step that no other worker's comes between."""
+        """Decide the claims in order, atomically with respect to other workers."""
         ...
 
     async def renew_leases(self, job_ids: Sequence[str], worker_id: str) -> None:
-        """These still run."""
+        """Extend the worker's leases on these jobs."""
         ...
 
     async def end_jobs(self, ends: Sequence[End], worker_id: str) -> Sequence[bool]:
-        """Write how attempts ended, and give up their leases.
+        """Record outcomes and release the leases.
 
-        False: the record said Completed or Cancelled already, and was left so.
+        Returns False for a job left unchanged because it was already Completed or Cancelled.
         """
         ...
 
     async def forget_jobs(self, job_ids: Sequence[str]) -> None:
-        """Drop jobs that were stored and then could not be queued."""
+        """Delete jobs that were stored but could not be published."""
         ...
 
     async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
-        """Jobs of the queue that were to be begun by now, and that nobody runs; each is told again after again_ms.
+        """Return jobs that should have started and are not running. Each is reported again after `again_ms`.
 
-        Only what takes a delay is watched: RabbitMQ moves a message from one queue to the next without making sure, and
-        dying then may lose it. Times are counted on the store's own clock.
+        Only delayed jobs are tracked: RabbitMQ forwards them between queues without confirmation, so a crash
+        can lose one. Times use the store's clock.
         """
         ...
 
     async def forget_overdue(self, queue: str, job_ids: Sequence[str]) -> None:
-        """Tell no more of these, which `take_overdue` told: they are queued again. One that is watched anew since then stays.
+        """Stop reporting republished jobs, unless they were delayed again since `take_overdue`.
 
-        A driver without it tells of them again, and they are queued once more.
+        Optional. Without it, the jobs are reported and republished again.
         """
         return
 
     async def note_served(self, queue: str) -> None:
-        """A worker of tq has made what it needs beside this queue, and no jobs of it are lost any more; see `take_lost`."""
+        """Record that a tq worker has declared its queues and that any recovery is complete."""
         return
 
     async def was_served(self, queue: str) -> bool:
-        """Whether that was ever noted. A driver without these two is taken to say yes."""
+        """Whether `note_served` was ever called. Both are optional; the default is True."""
         return True
 
     async def take_lost(
         self, queue: str, lease_ms: int, job_types: Collection[str] | None = None
     ) -> Collection[str] | None:
-        """A worker queues the jobs of a queue again that RabbitMQ has lost; of those that name no queue the ones of job_types.
+        """Take or renew the lease on recovering a lost queue, and return the job types to recover.
 
-        It says so before the queue is made anew, and within each lease_ms once more, until it calls `note_served`. Returns the
-        types; when it gave none, those that were said before.
-        job_types None: a worker asks whether another one fell silent over this. Then it goes on with the types it is told.
-        A driver without this leaves jobs Pending when a worker dies over it.
+        `job_types` selects among jobs that do not name their queue; if empty, the recorded types are kept. A
+        worker calls this before redeclaring the queue and then within every `lease_ms`, until `note_served`.
+        With None, it takes over an expired lease, or gets None if there is none.
+
+        Optional. Without it, jobs stay Pending if a worker dies during recovery.
         """
         return job_types
 
     def ids(self, status: JobStatus) -> AsyncIterator[Sequence[str]]:
-        """The ids in a status, in batches, each at least once; what comes or goes meanwhile may be in them or not."""
+        """Yield batches of the ids in a status, each at least once. Concurrent changes may be missed."""
         ...
 
     async def get_documents(self, job_ids: Sequence[str]) -> Sequence[tuple[bytes | None, JobStatus | None]]:
-        """Documents as they are kept and statuses, in the order of the ids."""
+        """Return the raw document and status for each id, in order."""
         ...
 
     async def get_job_types(self) -> set[str]:
@@ -161,7 +165,7 @@ class JobStorage(Protocol):
     async def get_job_count_by_status(self, status: JobStatus) -> int: ...
 
     async def health_check(self) -> Sequence[str]:
-        """What is wrong with the store that does not stop it, in words. Raises BrokerUnavailable when it is away."""
+        """Return warnings about the store. Raises BrokerUnavailable if it is unreachable."""
         ...
 
     async def close(self) -> None: ...

@@ -1,4 +1,4 @@
-"""Where the blocking Queue runs: on an event loop in a thread of its own. `aio_home` is the twin without one."""
+"""Runs the blocking Queue's engine on an event loop in a background thread."""
 
 from __future__ import annotations
 
@@ -15,47 +15,48 @@ from tq.errors import BadRequest, OutcomeUnknown
 T = TypeVar("T")
 
 CANCEL_SECONDS = 30.0
-"""How long an interrupted call may take to put its things in order."""
+"""Time allowed for an interrupted call to clean up."""
 
 
-class Home:
-    """Runs what the engine does. The thread starts with the first call; any number of threads may call."""
+class Runner:
+    """Thread-safe. The background thread starts with the first call."""
 
     def __init__(self, open_engine: Callable[[], object]) -> None:
-        """open_engine: makes what runs here; called at once, and after a fork by the child, which makes its own connections."""
+        """Calls `open_engine` immediately, and again in a forked child, which needs its own connections."""
         self._open_engine = open_engine
         self._is_closed = False
-        self._begin()
-        _homes.add(self)
+        self._reset()
+        _runners.add(self)
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._mutex = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._calls: set[Future[Any]] = set()
         self._engine = self._open_engine()
 
-    def begin_again(self) -> None:
-        """After a fork, in the child: neither thread nor connections came along, and what is left of them is never touched."""
-        _left_behind.append((self._loop, self._thread, self._engine))
-        self._begin()
+    def reset_after_fork(self) -> None:
+        """Abandon the parent's event loop and connections without touching them."""
+        _inherited.append((self._loop, self._thread, self._engine))
+        self._reset()
 
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Wait for it. KeyboardInterrupt cancels it, lets it put its things in order and goes on.
+        """Run the work and wait for it. KeyboardInterrupt cancels it and propagates after its cleanup.
 
-        Raises BadRequest after `close`, and when it is called from where it would run; OutcomeUnknown when `close` ends it.
+        Raises BadRequest after `close` or on the background thread, and OutcomeUnknown if `close` interrupts
+        it.
         """
         self._check_thread()
         with self._mutex:
             if self._is_closed:
-                raise BadRequest("this queue is closed; make a new one")
+                raise BadRequest("this queue is closed; create a new one")
             loop = self._running()
             future = asyncio.run_coroutine_threadsafe(_awaited(work), loop)
             self._calls.add(future)
         try:
             return future.result()
         except CancelledError:
-            raise OutcomeUnknown("the queue was closed while this call was under way") from None
+            raise OutcomeUnknown("the queue was closed during this call") from None
         except BaseException:
             if not future.done():
                 _cancel([future], loop)
@@ -64,7 +65,7 @@ class Home:
             self._calls.discard(future)
 
     def call(self, function: Callable[[], object]) -> None:
-        """Call this where the engine runs; from any thread, that one too."""
+        """Call the function on the engine's event loop. Safe from any thread, including the loop's."""
         loop = self._loop
         if loop is None:
             function()
@@ -72,7 +73,7 @@ class Home:
             loop.call_soon_threadsafe(function)
 
     def close(self, last: Callable[[], Awaitable[None]]) -> None:
-        """End the calls that are under way, run this, and end the thread."""
+        """Cancel calls in flight, run `last` and stop the thread."""
         self._check_thread()
         with self._mutex:
             self._is_closed = True
@@ -91,7 +92,7 @@ class Home:
     def _check_thread(self) -> None:
         if threading.current_thread() is self._thread:
             raise BadRequest(
-                "this call blocks, and would wait for itself: async handlers run where it does its work; use AsyncQueue there,"
+                "a blocking Queue call from an async handler would deadlock; use AsyncQueue there,"
                 " or process_sync"
             )
 
@@ -103,17 +104,18 @@ class Home:
         return self._loop
 
 
-_homes: WeakSet[Home] = WeakSet()
-_left_behind: list[object] = []
-"""Never collected: an event loop whose thread is not here, and connections on it, would try to close themselves."""
+_runners: WeakSet[Runner] = WeakSet()
+_inherited: list[object] = []
+"""Kept alive after a fork, because their finalizers would close the parent's connections."""
 
 
 def _after_fork() -> None:
-    for home in list(_homes):
-        home.begin_again()
+    for runner in list(_runners):
+        runner.reset_after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+if hasattr(os, "register_at_fork"):  # absent on Windows
+    os.register_at_fork(after_in_child=_after_fork)
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
@@ -126,19 +128,19 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _cancel(calls: Sequence[Future[Any]], loop: asyncio.AbstractEventLoop) -> None:
-    """Return when they are through with it: what was cancelled may still be answering for what it held."""
+    """Cancel calls and wait for their cleanup, such as requeuing jobs."""
     for call in calls:
         call.cancel()
     if calls:
-        asyncio.run_coroutine_threadsafe(_others_done(), loop).result(CANCEL_SECONDS)
+        asyncio.run_coroutine_threadsafe(_wait_for_cancelled(), loop).result(CANCEL_SECONDS)
 
 
 async def _awaited(work: Callable[[], Awaitable[T]]) -> T:
     return await work()
 
 
-async def _others_done() -> None:
-    """Wait for tasks that have been cancelled and are not through with it yet."""
+async def _wait_for_cancelled() -> None:
+    """Wait for cancelled tasks to finish."""
     here = asyncio.current_task()
     cancelled = [task for task in asyncio.all_tasks() if task is not here and task.cancelling()]
     if cancelled:

@@ -1,8 +1,4 @@
-"""The engine behind `tq.integrations.rustq` for tq:// addresses: rustq's jobs as tasks of a broker.
-
-It stands here and not beside the other engine because it runs a `Worker`, which the client layer does not know; the
-entry point `tq.rustq.engines` leads here.
-"""
+"""The engine for tq:// URLs, which runs rustq jobs as tasks of a tq broker."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ from tq.client.task import Task
 from tq.errors import BadRequest, BrokerUnavailable, TaskNotFound, Unsupported
 from tq.integrations.rustq.backoff import BackoffStrategy
 from tq.integrations.rustq.engine import EngineOptions, NewJob, WorkerMetrics
-from tq.integrations.rustq.handlers import AsyncHandler, Handler, Handlers, Unfit, call_plain, decoded
+from tq.integrations.rustq.handlers import AsyncHandler, Handler, Handlers, PayloadError, call_plain, decoded
 from tq.integrations.rustq.job import Additions, Job, JobStatus
 from tq.integrations.rustq.names import names_of
 from tq.integrations.rustq.options import JobOptions, WorkerOptions
@@ -42,22 +38,30 @@ STATUSES = {
     State.EXPIRED: JobStatus.FAILED,
     State.CANCELLED: JobStatus.CANCELLED,
 }
-"""A job that waits for a retry is Pending, as rustq has it."""
+"""As in rustq, a job waiting for a retry is Pending."""
 ERROR_KINDS = tuple(
     f"{kind}: "
-    for kind in ("Serialization error", "Deserialization error", "Storage error", "Queue error", "Handler error",
-                 "Job not found", "Invalid job state", "Worker error")
-)  # fmt: skip
-"""How rustq begins what it keeps of an error."""
+    for kind in (
+        "Serialization error",
+        "Deserialization error",
+        "Storage error",
+        "Queue error",
+        "Handler error",
+        "Job not found",
+        "Invalid job state",
+        "Worker error",
+    )
+)
+"""The prefixes of rustq's stored errors."""
 
 
 class BrokerEngine:
     """See `tq.integrations.rustq.engine.Engine`."""
 
     def __init__(self, options: EngineOptions) -> None:
-        """Connects to nothing. Raises BadRequest for addresses or a name that cannot be."""
+        """Does not connect. Raises BadRequest for an invalid URL or queue name."""
         if options.storage is not None:
-            raise BadRequest("a tq broker keeps its jobs itself; it takes no storage")
+            raise BadRequest("a tq broker stores its own jobs; omit `storage`")
         if options.amqp_url not in ("", options.redis_url) and options.redis_url:
             raise BadRequest("the two addresses name different brokers; one tq:// address is enough")
         self._queue = names_of(options.name).main
@@ -74,7 +78,7 @@ class BrokerEngine:
 
     @property
     def storage(self) -> JobStorage:
-        raise Unsupported("a tq broker keeps its jobs itself; `get_job` and `tq-admin` show them")
+        raise Unsupported("a tq broker stores its own jobs; `get_job` and `tq-admin` show them")
 
     async def add(self, jobs: Sequence[NewJob]) -> None:
         await self._client.submit_tasks([task_of(new, self._queue) for new in jobs])
@@ -98,21 +102,21 @@ class BrokerEngine:
             return None
 
     def worker(self, handlers: Handlers, options: WorkerOptions) -> BrokerWorker:
-        dialing = ConnectOptions(parse_addresses(self._address), self._api_key or "", self._tls)
-        return BrokerWorker(handlers, options, dialing, self._queue)
+        connect_options = ConnectOptions(parse_addresses(self._address), self._api_key or "", self._tls)
+        return BrokerWorker(handlers, options, connect_options, self._queue)
 
     async def close(self) -> None:
         await self._client.close()
 
 
 class BrokerWorker:
-    """See `tq.integrations.rustq.engine.WorkerEngine`. A `Worker` does the work; async handlers run on the caller's loop."""
+    """A `WorkerEngine` built on tq's `Worker`. Async handlers run on the caller's event loop."""
 
     def __init__(
-        self, handlers: Handlers, options: WorkerOptions, dialing: ConnectOptions, queue: str
+        self, handlers: Handlers, options: WorkerOptions, connect_options: ConnectOptions, queue: str
     ) -> None:
         self._handlers = handlers
-        self._dialing = dialing
+        self._connect_options = connect_options
         self._options = RuntimeOptions(
             concurrency=options.concurrency, queues=(queue,), grace_s=duration_s(options.grace, "grace")
         )
@@ -124,7 +128,7 @@ class BrokerWorker:
         if self._is_stopped:
             return
         app = self._app(asyncio.get_running_loop())
-        self._worker = worker = Worker(app, self._options, self._dialing)
+        self._worker = worker = Worker(app, self._options, self._connect_options)
         running = asyncio.create_task(worker.run())
         try:
             exit_code = await asyncio.shield(running)
@@ -133,9 +137,9 @@ class BrokerWorker:
             await running
             raise
         if exit_code == EXIT_REFUSED:
-            raise BadRequest("the broker does not take this worker; the log says why")
+            raise BadRequest("the broker rejected this worker; see the log")
         if exit_code != EXIT_OK:
-            raise BrokerUnavailable(f"the worker ended with code {exit_code}; the log says why")
+            raise BrokerUnavailable(f"the worker ended with code {exit_code}; see the log")
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -152,21 +156,21 @@ class BrokerWorker:
         counts.available_slots = counts.max_concurrency - counts.active_tasks
         return counts
 
-    def _app(self, home: asyncio.AbstractEventLoop) -> App:
+    def _app(self, caller_loop: asyncio.AbstractEventLoop) -> App:
         app = App()
         for job_type, handler in self._handlers.registered.items():
-            run = self._async_run(handler, home) if handler.is_async else self._sync_run(handler)
+            run = self._async_run(handler, caller_loop) if handler.is_async else self._sync_run(handler)
             app.handler(job_type)(run)
         return app
 
     def _async_run(
-        self, handler: Handler, home: asyncio.AbstractEventLoop
+        self, handler: Handler, caller_loop: asyncio.AbstractEventLoop
     ) -> Callable[[bytes], Coroutine[Any, Any, bytes]]:
         async def run(payload: bytes) -> bytes:
             data = self._decoded(handler, payload)
             call = cast("AsyncHandler", handler.function)
-            # What handlers share with the rest of the program belongs to the loop the worker was run on.
-            running = asyncio.run_coroutine_threadsafe(_exit_of(call, data), home)
+            # Handlers may use objects bound to the loop that called `run`.
+            running = asyncio.run_coroutine_threadsafe(_capture_exit(call, data), caller_loop)
             if (error := await asyncio.wrap_future(running)) is not None:
                 raise error
             return b""
@@ -184,12 +188,12 @@ class BrokerWorker:
     def _decoded(self, handler: Handler, payload: bytes) -> object:
         try:
             return decoded(handler, payload)
-        except Unfit as unfit:
-            raise Fatal(str(unfit)) from unfit
+        except PayloadError as error:
+            raise Fatal(str(error)) from error
 
 
-async def _exit_of(function: AsyncHandler, data: object) -> BaseException | None:
-    """Run it. An exit comes back as a value: raised out of a task it would stop the loop, and the worker with it."""
+async def _capture_exit(function: AsyncHandler, data: object) -> BaseException | None:
+    """Run a handler, returning SystemExit or KeyboardInterrupt, which would otherwise stop the loop."""
     try:
         await function(data)
     except (SystemExit, KeyboardInterrupt) as error:
@@ -214,12 +218,10 @@ def task_of(new: NewJob, queue: str) -> Task:
 
 
 def status_of(task: TaskInfo) -> JobStatus:
-    """In rustq's words."""
     return STATUSES[task.state]
 
 
 def job_of(task: TaskInfo) -> Job:
-    """The task as a job."""
     view = task.view
     return Job(
         task.task_id,
@@ -242,7 +244,7 @@ def job_of(task: TaskInfo) -> Job:
 
 
 def _error_of(task: TaskInfo) -> str | None:
-    # That of a job that was adopted says already what kind it is.
+    # A migrated job's error already has a prefix.
     if not task.error or task.error.startswith(ERROR_KINDS):
         return task.error or None
     return f"Handler error: {task.error}"

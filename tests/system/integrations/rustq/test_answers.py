@@ -63,16 +63,16 @@ def test_what_is_handed_back_is_not_acknowledged_with_later_ones(deployment: Dep
             link = Link(deployment.amqp_url, "tests", random.Random(1))
             names = names_of(deployment.name)
             subscription = Subscription(link, names, "tests", (len(bodies),), came.put_nowait)
-            feed = await subscription.connect()
-            await subscription.consume(feed)
+            source = await subscription.connect()
+            await subscription.consume(source)
             *others, last = [await came.get() for _ in bodies]
-            await subscription.stop(feed)
+            await subscription.stop(source)
 
-            answers = [asyncio.create_task(feed.give_back(each.tag)) for each in others]
+            answers = [asyncio.create_task(source.requeue(each.tag)) for each in others]
             for _ in range(turns):
                 await asyncio.sleep(0)
-            await asyncio.gather(*answers, feed.ack((last.tag,)))
-            await feed.close()
+            await asyncio.gather(*answers, source.ack((last.tag,)))
+            await source.close()
             await link.close()
 
             left = set()

@@ -39,16 +39,16 @@ BAD = {
     "id a number": (changed(id=7), "id is int"),
     "id empty": (changed(id=""), "id has 0 characters"),
     "type endless": (changed(job_type="x" * 300), "job_type has 300 characters"),
-    "half a surrogate": (
+    "an unpaired surrogate": (
         changed().replace(b'"send_email"', b'"\\ud800"'),
-        "half a surrogate",
+        "an unpaired surrogate",
     ),
     "payload a string": (changed(payload="e30="), "payload is str"),
     "payload beyond bytes": (changed(payload=[1, 256]), "not an array of byte numbers"),
     "payload fractions": (changed(payload=[1.5]), "not an array of byte numbers"),
     "status unknown": (changed(status="Sleeping"), "status is not one"),
-    "count negative": (changed(retry_count=-1), "retry_count is not a whole number"),
-    "count a truth": (changed(max_retries=True), "max_retries is not a whole number"),
+    "count negative": (changed(retry_count=-1), "retry_count is not an integer"),
+    "count a truth": (changed(max_retries=True), "max_retries is not an integer"),
     "error a number": (changed(last_error=1), "last_error is int"),
     "backoff of two": (changed(backoff={"Fixed": {"secs": 1, "nanos": 0}, "Custom": []}), "one key"),
     "backoff unknown": (changed(backoff={"Linear": {"secs": 1, "nanos": 0}}), "not one of"),
@@ -132,7 +132,7 @@ def test_a_job_whose_record_is_of_another_type_is_set_aside(deployment: Deployme
             async with serving(queue, send_email=send_email):
                 letter = await dead_letter(deployment, channel)
                 await ended(queue, good)
-            assert "hold something else" in str(letter.headers["x-tq-reason"])
+            assert "hold invalid data" in str(letter.headers["x-tq-reason"])
 
     asyncio.run(scene())
 
@@ -244,7 +244,7 @@ def test_a_delay_queue_that_would_not_delay_is_refused(deployment: Deployment) -
     async def scene() -> None:
         async with deployment.queue() as queue, deployment.stores() as (_, channel):
             await channel.declare_queue(f"{deployment.name}.tq.delay.7000", durable=True)
-            with pytest.raises(BadRequest, match="would not delay"):
+            with pytest.raises(BadRequest, match="exists with other arguments"):
                 await queue.add("work", 1, JobOptions(delay=7))
             job_id = str(uuid.uuid4())
             with pytest.raises(BadRequest):
@@ -305,9 +305,9 @@ def test_jobs_of_a_queue_that_was_deleted_while_nobody_served_it_run_if_they_nam
         ("mongo://h", "amqp://h", "no job store for mongo"),
         ("h:6379", "amqp://h", "lacks its scheme"),
         ("redis://h:port", "amqp://h", "redis_url: .*no number up to 65535"),
-        ("redis://h/abc", "amqp://h", "redis_url: .*database that is no number"),
-        ("redis://h/5x", "amqp://h", "redis_url: .*database that is no number"),
-        ("redis://h?db=x", "amqp://h", "redis_url: .*database that is no number"),
+        ("redis://h/abc", "amqp://h", "redis_url: .*database must be a number"),
+        ("redis://h/5x", "amqp://h", "redis_url: .*database must be a number"),
+        ("redis://h?db=x", "amqp://h", "redis_url: .*database must be a number"),
         ("redis://:hunter/2@h", "amqp://h", "redis_url: .*%2F"),
         ("redis://h", "amqp://u:hunter/2@h", "amqp_url: .*%2F"),
         ("redis://h", "amqp://u:hunter#2@h", "amqp_url: .*%23"),

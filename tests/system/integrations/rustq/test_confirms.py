@@ -15,21 +15,21 @@ from pamqp.common import FieldTable
 from lab.servers import RabbitServer
 from tests.system.integrations.rustq.places import Deployment
 from tq.integrations.rustq.rabbitmq.connection import Link, close_channel
-from tq.integrations.rustq.rabbitmq.publisher import CONTENT_TYPE, PERSISTENT, Confirms
+from tq.integrations.rustq.rabbitmq.publisher import CONTENT_TYPE, PERSISTENT, ConfirmChannel
 
 FULL: FieldTable = {"x-max-length": 1, "x-overflow": "reject-publish"}
 WAIT_S = 30.0
 
 
 @asynccontextmanager
-async def confirming(deployment: Deployment) -> AsyncIterator[Confirms]:
+async def confirming(deployment: Deployment) -> AsyncIterator[ConfirmChannel]:
     """A channel to RabbitMQ on which nobody else publishes, and the deployment's queue."""
     link = Link(deployment.amqp_url, "tests", random.Random(1))
     channel = await link.channel(confirms=True)
     await channel.queue_declare(deployment.name, durable=True)
     try:
         async with asyncio.timeout(WAIT_S):
-            yield Confirms(channel)
+            yield ConfirmChannel(channel)
     finally:
         await close_channel(channel)
         await link.close()

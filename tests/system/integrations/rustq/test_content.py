@@ -105,20 +105,20 @@ def test_bodies_come_from_rabbitmq_as_they_were_published_and_calls_are_answered
     async def scene() -> None:
         link = Link(deployment.amqp_url, "tests", random.Random(1))
         subscription = Subscription(link, names_of(deployment.name), "worker", [10], receive)
-        feed = await subscription.connect()
+        source = await subscription.connect()
         async with asyncio.timeout(WAIT_SECONDS_MAX), deployment.stores() as (_, channel):
             for number, body in enumerate(bodies):
                 message = aio_pika.Message(body, headers={"number": number})
                 await channel.default_exchange.publish(message, deployment.name)
-            await subscription.consume(feed)
+            await subscription.consume(source)
             while len(taken) < len(bodies):
-                await feed.channel.basic_qos(prefetch_count=10)
+                await source.channel.basic_qos(prefetch_count=10)
                 arrived.clear()
                 if len(taken) < len(bodies):
                     await arrived.wait()
             assert [(each.queue, each.body) for each in taken] == [(deployment.name, body) for body in bodies]
-            await feed.ack([each.tag for each in taken])
-        await feed.close()
+            await source.ack([each.tag for each in taken])
+        await source.close()
         await subscription.close()
 
     asyncio.run(scene())

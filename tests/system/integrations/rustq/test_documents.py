@@ -13,7 +13,7 @@ from tq.errors import BadRequest
 from tq.integrations.rustq import BackoffStrategy, JobOptions, WorkerOptions
 from tq.integrations.rustq.backoff import DELAY_MS_CAP
 from tq.integrations.rustq.job import Additions, Job, JobStatus, from_json, to_json
-from tq.integrations.rustq.migration import left_of, task_of
+from tq.integrations.rustq.migration import remaining_backoff, task_of
 from tq.integrations.rustq.names import delay_queue, names_of, rounded_up
 from tq.retry import delay_ms
 
@@ -78,7 +78,7 @@ def test_an_empty_list_of_delays_which_rustq_can_write_means_at_once() -> None:
 def test_what_is_left_of_a_backoff_goes_on_where_it_was(
     backoff: BackoffStrategy, used: int, more: int
 ) -> None:
-    assert left_of(backoff, used).delay_ms(more) == backoff.delay_ms(used + more)
+    assert remaining_backoff(backoff, used).delay_ms(more) == backoff.delay_ms(used + more)
 
 
 @given(BACKOFFS)

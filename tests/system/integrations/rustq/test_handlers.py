@@ -17,7 +17,7 @@ def test_an_object_whose_call_is_async_is_an_async_handler(place: Place) -> None
     async def scene() -> None:
         async with place.queue() as queue:
             worker, seen = queue.create_worker(), Seen()
-            with pytest.raises(BadRequest, match="process_async takes this one"):
+            with pytest.raises(BadRequest, match="use process_async for an async one"):
                 worker.process_sync("work", seen)
             worker.process_async("work", seen)
             running = asyncio.create_task(worker.run())

@@ -22,8 +22,8 @@ LOOKS = 5
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Look soon and often: the waits themselves are not what is tested."""
     monkeypatch.setattr(names, "OVERDUE_MS", 100)
-    monkeypatch.setattr(recovery, "AGAIN_MS", 1)
-    monkeypatch.setattr(deployment_worker, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(recovery, "RECHECK_MS", 1)
+    monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
 
 class Watched(RedisStorage):
@@ -310,8 +310,8 @@ def test_jobs_of_a_lost_queue_run_though_the_worker_dies_that_queues_them_again(
     deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch, was_there: bool
 ) -> None:
     """was_there: it had served the queue, and so takes jobs that name none for its own."""
-    monkeypatch.setattr(recovery, "TOGETHER_MAX", 1)
-    monkeypatch.setattr(recovery, "LOST_MS", 500)
+    monkeypatch.setattr(recovery, "REQUEUE_BATCH_MAX", 1)
+    monkeypatch.setattr(recovery, "RECOVERY_LEASE_MS", 500)
     monkeypatch.setattr(deployment_worker, "OPEN_SECONDS", 0.1)
 
     async def scene() -> None:

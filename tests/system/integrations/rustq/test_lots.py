@@ -14,12 +14,12 @@ from tests.system.integrations.rustq.places import Deployment
 from tq.errors import BadRequest, OutcomeUnknown
 from tq.integrations.rustq import AsyncQueue, JobOptions, JobStatus
 from tq.integrations.rustq.rabbitmq import connection, publisher
-from tq.integrations.rustq.rabbitmq.engine import ADDED_AT_ONCE_MAX
+from tq.integrations.rustq.rabbitmq.engine import ADD_BATCH_MAX
 
 
 def test_more_jobs_than_go_together_are_queued_in_their_order_and_kept(deployment: Deployment) -> None:
     async def scene() -> None:
-        total = 2 * ADDED_AT_ONCE_MAX + 7
+        total = 2 * ADD_BATCH_MAX + 7
         async with deployment.queue() as queue, deployment.stores() as (redis, channel):
             ids = await queue.add_many("work", range(total))
             main = await channel.get_queue(deployment.name)
@@ -48,7 +48,7 @@ def test_a_lot_whose_queue_was_deleted_is_queued_all_the_same(deployment: Deploy
     asyncio.run(scene())
 
 
-@pytest.mark.parametrize("number", [5, 2 * ADDED_AT_ONCE_MAX + 5])
+@pytest.mark.parametrize("number", [5, 2 * ADD_BATCH_MAX + 5])
 def test_jobs_that_cannot_be_queued_leave_no_record(deployment: Deployment, number: int) -> None:
     async def scene() -> None:
         async with deployment.queue() as queue, deployment.stores() as (redis, channel):
@@ -70,7 +70,7 @@ def test_a_job_that_is_queued_keeps_its_record_when_it_is_added_again_without_ra
             AsyncQueue(deployment.name, deployment.redis_url, "amqp://127.0.0.1:1", timeout=0.1) as cut_off,
         ):
             job_id = await queue.add("work", 1)
-            with pytest.raises(OutcomeUnknown, match="the job is known"):
+            with pytest.raises(OutcomeUnknown, match="the job already exists"):
                 await cut_off.add("work", 1, job_id=job_id)
             assert await queue.get_job_status(job_id) is JobStatus.PENDING
 

@@ -72,7 +72,7 @@ def test_a_store_and_handlers_of_an_installed_package_are_found_by_their_names(
 
 
 def test_a_package_that_cannot_be_imported_says_what_to_install(deployment: Deployment, plugin: None) -> None:
-    with pytest.raises(BadRequest, match=r"cannot be imported .*tq\[rustq\]"):
+    with pytest.raises(BadRequest, match=r"cannot be imported .*`rustq` extra"):
         AsyncQueue(deployment.name, "broken://h", deployment.amqp_url)
 
 
@@ -90,5 +90,5 @@ def test_a_store_of_ones_own_is_used_instead_of_the_one_at_the_address(deploymen
 
 
 def test_a_broker_takes_no_store(broker: str) -> None:
-    with pytest.raises(BadRequest, match="keeps its jobs itself"):
+    with pytest.raises(BadRequest, match="stores its own jobs"):
         AsyncQueue("mail", f"tq://{broker}", storage=RedisStorage("redis://127.0.0.1:1"))

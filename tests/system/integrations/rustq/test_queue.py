@@ -354,7 +354,7 @@ def test_a_worker_without_handlers_and_one_that_runs_twice_are_refused(place: Pl
             async def work(_: object) -> None: ...
 
             worker.process_async("work", work)
-            with pytest.raises(BadRequest, match="has a handler already"):
+            with pytest.raises(BadRequest, match="already has a handler"):
                 worker.process_sync("work", print)
             with pytest.raises(BadRequest, match="process_sync"):
                 worker.process_async("other", print)  # type: ignore[arg-type]

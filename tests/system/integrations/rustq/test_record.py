@@ -65,6 +65,6 @@ def test_a_worker_whose_user_may_not_ask_redis_how_it_is_runs_jobs(deployment: D
                 async with serving(queue, work=work):
                     await ended(queue, job_id)
                 (problem,) = await queue.storage.health_check()
-                assert "does not tell" in problem
+                assert "cannot check" in problem
 
     asyncio.run(scene())

@@ -92,7 +92,7 @@ class Looking(RedisStorage):
 def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_from_it(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deployment_worker, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
     async def scene(amqp_url: str) -> None:
         storage = Looking(deployment.redis_url)
@@ -124,7 +124,7 @@ def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_fro
 def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_worker(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deployment_worker, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
     async def scene(amqp_url: str) -> None:
         storage = Looking(deployment.redis_url)

@@ -139,7 +139,7 @@ def test_closing_a_queue_ends_the_worker_that_still_runs_and_its_job_runs_elsewh
     go.set()
 
     assert not running.is_alive()
-    assert errors == ["the queue was closed while this call was under way"]
+    assert errors == ["the queue was closed during this call"]
     with Queue(place.name, place.redis_url, place.amqp_url) as queue:
         assert queue.get_job_status(job_id) is JobStatus.PENDING
 

@@ -1,1 +1,1 @@
-"""The rabbitmq package."""
+"""The rustq engine on RabbitMQ and a job store."""

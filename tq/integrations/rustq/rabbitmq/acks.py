@@ -1,8 +1,7 @@
-"""What becomes of a message in hand: into the record first, then an answer to RabbitMQ.
+"""Settles deliveries.
 
-Order, for every kind: what must exist afterwards (a retry, a dead letter) is published and confirmed, then the record is
-written, then the message is acknowledged. Dying in between leaves a message too many, never one too few, and the record
-says which one that is.
+The order is always: publish and confirm any retry or dead letter, update the store, then acknowledge the
+message. A crash in between can duplicate a message but never lose one, and the store identifies duplicates.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from tq.client.routing import Rng, back_off_s
 from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
 from tq.integrations.rustq.engine import WorkerMetrics
-from tq.integrations.rustq.handlers import Ending, Outcome
+from tq.integrations.rustq.handlers import Outcome, OutcomeKind
 from tq.integrations.rustq.job import Job, JobStatus, cut, to_json
 from tq.integrations.rustq.names import QueueNames, watch_ms
-from tq.integrations.rustq.rabbitmq.consumer import REDELIVERED, Delivery, Feed
+from tq.integrations.rustq.rabbitmq.consumer import REDELIVERED, ConsumerChannel, Delivery
 from tq.integrations.rustq.rabbitmq.publisher import Message, Publisher
 from tq.integrations.rustq.storage import End, JobStorage
 from tq.telemetry.logs import get_logger
@@ -29,14 +28,14 @@ log = get_logger("rustq")
 PUBLISH_SECONDS = 30.0
 BATCH_MAX = 500
 REASON, AT = "x-tq-reason", "x-tq-at"
-"""Headers of a dead letter: why, and when in wall milliseconds."""
+"""Dead-letter headers: the reason, and the time in Unix milliseconds."""
 REASON_CHARS_MAX = 1_000
 
 _T = TypeVar("_T")
 
 
-class Run:
-    """One job in hand. delivery: the newest message of it; an older one's channel may be gone."""
+class JobRun:
+    """An unsettled job. `delivery` is its latest message, since an earlier one's channel may be closed."""
 
     __slots__ = ("delivery", "job", "task")
 
@@ -46,8 +45,8 @@ class Run:
         self.task: asyncio.Task[None] | None = None
 
 
-class Settlement:
-    """Ends runs and answers messages. `finish`, then `close`."""
+class Settler:
+    """Records outcomes and acknowledges messages. To shut down, call `finish`, then `close`."""
 
     def __init__(
         self,
@@ -59,7 +58,7 @@ class Settlement:
         metrics: WorkerMetrics,
         clock: Clock,
         rng: Rng,
-        on_settled: Callable[[Run], None],
+        on_settled: Callable[[JobRun], None],
     ) -> None:
         self._names = names
         self._storage = storage
@@ -69,30 +68,30 @@ class Settlement:
         self._clock = clock
         self._rng = rng
         self._on_settled = on_settled
-        self._done: list[Run] = []
+        self._done: list[JobRun] = []
         self._has_done = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def end(self, run: Run, outcome: Outcome) -> None:
-        """Settle a run that has ended; completed ones go together."""
-        if outcome.ending is Ending.DONE:
+    def end(self, run: JobRun, outcome: Outcome) -> None:
+        """Settle a finished attempt. Completions are batched."""
+        if outcome.kind is OutcomeKind.DONE:
             self._done.append(run)
             self._has_done.set()
         else:
-            self._start(self._end_otherwise(run, outcome))
+            self._start(self._settle_unsuccessful(run, outcome))
 
-    def set_aside(self, delivery: Delivery, reason: str, job: Job | None = None) -> None:
-        """Dead-letter a message that is not to be run; its record, if it has one, becomes Failed."""
-        self._start(self._bury(delivery, reason, job))
+    def dead_letter(self, delivery: Delivery, reason: str, job: Job | None = None) -> None:
+        """Dead-letter a message without running it, and mark its job, if any, as Failed."""
+        self._start(self._dead_letter(delivery, reason, job))
 
-    def put_off(self, delivery: Delivery, delay_ms: int) -> None:
-        """Have the message again later."""
-        self._start(self._put_off(delivery, delay_ms))
+    def defer(self, delivery: Delivery, delay_ms: int) -> None:
+        """Redeliver the message after a delay."""
+        self._start(self._defer(delivery, delay_ms))
 
     def drop(self, delivery: Delivery) -> None:
-        """Answer for a copy of what has ended already."""
+        """Acknowledge a duplicate message."""
         self._metrics.duplicates += 1
-        self._start(delivery.feed.ack((delivery.tag,)))
+        self._start(delivery.source.ack((delivery.tag,)))
 
     async def settle_done(self) -> None:
         """Write completions, batch after batch, until cancelled."""
@@ -103,51 +102,51 @@ class Settlement:
                 self._has_done.clear()
             await self._complete(batch)
 
-    async def patiently(self, call: Callable[[], Awaitable[_T]]) -> _T:
-        """Ask until the store or RabbitMQ answers. Ends early only by cancellation, which leaves the message unanswered."""
+    async def with_retries(self, call: Callable[[], Awaitable[_T]]) -> _T:
+        """Retry with backoff until the call succeeds. Cancellation leaves the message unacknowledged."""
         failures = 0
         while True:
             try:
                 return await call()
             except (BrokerUnavailable, OutcomeUnknown) as error:
                 if not failures:
-                    log.warning("waiting", f"jobs in hand wait: {error.text}")
+                    log.warning("waiting", f"retrying until the server recovers: {error.text}")
                 await asyncio.sleep(back_off_s(failures, self._rng))
                 failures += 1
 
     async def finish(self, seconds: float) -> None:
-        """Let what is under way come to its end."""
+        """Wait up to `seconds` for settlements in flight."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=seconds)
 
     async def close(self) -> None:
-        """Give up what is not settled; RabbitMQ hands it to somebody again."""
+        """Cancel pending settlements. RabbitMQ redelivers their messages."""
         await cancel_all(self._tasks)
 
-    # ------------------------------------------------------------ the endings
+    # ------------------------------------------------------------ outcomes
 
-    async def _complete(self, batch: Sequence[Run]) -> None:
+    async def _complete(self, batch: Sequence[JobRun]) -> None:
         ends = [End(run.job.id, JobStatus.COMPLETED) for run in batch]
-        written = await self.patiently(lambda: self._storage.end_jobs(ends, self._worker_id))
+        written = await self.with_retries(lambda: self._storage.end_jobs(ends, self._worker_id))
         completed = sum(written)
         self._metrics.completed += completed
         self._metrics.duplicates += len(batch) - completed
-        feeds: dict[Feed, list[int]] = {}
+        tags_by_source: dict[ConsumerChannel, list[int]] = {}
         for run in batch:
-            feeds.setdefault(run.delivery.feed, []).append(run.delivery.tag)
+            tags_by_source.setdefault(run.delivery.source, []).append(run.delivery.tag)
             self._on_settled(run)
-        for feed, tags in feeds.items():
-            await feed.ack(tags)
+        for source, tags in tags_by_source.items():
+            await source.ack(tags)
 
-    async def _end_otherwise(self, run: Run, outcome: Outcome) -> None:
-        if outcome.ending is Ending.STOPPED:
-            await self._hand_back(run)
-        elif outcome.ending is Ending.FAILED and run.job.can_retry:
+    async def _settle_unsuccessful(self, run: JobRun, outcome: Outcome) -> None:
+        if outcome.kind is OutcomeKind.STOPPED:
+            await self._requeue(run)
+        elif outcome.kind is OutcomeKind.FAILED and run.job.can_retry:
             await self._retry(run, outcome.error)
         else:
-            await self._bury(run.delivery, outcome.error, run.job, run)
+            await self._dead_letter(run.delivery, outcome.error, run.job, run)
 
-    async def _retry(self, run: Run, error: str) -> None:
+    async def _retry(self, run: JobRun, error: str) -> None:
         delay_ms = run.job.backoff.delay_ms(run.job.retry_count)
         job = run.job.failed_again(error, self._clock.now_ms() // 1000)
         body = to_json(job)
@@ -155,18 +154,20 @@ class Settlement:
         try:
             await self._publish(Message(queue, body, delay_ms))
         except BadRequest as refused:
-            log.error("no_delay", f"a retry goes without its delay: {refused.text}")
+            log.error("no_delay", f"publishing a retry without its delay: {refused.text}")
             try:
                 await self._publish(Message(queue, body))
-            except BadRequest:  # with its error it is too large, say
-                await self._bury(run.delivery, error, run.job, run)
+            except BadRequest:  # For example, the error text made it too large.
+                await self._dead_letter(run.delivery, error, run.job, run)
                 return
         end = End(job.id, JobStatus.PENDING, body, job.retry_count, self._names.main, watch_ms(delay_ms))
         await self._write(end)
         self._metrics.retried += 1
-        await self._answer(run)
+        await self._ack(run)
 
-    async def _bury(self, delivery: Delivery, reason: str, job: Job | None, run: Run | None = None) -> None:
+    async def _dead_letter(
+        self, delivery: Delivery, reason: str, job: Job | None, run: JobRun | None = None
+    ) -> None:
         now_ms = self._clock.now_ms()
         body = delivery.body
         if job is not None:
@@ -174,48 +175,48 @@ class Settlement:
         headers: dict[str, str | int] = {REASON: cut(reason)[:REASON_CHARS_MAX], AT: now_ms}
         try:
             await self._publish(Message(self._names.dead, body, headers=headers))
-        except BadRequest:  # too large with its error; it came without
+        except BadRequest:  # Too large with the error text; the original fitted.
             await self._publish(Message(self._names.dead, delivery.body, headers=headers))
         if job is not None:
             await self._write(End(job.id, JobStatus.FAILED, body))
         self._metrics.set_aside += 1
-        # The text of a failure may quote the payload; the log says where to look.
+        # The error may quote the payload, so it is not logged.
         log.warning(
-            "set_aside", f"a message is in {self._names.dead!r}, its header says why", task_id=_id(job)
+            "set_aside", f"dead-lettered to {self._names.dead!r}; see its {REASON} header", task_id=_id(job)
         )
         if run is not None:
-            await self._answer(run)
+            await self._ack(run)
         else:
-            await delivery.feed.ack((delivery.tag,))
+            await delivery.source.ack((delivery.tag,))
 
-    async def _hand_back(self, run: Run) -> None:
+    async def _requeue(self, run: JobRun) -> None:
         await self._write(End(run.job.id, JobStatus.PENDING))
         self._metrics.handed_back += 1
         self._on_settled(run)
-        await run.delivery.feed.give_back(run.delivery.tag)
+        await run.delivery.source.requeue(run.delivery.tag)
 
-    async def _put_off(self, delivery: Delivery, delay_ms: int) -> None:
+    async def _defer(self, delivery: Delivery, delay_ms: int) -> None:
         headers: dict[str, str | int] = {REDELIVERED: 1} if delivery.is_redelivered else {}
         try:
             await self._publish(Message(delivery.queue, delivery.body, delay_ms, headers))
         except BadRequest as refused:
-            log.error("no_delay", f"a message waits in hand, not in its delay queue: {refused.text}")
+            log.error("no_delay", f"holding a message because its delay queue is unusable: {refused.text}")
             await asyncio.sleep(delay_ms / 1000)
-            await delivery.feed.give_back(delivery.tag)
+            await delivery.source.requeue(delivery.tag)
         else:
-            await delivery.feed.ack((delivery.tag,))
+            await delivery.source.ack((delivery.tag,))
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
-    async def _answer(self, run: Run) -> None:
+    async def _ack(self, run: JobRun) -> None:
         self._on_settled(run)
-        await run.delivery.feed.ack((run.delivery.tag,))
+        await run.delivery.source.ack((run.delivery.tag,))
 
     async def _publish(self, message: Message) -> None:
-        await self.patiently(lambda: self._publisher.publish(message, PUBLISH_SECONDS))
+        await self.with_retries(lambda: self._publisher.publish(message, PUBLISH_SECONDS))
 
     async def _write(self, end: End) -> None:
-        await self.patiently(lambda: self._storage.end_jobs((end,), self._worker_id))
+        await self.with_retries(lambda: self._storage.end_jobs((end,), self._worker_id))
 
     def _start(self, settling: Awaitable[None]) -> None:
         task = asyncio.ensure_future(settling)

@@ -1,7 +1,7 @@
-"""Connections to RabbitMQ: made when they are needed, made again when they were lost, and queues declared on them.
+"""Lazy, reconnecting RabbitMQ connections and queue declarations.
 
-aio-pika opens the connection; channels are used at the level beneath it (aiormq), whose cost per message is half as much.
-Errors of either become BrokerUnavailable here, which says that nothing happened, or LostLink, which does not.
+aio-pika opens the connection. Channels use the underlying aiormq, which costs half as much per message.
+Library errors become BrokerUnavailable (nothing happened) or ConnectionLost (outcome unknown).
 """
 
 from __future__ import annotations
@@ -29,59 +29,59 @@ from tq.urls import check_url
 
 log = get_logger("rustq")
 logging.getLogger("aiormq").addHandler(logging.NullHandler())
-"""It would write to stderr what is raised here anyway, in a program that has set up no logging."""
+"""Without a handler, aiormq would print errors that are also raised."""
 
 CONNECT_SECONDS = 10.0
 RPC_SECONDS = 10.0
-"""A RabbitMQ that does not answer a declare for so long is taken for dead."""
+"""RabbitMQ is considered unavailable after this long without a reply."""
 CLOSE_SECONDS = 5.0
 HEARTBEAT_SECONDS = 10
-"""Unless the address says otherwise. The library gives up after three of them."""
+"""The default if the URL sets none. aiormq disconnects after three missed heartbeats."""
 
 _T = TypeVar("_T")
-LOST = (exceptions.AMQPError, exceptions.ChannelInvalidStateError, OSError, asyncio.TimeoutError)
-"""What the library raises when a channel or its connection is gone, or answers nothing."""
+CONNECTION_ERRORS = (exceptions.AMQPError, exceptions.ChannelInvalidStateError, OSError, asyncio.TimeoutError)
+"""aiormq's errors for a closed or unresponsive channel or connection."""
 
 
-async def answered(call: Awaitable[_T]) -> _T:
-    """What the library answers. Raises LOST.
+async def guarded(call: Awaitable[_T]) -> _T:
+    """Await an aiormq call, raising only CONNECTION_ERRORS.
 
-    A call that it cancels itself, because the connection closed, is a lost one; so is one that fails with whatever ended the
-    connection's reader, or with a bare Exception when nothing did.
+    When a connection closes, aiormq may cancel the call, or fail it with the reader's error or a bare
+    Exception.
     """
     try:
         return await call
-    except LOST:
+    except CONNECTION_ERRORS:
         raise
     except Exception as error:
-        raise exceptions.ChannelInvalidStateError(_said(error)) from error
+        raise exceptions.ChannelInvalidStateError(_describe(error)) from error
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise exceptions.ChannelInvalidStateError("closed while it waited") from None
+        raise exceptions.ChannelInvalidStateError("closed during the call") from None
 
 
 class Counts(NamedTuple):
-    """What RabbitMQ tells of a queue. ready: messages that wait and are in nobody's hands; of the others it tells nothing."""
+    """Queue statistics. `ready` excludes unacknowledged messages, which AMQP does not report."""
 
     ready: int
     consumers: int
 
 
-class LostLink(Exception):
-    """The connection was lost with something under way: it may have happened."""
+class ConnectionLost(Exception):
+    """The connection closed during an operation, which may have taken effect."""
 
 
-class NotAdmitted(BadRequest):
-    """RabbitMQ does not take the user name or the password. It is not the message that is refused."""
+class LoginRefused(BadRequest):
+    """RabbitMQ rejected the credentials, as opposed to a message."""
 
 
 class Link:
-    """One connection. Whoever needs a channel opens it; nothing is done in between."""
+    """A RabbitMQ connection, opened on demand."""
 
     def __init__(self, url: str, name: str, rng: Rng, context: ssl.SSLContext | None = None) -> None:
-        """url: amqp:// or amqps://. name: what RabbitMQ's lists show. Raises BadRequest."""
+        """`name` appears in RabbitMQ's connection list. Raises BadRequest for an invalid URL."""
         _allow_all_queue_names()
         self._url = amqp_url(url)
         self._host = unquote(urlsplit(url).path.removeprefix("/")) or "/"
@@ -93,28 +93,28 @@ class Link:
         self._failures = 0
 
     async def channel(self, *, confirms: bool) -> Channel:
-        """A fresh channel, on a fresh connection if there is none. One try. Raises BrokerUnavailable, BadRequest."""
+        """Open a channel, connecting if needed, without retries. Raises BrokerUnavailable or BadRequest."""
         try:
             async with self._opening, asyncio.timeout(CONNECT_SECONDS):
-                connection = await answered(self._connected())
-                channel = cast(Channel, await answered(connection.channel(publisher_confirms=confirms)))
+                connection = await guarded(self._connected())
+                channel = cast(Channel, await guarded(connection.channel(publisher_confirms=confirms)))
         except (exceptions.AuthenticationError, exceptions.ProbableAuthenticationError) as error:
-            raise NotAdmitted(f"RabbitMQ does not take the user name or the password: {error}") from error
+            raise LoginRefused(f"RabbitMQ rejected the user name or the password: {error}") from error
         except exceptions.InvalidFrameError as error:
-            # All that the library tells when RabbitMQ refuses to open the virtual host, for now or for good.
+            # aiormq reports no more than this for any refusal of the virtual host.
             await self.drop()
             raise BrokerUnavailable(
-                f"RabbitMQ closed the connection as it opened the virtual host {self._host!r}: there is none of this name"
-                " (`rabbitmqctl list_vhosts`), this user may not use it, or it has no room"
+                f"RabbitMQ refused the virtual host {self._host!r}: it does not exist"
+                " (`rabbitmqctl list_vhosts`), the user lacks access, or its connection limit is reached"
             ) from error
-        except (*LOST, RuntimeError) as error:
+        except (*CONNECTION_ERRORS, RuntimeError) as error:
             await self.drop()
-            raise BrokerUnavailable(f"RabbitMQ cannot be reached: {_said(error)}") from error
+            raise BrokerUnavailable(f"RabbitMQ cannot be reached: {_describe(error)}") from error
         self._failures = 0
         return channel
 
     async def _connected(self) -> AbstractConnection:
-        # aio-pika's own connection does not notice that it is closed; the one beneath it does.
+        # Only the underlying aiormq connection knows that it is closed.
         transport = self._connection.transport if self._connection is not None else None
         if transport is None or transport.connection.is_closed:
             self._connection = await aio_pika.connect(
@@ -125,13 +125,13 @@ class Link:
             )
             transport = self._connection.transport
         if transport is None:
-            raise exceptions.AMQPConnectionError("closed while it opened")
+            raise exceptions.AMQPConnectionError("closed while opening")
         return transport.connection
 
     async def declare(self, *declarations: Declaration) -> list[str]:
-        """Make sure the queues are there. Returns for each why it is not as asked for; empty = it is.
+        """Declare queues. For each, return how the existing queue differs, or an empty string.
 
-        Raises BrokerUnavailable, BadRequest (RabbitMQ forbids it).
+        Raises BrokerUnavailable, or BadRequest if access is refused.
         """
         problems: list[str] = []
         channel = await self.channel(confirms=False)
@@ -141,9 +141,8 @@ class Link:
                 try:
                     await _declare(channel, declaration, passive=False)
                 except exceptions.ChannelPreconditionFailed as error:
-                    # It is there with other arguments, which only its owner can change. It still takes and gives
-                    # messages. RabbitMQ closed the channel over it.
-                    problem = _said(error)
+                    # The queue exists with other arguments but is usable. The error closed the channel.
+                    problem = _describe(error)
                     channel = await self.channel(confirms=False)
                     await _declare(channel, declaration, passive=True)
                 problems.append(problem)
@@ -152,42 +151,42 @@ class Link:
         return problems
 
     async def counts(self, queue: str) -> Counts | None:
-        """None = there is no such queue. Raises BrokerUnavailable."""
+        """Return None if the queue does not exist. Raises BrokerUnavailable."""
         channel = await self.channel(confirms=False)
         try:
-            declared = await answered(channel.queue_declare(queue, passive=True, timeout=RPC_SECONDS))
+            declared = await guarded(channel.queue_declare(queue, passive=True, timeout=RPC_SECONDS))
         except exceptions.ChannelNotFoundEntity:
             return None
-        except LOST as error:
-            raise BrokerUnavailable(f"RabbitMQ does not tell of {queue!r}: {_said(error)}") from error
+        except CONNECTION_ERRORS as error:
+            raise BrokerUnavailable(f"cannot inspect RabbitMQ queue {queue!r}: {_describe(error)}") from error
         finally:
             await close_channel(channel)
         return Counts(declared.message_count or 0, declared.consumer_count or 0)
 
     def pause_s(self) -> float:
-        """How long to wait before the next try, after one that failed."""
+        """Count a failure and return the backoff before the next attempt."""
         self._failures += 1
         return back_off_s(self._failures - 1, self._rng)
 
     async def drop(self) -> None:
-        """Give the connection up; the next channel makes a new one."""
+        """Close the connection. The next `channel` call reconnects."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            with suppress(*LOST, RuntimeError):
+            with suppress(*CONNECTION_ERRORS, RuntimeError):
                 async with asyncio.timeout(CLOSE_SECONDS):
-                    await answered(connection.close())
+                    await guarded(connection.close())
 
     close = drop
 
 
 def _allow_all_queue_names() -> None:
-    """RabbitMQ and rustq take any UTF-8, the library some of ASCII. It has one rule for the whole process, and no option."""
+    """RabbitMQ and rustq allow any UTF-8 name. pamqp's ASCII-only check can be changed only globally."""
     DOMAIN_REGEX["queue-name"] = re.compile(".*")
 
 
 async def _declare(channel: Channel, declaration: Declaration, *, passive: bool) -> None:
     try:
-        await answered(
+        await guarded(
             channel.queue_declare(
                 declaration.name,
                 passive=passive,
@@ -199,38 +198,40 @@ async def _declare(channel: Channel, declaration: Declaration, *, passive: bool)
     except exceptions.ChannelPreconditionFailed:
         raise
     except (exceptions.ChannelAccessRefused, exceptions.ChannelLockedResource) as error:
-        raise BadRequest(f"RabbitMQ refuses the queue {declaration.name!r}: {_said(error)}") from error
-    except LOST as error:
-        raise BrokerUnavailable(f"RabbitMQ did not declare {declaration.name!r}: {_said(error)}") from error
+        raise BadRequest(f"RabbitMQ refuses the queue {declaration.name!r}: {_describe(error)}") from error
+    except CONNECTION_ERRORS as error:
+        raise BrokerUnavailable(
+            f"RabbitMQ did not declare {declaration.name!r}: {_describe(error)}"
+        ) from error
 
 
 async def close_channel(channel: Channel) -> None:
-    """Close it, or find that it is gone already."""
-    with suppress(*LOST, RuntimeError):
+    """Close the channel, ignoring connection errors."""
+    with suppress(*CONNECTION_ERRORS, RuntimeError):
         async with asyncio.timeout(CLOSE_SECONDS):
-            await answered(channel.close())
+            await guarded(channel.close())
 
 
 def on_closed(channel: Channel, call: Callable[[str], None]) -> None:
-    """Call this once the channel is gone, with the reason."""
+    """Register a callback that receives the reason when the channel closes."""
 
-    def told(future: asyncio.Future[object]) -> None:
+    def notify(future: asyncio.Future[object]) -> None:
         error = None if future.cancelled() else future.exception()
-        call("closed" if error is None else _said(error))
+        call("closed" if error is None else _describe(error))
 
-    cast("asyncio.Future[object]", channel.closing).add_done_callback(told)
+    cast("asyncio.Future[object]", channel.closing).add_done_callback(notify)
 
 
 def amqp_url(url: str) -> str:
-    """The address with a heartbeat. Raises BadRequest for one that is not RabbitMQ's; the text shows no password."""
+    """Add the default heartbeat. Raises BadRequest, without the password, for an invalid URL."""
     check_url(url, "amqp_url")
     parts = urlsplit(url)
     if parts.scheme not in ("amqp", "amqps") or not parts.hostname:
-        raise BadRequest("amqp_url: the address is not as in amqp://user:password@host:port/")
+        raise BadRequest("amqp_url: the URL must look like amqp://user:password@host:port/")
     query = dict(parse_qsl(parts.query))
     query.setdefault("heartbeat", str(HEARTBEAT_SECONDS))
     return urlunsplit(parts._replace(query=urlencode(query)))
 
 
-def _said(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     return f"{type(error).__name__} {error}".strip()

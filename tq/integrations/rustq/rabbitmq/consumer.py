@@ -1,13 +1,7 @@
-"""Messages from RabbitMQ to one worker, and the answers back, on one channel that is made again when it is lost.
+"""Consumes and acknowledges a worker's messages on one channel.
 
-A message belongs to the channel it came on: when that is gone, RabbitMQ hands the message to somebody again, and answers
-for it have nowhere to go. So every delivery carries its `Feed`, and answers for a dead feed are dropped.
-
-Messages out of the frames of one channel, without a task for each.
-
-The library puts every frame into the channel's queue, reads it there in a task, and makes one more task for every message:
-a fifth of what a worker spends on a job. What is delivered is put together here instead, where the connection hands its
-frames over; all other frames go the library's way.
+Delivery tags are valid only on their channel, and RabbitMQ redelivers when it closes. Each delivery therefore
+carries its `ConsumerChannel`, which discards acknowledgements once closed.
 """
 
 from __future__ import annotations
@@ -27,14 +21,14 @@ from pamqp.header import ContentHeader
 from tq.errors import BrokerUnavailable
 from tq.integrations.rustq.names import Declaration, QueueNames
 from tq.integrations.rustq.rabbitmq.connection import (
-    LOST,
+    CONNECTION_ERRORS,
     RPC_SECONDS,
     Link,
-    answered,
     close_channel,
+    guarded,
     on_closed,
 )
-from tq.integrations.rustq.rabbitmq.frame_writer import Outbox
+from tq.integrations.rustq.rabbitmq.frame_writer import FrameWriter
 from tq.telemetry.logs import get_logger
 
 
@@ -86,32 +80,32 @@ class Content:
 log = get_logger("rustq")
 
 REDELIVERED = "x-tq-redelivered"
-"""Header of a message that was put off: it had been redelivered before, which RabbitMQ does not know of a new message."""
+"""Header that preserves the redelivered flag when a message is republished."""
 
 DELETED = "the queue was deleted"
 """How the reason begins when RabbitMQ ended a consumer, which it does for this."""
 
 
 class Delivery(NamedTuple):
-    """One message in hand. lane: 0 goes first. queue: where it was read."""
+    """An unacknowledged message. `level` indexes the priority queues, highest first."""
 
-    feed: Feed
+    source: ConsumerChannel
     tag: int
-    lane: int
+    level: int
     queue: str
     body: bytes
     is_redelivered: bool
 
 
-class Feed:
-    """One channel's deliveries, until it is lost."""
+class ConsumerChannel:
+    """Tracks the unacknowledged deliveries of one channel."""
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self._open: dict[int, None] = {}
         self._newest = 0
         self.lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._outbox = Outbox(channel)
+        self._writer = FrameWriter(channel)
         on_closed(channel, self.lose)
         channel.on_consumer_cancel_callbacks.add(self._cancelled)
 
@@ -123,50 +117,50 @@ class Feed:
     def is_alive(self) -> bool:
         return not self.lost.done() and not self.channel.is_closed
 
-    def took(self, tag: int) -> None:
-        """A message came; RabbitMQ numbers them upwards."""
+    def track(self, tag: int) -> None:
+        """Record a delivery. Tags must arrive in increasing order."""
         self._open[tag] = None
         self._newest = tag
 
     async def ack(self, tags: Iterable[int]) -> None:
-        """Answer for these, which have ended. As many as possible in one frame: it says `this one and all before`."""
+        """Acknowledge messages, covering as many as possible with one cumulative ack."""
         settled = sorted(tag for tag in tags if tag in self._open)
         for tag in settled:
             del self._open[tag]
         oldest = next(iter(self._open), self._newest + 1)
         covered = [tag for tag in settled if tag < oldest]
-        answers = [spec.Basic.Ack(covered[-1], multiple=True)] if covered else []
-        await self._answer(*answers, *map(spec.Basic.Ack, settled[len(covered) :]))
+        frames = [spec.Basic.Ack(covered[-1], multiple=True)] if covered else []
+        await self._send(*frames, *map(spec.Basic.Ack, settled[len(covered) :]))
 
-    async def give_back(self, tag: int) -> None:
-        """Let somebody else have it."""
+    async def requeue(self, tag: int) -> None:
+        """Return the message to its queue."""
         if self._open.pop(tag, 0) is None:
-            await self._answer(spec.Basic.Nack(tag, requeue=True))
+            await self._send(spec.Basic.Nack(tag, requeue=True))
 
     async def stop(self, tags: Sequence[str]) -> None:
-        """No more messages."""
+        """Cancel these consumers."""
         try:
             for tag in tags:
                 if self.is_alive:
-                    await answered(self.channel.basic_cancel(tag, timeout=RPC_SECONDS))
-        except LOST as error:
+                    await guarded(self.channel.basic_cancel(tag, timeout=RPC_SECONDS))
+        except CONNECTION_ERRORS as error:
             self.lose(str(error))
 
     async def close(self) -> None:
         await close_channel(self.channel)
 
-    async def _answer(self, *answers: spec.Basic.Ack | spec.Basic.Nack) -> None:
-        """Nobody waits between taking a tag out of `_open` and this: an answer for `all before` would overtake the tag's own."""
-        if answers and self.is_alive:
-            self._outbox.put(b"".join(marshal(each, self.channel.number) for each in answers))
-            await self._outbox.emptied()
+    async def _send(self, *frames: spec.Basic.Ack | spec.Basic.Nack) -> None:
+        """Call without awaiting after removing tags from `_open`, or a cumulative ack could overtake them."""
+        if frames and self.is_alive:
+            self._writer.put(b"".join(marshal(each, self.channel.number) for each in frames))
+            await self._writer.flush()
 
     async def _cancelled(self, frame: spec.Basic.Cancel) -> None:
         self.lose(f"{DELETED} (consumer {frame.consumer_tag})")
 
 
 class Subscription:
-    """Consumers on the lanes of one queue."""
+    """Consumers on the three priority queues."""
 
     def __init__(
         self,
@@ -176,7 +170,7 @@ class Subscription:
         shares: Sequence[int],
         receive: Callable[[Delivery], None],
     ) -> None:
-        """shares: how many messages each consumer may have in hand. There is one for each of them on every lane."""
+        """`shares` lists the prefetch count of each consumer to start on every queue."""
         self._link = link
         self._names = names
         self._consumer_id = consumer_id
@@ -184,47 +178,47 @@ class Subscription:
         self._receive = receive
         self._tags: list[str] = []
 
-    async def connect(self) -> Feed:
-        """Declare the queues and open a channel. One try. Raises BrokerUnavailable, BadRequest."""
-        queues = (*self._names.lanes, self._names.dead)
+    async def connect(self) -> ConsumerChannel:
+        """Declare the queues and open a channel, without retries. Raises BrokerUnavailable or BadRequest."""
+        queues = (*self._names.by_priority, self._names.dead)
         problems = await self._link.declare(*map(Declaration, queues))
         for queue, problem in zip(queues, problems, strict=True):
             if problem:
-                log.warning("queue_differs", f"queue {queue!r} is not as tq makes it: {problem}")
+                log.warning("queue_differs", f"queue {queue!r} has other arguments: {problem}")
         self._tags = []
-        return Feed(await self._link.channel(confirms=False))
+        return ConsumerChannel(await self._link.channel(confirms=False))
 
-    async def consume(self, feed: Feed) -> None:
-        """Begin. Messages come before this returns. Raises BrokerUnavailable."""
-        channel = feed.channel
+    async def consume(self, source: ConsumerChannel) -> None:
+        """Start the consumers. Deliveries may arrive before this returns. Raises BrokerUnavailable."""
+        channel = source.channel
         places: dict[str | None, tuple[int, str]] = {}
-        Content(channel, partial(self._take, feed, places))
+        Content(channel, partial(self._take, source, places))
         try:
-            for lane, queue in enumerate(self._names.lanes):
+            for level, queue in enumerate(self._names.by_priority):
                 for share in self._shares:
-                    await answered(channel.basic_qos(prefetch_count=share, timeout=RPC_SECONDS))
+                    await guarded(channel.basic_qos(prefetch_count=share, timeout=RPC_SECONDS))
                     tag = f"{self._consumer_id}_{len(self._tags)}"
-                    places[tag] = lane, queue
+                    places[tag] = level, queue
                     self._tags.append(tag)
-                    await answered(
+                    await guarded(
                         channel.basic_consume(queue, _unused, consumer_tag=tag, timeout=RPC_SECONDS)
                     )
-        except LOST as error:
-            await feed.close()
+        except CONNECTION_ERRORS as error:
+            await source.close()
             await self._link.drop()
-            raise BrokerUnavailable(f"RabbitMQ did not let the worker consume: {error}") from error
+            raise BrokerUnavailable(f"cannot consume from RabbitMQ: {error}") from error
 
-    async def stop(self, feed: Feed) -> None:
-        """No more messages; those in hand may still be answered for."""
-        # The last lane first, as whoever counts consumers expects; see `Recovery`.
-        await feed.stop(self._tags[::-1])
+    async def stop(self, source: ConsumerChannel) -> None:
+        """Cancel the consumers. Delivered messages can still be acknowledged."""
+        # `Recovery` compares consumer counts and relies on this order.
+        await source.stop(self._tags[::-1])
 
     async def close(self) -> None:
         await self._link.close()
 
     def _take(
         self,
-        feed: Feed,
+        source: ConsumerChannel,
         places: dict[str | None, tuple[int, str]],
         delivered: spec.Basic.Deliver,
         header: ContentHeader,
@@ -233,10 +227,10 @@ class Subscription:
         """places: consumer tag -> (lane, queue)."""
         tag = delivered.delivery_tag
         assert tag is not None
-        feed.took(tag)
+        source.track(tag)
         is_redelivered = bool(delivered.redelivered) or REDELIVERED in (header.properties.headers or {})
-        lane, queue = places[delivered.consumer_tag]
-        self._receive(Delivery(feed, tag, lane, queue, body, is_redelivered))
+        level, queue = places[delivered.consumer_tag]
+        self._receive(Delivery(source, tag, level, queue, body, is_redelivered))
 
 
 async def _unused(_: DeliveredMessage) -> None:

@@ -1,4 +1,4 @@
-"""The engine of a rustq deployment: jobs travel through RabbitMQ, their documents stand in a store."""
+"""The `Engine` of a rustq deployment: messages in RabbitMQ, documents in a job store."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from tq.integrations.rustq.plugins import storage_of
 from tq.integrations.rustq.rabbitmq.connection import Link
 from tq.integrations.rustq.rabbitmq.publisher import Message, Publisher
 from tq.integrations.rustq.rabbitmq.recovery import COPY, Recovery
-from tq.integrations.rustq.rabbitmq.worker import DeploymentWorker
+from tq.integrations.rustq.rabbitmq.worker import RabbitWorker
 from tq.integrations.rustq.storage import Entry, JobStorage
 from tq.task import DEFAULT_PRIORITY
 
-ADDED_AT_ONCE_MAX = 500
-"""Jobs of one `add` that are written, and queued, together."""
+ADD_BATCH_MAX = 500
+"""Jobs stored and published per batch."""
 LATE_SECONDS = 1.0
-"""What an `add` that has failed in time may take longer, to drop the records of what was not queued."""
+"""Time beyond the timeout for a failed `add` to delete the records of unpublished jobs."""
 
 
-class _New(NamedTuple):
-    """is_known: its record was there before, and its message may be, too."""
+class _Outgoing(NamedTuple):
+    """`is_known` means that the job was already stored, and may already be published."""
 
     entry: Entry
     message: Message
@@ -42,7 +42,7 @@ class DeploymentEngine:
     """See `Engine`."""
 
     def __init__(self, options: EngineOptions) -> None:
-        """Connects to nothing. Raises BadRequest for addresses or a name that cannot be."""
+        """Does not connect. Raises BadRequest for an invalid URL or queue name."""
         self._options = options
         self._names = names_of(options.name)
         self._clock = SystemClock()
@@ -62,25 +62,25 @@ class DeploymentEngine:
             return asyncio.get_running_loop().time() + timeout_s + LATE_SECONDS
 
         try:
-            async with asyncio.timeout_at(end_s()) as patience:
-                # A million jobs may take longer, as long as they get on.
-                await self._add(jobs, deadline_ms, lambda: patience.reschedule(end_s()))
+            async with asyncio.timeout_at(end_s()) as timeout:
+                # A large add may take longer while it makes progress.
+                await self._add(jobs, deadline_ms, lambda: timeout.reschedule(end_s()))
         except TimeoutError as error:
-            # A server that stands still: each of its answers would be waited for much longer.
+            # An unresponsive server; the per-request timeouts are much longer.
             raise OutcomeUnknown(f"Redis or RabbitMQ did not answer within {timeout_s:g} s") from error
 
     async def get_job(self, job_id: str) -> Job | None:
         job = await self._storage.get_job(job_id)
         if job is None:
             return None
-        # The word beside the document counts; the one inside stays what it was.
+        # The status key is authoritative; the document's status is not updated.
         return job._replace(status=await self._storage.get_job_status(job_id) or job.status)
 
     async def get_job_status(self, job_id: str) -> JobStatus | None:
         return await self._storage.get_job_status(job_id)
 
-    def worker(self, handlers: Handlers, options: WorkerOptions) -> DeploymentWorker:
-        return DeploymentWorker(
+    def worker(self, handlers: Handlers, options: WorkerOptions) -> RabbitWorker:
+        return RabbitWorker(
             names=self._names,
             link=self._link("worker"),
             storage=self._storage,
@@ -96,19 +96,19 @@ class DeploymentEngine:
         await self._publisher.close()
         await self._storage.close()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
-    async def _add(self, jobs: Sequence[NewJob], deadline_ms: int, got_on: Callable[[], None]) -> None:
+    async def _add(self, jobs: Sequence[NewJob], deadline_ms: int, on_progress: Callable[[], None]) -> None:
         before: asyncio.Task[None] | None = None
         try:
-            for first in range(0, len(jobs), ADDED_AT_ONCE_MAX):
-                part = jobs[first : first + ADDED_AT_ONCE_MAX]
-                news = await self._store([self._new(job) for job in part], deadline_ms)
-                # While RabbitMQ writes these the next ones go into the record.
+            for first in range(0, len(jobs), ADD_BATCH_MAX):
+                part = jobs[first : first + ADD_BATCH_MAX]
+                batch = await self._store([self._new(job) for job in part], deadline_ms)
+                # Store each batch while the previous one is being published.
                 if before is not None:
-                    await self._or_forget(before, news)
-                    got_on()
-                before = asyncio.ensure_future(self._publish(news, deadline_ms))
+                    await self._await_previous(before, batch)
+                    on_progress()
+                before = asyncio.ensure_future(self._publish(batch, deadline_ms))
             if before is not None:
                 await before
         except BaseException as error:
@@ -118,12 +118,12 @@ class DeploymentEngine:
                 await asyncio.gather(before, return_exceptions=True)
             raise
 
-    async def _or_forget(self, before: asyncio.Task[None], news: Sequence[_New]) -> None:
-        """Wait for the lot before. When it fails nobody queues these, which are in the record already."""
+    async def _await_previous(self, before: asyncio.Task[None], batch: Sequence[_Outgoing]) -> None:
+        """Wait for the previous batch. If it fails, delete this one, which is stored but unpublished."""
         try:
             await before
         except Exception:
-            await self._forget([new.entry.job.id for new in news if not new.is_known])
+            await self._forget([new.entry.job.id for new in batch if not new.is_known])
             raise
 
     def _link(self, role: str) -> Link:
@@ -131,11 +131,11 @@ class DeploymentEngine:
             self._options.amqp_url, f"tq rustq {role} {self._names.main}", self._rng, self._options.tls
         )
 
-    def _new(self, new: NewJob) -> _New:
+    def _new(self, new: NewJob) -> _Outgoing:
         job, delay_ms = self._job(new), new.options.delay_ms
         document = to_json(job)
-        queue = self._names.lane(job.additions.priority)
-        return _New(Entry(job, document, watch_ms(delay_ms)), Message(queue, document, delay_ms))
+        queue = self._names.for_priority(job.additions.priority)
+        return _Outgoing(Entry(job, document, watch_ms(delay_ms)), Message(queue, document, delay_ms))
 
     def _job(self, new: NewJob) -> Job:
         options = new.options
@@ -158,14 +158,14 @@ class DeploymentEngine:
             additions=NO_ADDITIONS if is_plain else additions,
         )
 
-    async def _store(self, news: Sequence[_New], deadline_ms: int) -> Sequence[_New]:
-        """The record first: a worker that finds no record of a message would have to make one up. Returns what is to be queued."""
+    async def _store(self, batch: Sequence[_Outgoing], deadline_ms: int) -> Sequence[_Outgoing]:
+        """Store jobs before publishing, so that workers find their records. Returns those to publish."""
         failures = 0
         unknown: OutcomeUnknown | None = None
         while True:
             try:
-                before = await self._storage.store_jobs([new.entry for new in news], self._names.main)
-                return await self._unread(news, before) if before else news
+                before = await self._storage.store_jobs([new.entry for new in batch], self._names.main)
+                return await self._to_publish(batch, before) if before else batch
             except (BrokerUnavailable, OutcomeUnknown) as error:
                 unknown = error if isinstance(error, OutcomeUnknown) else unknown
                 pause_s = back_off_s(failures, self._rng)
@@ -176,51 +176,55 @@ class DeploymentEngine:
                     raise
                 await asyncio.sleep(pause_s)
 
-    async def _unread(self, news: Sequence[_New], before: Sequence[JobStatus | None]) -> list[_New]:
-        """Those whose message is missing, or may be: nobody has read it yet. before: the status of each that was known."""
-        pairs = list(zip(news, before, strict=True))
+    async def _to_publish(
+        self, batch: Sequence[_Outgoing], before: Sequence[JobStatus | None]
+    ) -> list[_Outgoing]:
+        """Select the new and still Pending jobs, given each job's previous status."""
+        pairs = list(zip(batch, before, strict=True))
         ids = [new.entry.job.id for new, status in pairs if status is JobStatus.PENDING]
         try:
             found = await self._storage.get_documents(ids) if ids else ()
         except BrokerUnavailable as error:
-            raise _of_known(error) from error
-        kept = {job_id: document for job_id, (document, _) in zip(ids, found, strict=True)}
-        unread = []
+            raise _as_unknown(error) from error
+        stored = {job_id: document for job_id, (document, _) in zip(ids, found, strict=True)}
+        selected = []
         for new, status in pairs:
             if status is None:
-                unread.append(new)
+                selected.append(new)
             elif status is JobStatus.PENDING:
-                unread.append(_New(new.entry, self._copy(new, kept[new.entry.job.id] or b""), is_known=True))
-        return unread
+                selected.append(
+                    _Outgoing(new.entry, self._copy(new, stored[new.entry.job.id] or b""), is_known=True)
+                )
+        return selected
 
-    def _copy(self, new: _New, kept: bytes) -> Message:
-        """The message of a known job: as it is kept, and at its time. What is added now counts only if that is no job."""
+    def _copy(self, new: _Outgoing, stored: bytes) -> Message:
+        """Rebuild an existing job's message from its stored document and due time, if that is valid."""
         try:
-            job = from_json(kept)
+            job = from_json(stored)
         except BadJob:
             return new.message._replace(headers=COPY)
         left_ms = max(0, Recovery.due_ms(job) - self._clock.now_ms())
-        return Message(self._names.lane(job.additions.priority), kept, left_ms, COPY)
+        return Message(self._names.for_priority(job.additions.priority), stored, left_ms, COPY)
 
-    async def _publish(self, news: Sequence[_New], deadline_ms: int) -> None:
-        """Raises the gravest of the errors; the records of what surely was not queued are dropped."""
-        if not news:
+    async def _publish(self, batch: Sequence[_Outgoing], deadline_ms: int) -> None:
+        """Publish, deleting the records of jobs that certainly failed. Unknown outcomes are raised first."""
+        if not batch:
             return
         left_s = max(0.001, (deadline_ms - self._clock.monotonic_ms()) / 1000)
-        ends = await self._publisher.publish_all([new.message for new in news], left_s)
+        ends = await self._publisher.publish_all([new.message for new in batch], left_s)
         errors = [
-            (new.entry.job.id, _of_known(end) if new.is_known else end)
-            for new, end in zip(news, ends, strict=True)
+            (new.entry.job.id, _as_unknown(end) if new.is_known else end)
+            for new, end in zip(batch, ends, strict=True)
             if end is not None
         ]
         if not errors:
             return
-        surely_not = [
+        unpublished = [
             job_id
             for job_id, end in errors
             if isinstance(end, TqError) and end.outcome is not Outcome.UNKNOWN
         ]
-        await self._forget(surely_not)
+        await self._forget(unpublished)
         unknown = [
             end for _, end in errors if not (isinstance(end, TqError) and end.outcome is not Outcome.UNKNOWN)
         ]
@@ -232,12 +236,12 @@ class DeploymentEngine:
             await self._storage.forget_jobs(job_ids)
         except BrokerUnavailable as error:
             raise OutcomeUnknown(
-                f"a job was not queued, and its record may bring it back: {error.text}"
+                f"a job was stored but not published, and may still run: {error.text}"
             ) from error
 
 
-def _of_known(error: BaseException) -> BaseException:
-    """What became of a job that was known, when its message was not queued this time."""
+def _as_unknown(error: BaseException) -> BaseException:
+    """An existing job may have been published earlier, so failing to republish it is an unknown outcome."""
     if isinstance(error, TqError) and error.outcome is not Outcome.UNKNOWN:
-        return OutcomeUnknown(f"the job is known, and was not queued again: {error.text}")
+        return OutcomeUnknown(f"the job already exists and could not be republished: {error.text}")
     return error

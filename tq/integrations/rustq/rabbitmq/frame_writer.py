@@ -1,7 +1,8 @@
-"""Frames on their way out of one channel: in the order in which they came, and those of one turn of the loop in one write.
+"""Writes a channel's acknowledgements in order, coalescing those of one event loop iteration.
 
-The library's own queue of what is to be written has room for ten, lets late ones overtake those that wait for room, and is
-read by nobody once the connection is lost. So one task alone puts into it, and ends with the channel.
+aiormq's write queue holds ten items, lets new writers overtake blocked ones, and is never drained after a
+disconnect. A cumulative ack that overtook a nack would lose a message, so a single task does all the writing
+and is cancelled when the channel closes.
 """
 
 from __future__ import annotations
@@ -14,9 +15,7 @@ from aiormq.channel import Channel
 from tq.integrations.rustq.rabbitmq.connection import on_closed
 
 
-class Outbox:
-    """Belongs to one channel and ends with it."""
-
+class FrameWriter:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._waiting: list[bytes] = []
@@ -24,13 +23,13 @@ class Outbox:
         on_closed(channel, self._lose)
 
     def put(self, frames: bytes) -> None:
-        """frames: marshalled, whole. The channel is open."""
+        """Queue complete marshalled frames. The channel must be open."""
         self._waiting.append(frames)
         if self._writing is None:
             self._writing = asyncio.get_running_loop().create_task(self._write())
 
-    async def emptied(self) -> None:
-        """Return once everything has left, or the channel is lost."""
+    async def flush(self) -> None:
+        """Wait until aiormq has all the frames or the channel closes."""
         if self._writing is not None:
             await asyncio.wait((self._writing,))
 
