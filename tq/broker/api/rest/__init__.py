@@ -1,1 +1,1 @@
-"""The REST door: HTTP/1.1 and WebSocket on uvicorn, described by FastAPI, in front of the service."""
+"""The REST API: HTTP/1.1 and WebSocket on uvicorn and FastAPI."""

@@ -1,4 +1,4 @@
-"""Puts the calls together into one ASGI application."""
+"""Assembles the routes into one ASGI application."""
 
 from __future__ import annotations
 
@@ -53,10 +53,12 @@ API = "/api/v1"
 
 @dataclass(slots=True)
 class RestContext:
-    """What the application is made of.
+    """The application's dependencies.
 
-    stopping: set when the broker begins to stop. render_metrics: None = not served here. call_s_max: longest wait
-    for the service. check_s: how soon a stream whose key was withdrawn ends. site: the dashboard's files.
+    stopping: set when shutdown begins.
+    render_metrics: None if this port does not serve metrics.
+    call_s_max: timeout for a call to the service.
+    check_s: how often event streams check for a revoked key.
     """
 
     service: Service
@@ -74,113 +76,109 @@ class RestContext:
     node_id: str = ""
 
 
-def make_app(parts: RestContext, answers: ErrorResponder) -> RootMiddleware:
-    """The whole REST interface as ASGI."""
-    gate = RestDispatcher(parts.service, call_s_max=parts.call_s_max)
-    submits = SubmitHandlers(gate, parts.bodies, parts.offload, parts.new_id)
-    pages = TaskListHandler(gate)
-    app = make_fastapi(parts, gate, submits, pages, answers)
+def make_app(context: RestContext, responder: ErrorResponder) -> RootMiddleware:
+    dispatcher = RestDispatcher(context.service, call_s_max=context.call_s_max)
+    submits = SubmitHandlers(dispatcher, context.bodies, context.offload, context.new_id)
+    pages = TaskListHandler(dispatcher)
+    app = make_fastapi(context, dispatcher, submits, pages, responder)
     shortcuts = {
         ("POST", f"{API}/tasks"): without_query(submits.one),
         ("POST", f"{API}/tasks/batch"): without_query(submits.many),
         ("GET", f"{API}/tasks"): pages.shortcut,
     }
-    return RootMiddleware(app, shortcuts, parts.site, f"{API}/events", parts.service, answers)
+    return RootMiddleware(app, shortcuts, context.site, f"{API}/events", context.service, responder)
 
 
 def make_fastapi(
-    parts: RestContext,
-    gate: RestDispatcher,
+    context: RestContext,
+    dispatcher: RestDispatcher,
     submits: SubmitHandlers,
     pages: TaskListHandler,
-    answers: ErrorResponder,
+    responder: ErrorResponder,
 ) -> FastAPI:
-    """Every route, with what OpenAPI says of it."""
     app = FastAPI(
         title="tq",
         version=VERSION,
         openapi_url=None,
         redirect_slashes=False,
-        dependencies=[Depends(_authorize(gate))],
+        dependencies=[Depends(_authorize(dispatcher))],
     )
-    description = ApiDocs(app)
-    for kind, handler in _exception_handlers(parts.service, answers, description).items():
+    docs = ApiDocs(app)
+    for kind, handler in _exception_handlers(context.service, responder, docs).items():
         app.add_exception_handler(kind, handler)
     api = APIRouter(prefix=API)
-    # First, so that `batch` and `purge` are no ids.
+    # First, so that `batch` and `purge` are not matched as task ids.
     _reserve_task_paths(api)
-    add_admin_routes(api, gate, parts.bodies)
-    add_bulk_routes(api, gate, parts.bodies)
-    add_cluster_routes(api, gate, parts.bodies)
-    add_overview_routes(api, gate, parts.node_id)
-    add_task_routes(api, gate, parts.bodies, submits)
-    add_read_routes(api, gate, pages, parts.stopping)
-    add_event_routes(api, gate, parts.feed, answers, parts.stopping, parts.check_s)
+    add_admin_routes(api, dispatcher, context.bodies)
+    add_bulk_routes(api, dispatcher, context.bodies)
+    add_cluster_routes(api, dispatcher, context.bodies)
+    add_overview_routes(api, dispatcher, context.node_id)
+    add_task_routes(api, dispatcher, context.bodies, submits)
+    add_read_routes(api, dispatcher, pages, context.stopping)
+    add_event_routes(api, dispatcher, context.feed, responder, context.stopping, context.check_s)
     app.include_router(api)
-    add_health_routes(app.router, gate, parts.stopping, parts.render_metrics)
-    description.add_pages()
+    add_health_routes(app.router, dispatcher, context.stopping, context.render_metrics)
+    docs.add_pages()
     return app
 
 
 def _reserve_task_paths(router: APIRouter) -> None:
-    """Without this, `GET /tasks/batch` would be a look at a task of that name."""
-
-    @router.api_route("/tasks/batch", methods=["GET", "DELETE"], include_in_schema=False)
-    @router.api_route("/tasks/purge", methods=["GET", "DELETE"], include_in_schema=False)
+    @router.api_route("/tasks/batch", methods=["GET", "PATCH", "DELETE"], include_in_schema=False)
+    @router.api_route("/tasks/purge", methods=["GET", "PATCH", "DELETE"], include_in_schema=False)
     async def refuse() -> None:
         raise HTTPException(405)
 
 
-def _authorize(gate: RestDispatcher) -> Callable[[HTTPConnection], Awaitable[None]]:
-    """What every call begins with: who asks, and whether they may, comes before what they ask."""
-    verbs = {verb.__name__: verb for verb in PERMISSION_OF}
+def _authorize(dispatcher: RestDispatcher) -> Callable[[HTTPConnection], Awaitable[None]]:
+    """Return a dependency that checks the key and permission before any input is validated."""
+    request_types = {kind.__name__: kind for kind in PERMISSION_OF}
 
     async def check(request: HTTPConnection) -> None:
         """Raises AuthenticationFailed, PermissionDenied, BadRequest."""
         if request.scope["type"] != "http":
-            return  # the stream of events takes its key in another way, and looks itself
-        told = request.scope["route"].openapi_extra or {}
-        if told.get(PERMISSION) == ANY_KEY:
-            await gate.caller(request)
-        elif told.get(PERMISSION, NO_PERMISSION) != NO_PERMISSION:
-            await gate.authorize(request, verbs[told[VERB]])
+            return  # the event stream authenticates itself
+        spec = request.scope["route"].openapi_extra or {}
+        if spec.get(PERMISSION) == ANY_KEY:
+            await dispatcher.caller(request)
+        elif spec.get(PERMISSION, NO_PERMISSION) != NO_PERMISSION:
+            await dispatcher.authorize(request, request_types[spec[VERB]])
         reject_repeated_parameters(request.scope["query_string"])
 
     return check
 
 
-def _exception_handlers(service: Service, answers: ErrorResponder, description: ApiDocs) -> dict[Any, Any]:
-    """FastAPI's own errors in our shape; ours are passed on to the same function."""
+def _exception_handlers(service: Service, responder: ErrorResponder, docs: ApiDocs) -> dict[Any, Any]:
+    """Render both FastAPI's errors and ours with the standard error body."""
 
-    async def ours(request: Request, error: TqError | HttpError) -> Response:
-        return answers.response(charge_if_malformed(service, request.scope, error))
+    async def expected(request: Request, error: TqError | HttpError) -> Response:
+        return responder.response(charge_if_malformed(service, request.scope, error))
 
-    async def left(request: Request, error: ClientDisconnect) -> Response:
-        return Response()  # to nobody
+    async def disconnected(request: Request, error: ClientDisconnect) -> Response:
+        return Response()  # never sent
 
-    async def defect(request: Request, error: Exception) -> Response:
-        # It is raised again after this, and logged by `Front`.
-        return answers.response(internal_error())
+    async def unexpected(request: Request, error: Exception) -> Response:
+        # Starlette re-raises the error, and `RootMiddleware` logs it.
+        return responder.response(internal_error())
 
     async def wrong_parameter(request: Request, error: RequestValidationError) -> Response:
-        faults = [{**fault, "loc": fault["loc"][1:]} for fault in error.errors()]
-        return answers.response(charge_if_malformed(service, request.scope, validation_error(faults)))
+        details = [{**problem, "loc": problem["loc"][1:]} for problem in error.errors()]
+        return responder.response(charge_if_malformed(service, request.scope, validation_error(details)))
 
     async def not_found(request: Request, error: HTTPException) -> Response:
-        fault: HttpError | TqError
+        problem: HttpError | TqError
         if error.status_code == 404:
-            fault = no_such_path(request.url.path)
+            problem = no_such_path(request.url.path)
         elif error.status_code == 405:
-            fault = no_such_method(request.method, await description.allowed_methods(request.url.path))
+            problem = no_such_method(request.method, await docs.allowed_methods(request.url.path))
         else:
-            fault = HttpError(error.status_code, "BAD_REQUEST", str(error.detail))
-        return answers.response(fault)
+            problem = HttpError(error.status_code, "BAD_REQUEST", str(error.detail))
+        return responder.response(problem)
 
     return {
-        TqError: ours,
-        HttpError: ours,
+        TqError: expected,
+        HttpError: expected,
         RequestValidationError: wrong_parameter,
         HTTPException: not_found,
-        ClientDisconnect: left,
-        Exception: defect,
+        ClientDisconnect: disconnected,
+        Exception: unexpected,
     }

@@ -1,4 +1,4 @@
-"""What went wrong, as HTTP says it: one body for every error, `{error, code, outcome, timestamp}`, and its headers."""
+"""JSON responses, and the error body `{error, code, outcome, timestamp}` with its headers."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from pydantic_core import to_json
 from starlette.responses import Response
 
 from tq import json_views
@@ -23,16 +24,15 @@ from tq.errors import (
 from tq.telemetry.logs import get_logger
 
 RETRY_AFTER_MS = 1_000
-"""Advice when an error that will pass names no time of its own."""
+"""Default for a retryable error that gives no delay."""
 FIELD_ERRORS_MAX = 50
-"""A body with more wrong fields than this is told the first ones and, unless they are very many, how many there are."""
+"""Invalid fields named in one error."""
 JSON = "application/json"
 _log = get_logger("rest")
-_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 
 class HttpError(Exception):
-    """What is wrong with the request as HTTP, before it could become a verb. It never reached the broker."""
+    """An HTTP-level error. The request never reached the service."""
 
     def __init__(
         self, status: int, code: str, text: str, *, headers: Mapping[str, str] | None = None
@@ -42,11 +42,11 @@ class HttpError(Exception):
 
 
 def no_such_path(path: str) -> HttpError:
-    return HttpError(404, "NOT_FOUND", f"there is nothing at {path[:200]!r}; /docs lists what there is")
+    return HttpError(404, "NOT_FOUND", f"no such path: {path[:200]!r}; see /docs")
 
 
 def no_such_method(method: str, allowed: str) -> HttpError:
-    text = f"{method[:20]} is not possible here; {allowed} is"
+    text = f"method {method[:20]} is not allowed; use {allowed}"
     return HttpError(405, "METHOD_NOT_ALLOWED", text, headers={"Allow": allowed})
 
 
@@ -63,7 +63,6 @@ def request_timeout(text: str) -> HttpError:
 
 
 def status_and_document(error: TqError | HttpError, now_ms: int) -> tuple[int, dict[str, object]]:
-    """The status code and the body. timestamp: when it was answered, by the broker's wall clock."""
     if isinstance(error, TqError):
         row = status_of(error)
         status, code, outcome = row.http, row.word, error.outcome
@@ -79,7 +78,7 @@ def status_and_document(error: TqError | HttpError, now_ms: int) -> tuple[int, d
 
 
 def error_headers(error: TqError | HttpError, status: int) -> dict[str, str]:
-    """Retry-After in whole seconds for what may pass, WWW-Authenticate for a missing key, Allow for a wrong method."""
+    """Return Retry-After (whole seconds), WWW-Authenticate or Allow, as the error requires."""
     if isinstance(error, HttpError):
         return dict(error.headers)
     if status in (429, 503):
@@ -90,7 +89,7 @@ def error_headers(error: TqError | HttpError, status: int) -> dict[str, str]:
 
 
 class ErrorResponder:
-    """Makes the answers that say what went wrong, and counts them."""
+    """Builds error responses and counts them."""
 
     def __init__(self, clock: Clock, observer: Observer) -> None:
         self._now_ms = clock.now_ms
@@ -101,32 +100,27 @@ class ErrorResponder:
         return json_response(document, status, error_headers(error, status))
 
     def raw(self, error: TqError | HttpError) -> bytes:
-        """A whole response, for a connection that has no request to answer and ends with it."""
-        self._note(error)
+        """Return a serialized response for a connection that is about to close."""
+        self._count(error)
         return raw_error(error, self._now_ms())
 
     def document(self, error: TqError | HttpError) -> tuple[int, dict[str, object]]:
-        """The status code and the body, for an answer that somebody else writes."""
-        self._note(error)
+        """Return the status code and body, for a caller that writes the response itself."""
+        self._count(error)
         return status_and_document(error, self._now_ms())
 
-    def _note(self, error: TqError | HttpError) -> None:
+    def _count(self, error: TqError | HttpError) -> None:
         self._rejections[error.code] += 1
         _log.debug("request_refused", error.text, code=error.code)
 
 
 def json_response(document: object, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    """A JSON answer. Text that JSON cannot hold in UTF-8 does not occur: it is refused when it comes in."""
-    return text_response(_ENCODER.encode(document), status, headers)
-
-
-def text_response(text: str, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    """An answer that is JSON text already."""
-    return Response(text.encode(), status, headers, JSON)
+    """Strings must be valid Unicode, which input validation guarantees."""
+    return Response(to_json(document), status, headers, JSON)
 
 
 def raw_error(error: TqError | HttpError, now_ms: int) -> bytes:
-    """A whole HTTP/1.1 response in bytes."""
+    """Serialize a complete HTTP/1.1 error response."""
     status, document = status_and_document(error, now_ms)
     body = json.dumps(document, ensure_ascii=False).encode()
     headers = {
@@ -143,14 +137,13 @@ def code_phrase(document: Mapping[str, object]) -> str:
     return str(document["code"]).replace("_", " ").title()
 
 
-def validation_error(faults: Iterable[Mapping[str, Any]], *, inside: str = "") -> BadRequest:
-    """BadRequest that names each wrong field, from pydantic's list of errors.
+def validation_error(details: Iterable[Mapping[str, Any]], *, inside: str = "") -> BadRequest:
+    """Convert pydantic errors to a BadRequest that names each field, omitting the path prefix `inside`.
 
-    inside: `query` and the like are left out of paths: which part of a request a field is in shows from its name.
-    Values are not repeated: a payload must not come back in an error or get into a log.
+    Values are never echoed, so payloads stay out of errors and logs.
     """
-    found = list(faults)
-    shown = [f"{_path(fault['loc'], inside)}: {_text(fault)}" for fault in found[:FIELD_ERRORS_MAX]]
+    found = list(details)
+    shown = [f"{_path(detail['loc'], inside)}: {_text(detail)}" for detail in found[:FIELD_ERRORS_MAX]]
     if len(found) > len(shown):
         shown.append(f"and {len(found) - len(shown)} more")
     return BadRequest("; ".join(shown))
@@ -168,36 +161,35 @@ def _path(location: tuple[str | int, ...], inside: str) -> str:
     return text or "body"
 
 
-def _text(fault: Mapping[str, Any]) -> str:
-    text = str(fault["msg"]).removeprefix("Value error, ").removeprefix("Input ")
-    if fault["type"] == "missing":
+def _text(detail: Mapping[str, Any]) -> str:
+    text = str(detail["msg"]).removeprefix("Value error, ").removeprefix("Input ")
+    if detail["type"] == "missing":
         return "is required"
-    if fault["type"] == "extra_forbidden":
-        return "is not a field known here"
-    if fault["type"] == "string_pattern_mismatch":
-        return "has a form that it cannot have; the documentation at /docs shows an example"
+    if detail["type"] == "extra_forbidden":
+        return "is not a known field"
+    if detail["type"] == "string_pattern_mismatch":
+        return "has an invalid format; see /docs"
     return text
 
 
 def write_timeout(seconds: float) -> OutcomeUnknown:
     return OutcomeUnknown(
-        f"no answer within {seconds:g} s; it may have been done: submit again with the same task_id"
+        f"timed out after {seconds:g} s and may have been applied; resubmit with the same task_id"
     )
 
 
 def internal_error() -> TqError:
-    """A defect, told without its inside."""
-    return TqError("the broker failed on this request; its log says more")
+    return TqError("internal error; see the broker's log")
 
 
 def foreign_origin(origin: str) -> PermissionDenied:
     return PermissionDenied(
-        f"a page of {origin[:100]!r} may not change anything here; use a client that is not a browser, or the same origin"
+        f"cross-origin request from {origin[:100]!r} denied; use the same origin or a non-browser client"
     )
 
 
 def rebindable_origin(origin: str) -> PermissionDenied:
     return PermissionDenied(
-        f"the broker asks for no keys, and the name in {origin[:100]!r} could be anybody's: open the page at localhost or "
-        "127.0.0.1; behind a proxy on the broker's machine set keys (auth.enabled)"
+        f"origin {origin[:100]!r} denied to prevent DNS rebinding while authentication is off; "
+        "use localhost or 127.0.0.1, or set auth.enabled behind a local proxy"
     )

@@ -1,9 +1,8 @@
-"""The outermost layer: the way past FastAPI for the calls that carry the traffic, and what holds for every call.
+"""The outermost ASGI layer: origin checks, common headers, error handling and hot-path shortcuts.
 
-FastAPI spends some 200 microseconds on a request before a handler sees it, and more on parameters, on a broker that
-needs 100 for the task itself. So the two submit calls, which take nothing but a body and check it themselves, and the
-list of tasks are looked up here and called directly. They are routes of the FastAPI application all the same: it
-describes them, says what is wrong with their parameters, and would serve them alike.
+FastAPI adds about 200 microseconds to a request, and a task costs the broker about 100. The two submit
+endpoints and the task list are therefore called directly. They remain FastAPI routes, for OpenAPI and for
+reporting invalid parameters.
 """
 
 from __future__ import annotations
@@ -35,17 +34,14 @@ _log = get_logger("rest")
 
 Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
 Shortcut: TypeAlias = Callable[[Request], Awaitable[Response] | None]
-"""None = this request is for FastAPI."""
+"""Returns None to pass the request to FastAPI."""
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _NOSNIFF = (b"x-content-type-options", b"nosniff")
 
 
 class RootMiddleware:
-    """ASGI. shortcuts: (method, path) -> shortcut; then the dashboard's files; everything else goes to `app`.
-
-    socket_path: of the one WebSocket.
-    """
+    """Tries the shortcuts, keyed by (method, path), then the dashboard's files, then `app`."""
 
     def __init__(
         self,
@@ -54,14 +50,14 @@ class RootMiddleware:
         site: DashboardFiles,
         socket_path: str,
         service: Service,
-        answers: ErrorResponder,
+        responder: ErrorResponder,
     ) -> None:
         self._app = app
         self._site = site
         self._shortcuts = shortcuts
         self._socket_path = socket_path
         self._service = service
-        self._answers = answers
+        self._responder = responder
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "websocket":
@@ -69,7 +65,7 @@ class RootMiddleware:
             return
         is_started = False
 
-        async def send_more(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             nonlocal is_started
             if message["type"] == "http.response.start":
                 is_started = True
@@ -77,43 +73,43 @@ class RootMiddleware:
             await send(message)
 
         try:
-            await self._answer(scope, receive, send_more)
+            await self._respond(scope, receive, send_with_headers)
         except ClientDisconnect:
             return
         except (TqError, HttpError) as error:
-            await self._answers.response(charge_if_malformed(self._service, scope, error))(
-                scope, receive, send_more
+            await self._responder.response(charge_if_malformed(self._service, scope, error))(
+                scope, receive, send_with_headers
             )
-        except Exception as error:  # noqa: BLE001  the top of a request: a defect costs this request, and is told
+        except Exception as error:  # noqa: BLE001  a bug fails only this request
             _log.error("unexpected", f"{scope['method']} failed: {type(error).__name__}", exc_info=error)
             if not is_started:
-                await self._answers.response(internal_error())(scope, receive, send_more)
+                await self._responder.response(internal_error())(scope, receive, send_with_headers)
 
     async def _open_socket(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == self._socket_path:
             await self._app(scope, receive, send)
         else:
-            answer = self._answers.response(no_such_path(scope["path"]))
-            await WebSocket(scope, receive, send).send_denial_response(answer)
+            pending = self._responder.response(no_such_path(scope["path"]))
+            await WebSocket(scope, receive, send).send_denial_response(pending)
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope["method"]
         if method not in SAFE_METHODS:
             check_origin(scope, asks_for_keys=self._service.asks_for_keys)
         shortcut = self._shortcuts.get((method, scope["path"]))
-        if shortcut is not None and (answer := shortcut(Request(scope, receive))) is not None:
-            response = await answer
+        if shortcut is not None and (pending := shortcut(Request(scope, receive))) is not None:
+            response = await pending
             await response(scope, receive, send)
         elif method in ("GET", "HEAD") and (page := self._site.respond(scope["path"], Headers(scope=scope))):
-            # What its address asks for is the page's own affair: it tells people what cannot be.
+            # The page validates its own query parameters.
             await page(scope, receive, send)
         elif scope["path"] == self._socket_path:
-            raise upgrade_required("this is a stream of events: open it as a WebSocket")
+            raise upgrade_required("the event stream requires a WebSocket connection")
         else:
-            # HEAD is served as GET; the server below leaves the body out, because it knows the method.
+            # HEAD is served as GET, and uvicorn omits the body.
             await self._app({**scope, "method": "GET"} if method == "HEAD" else scope, receive, send)
 
 
 def without_query(handler: Handler) -> Shortcut:
-    """A shortcut to a call that takes no parameters."""
+    """Return a shortcut for an endpoint without parameters."""
     return lambda request: None if request.scope["query_string"] else handler(request)

@@ -1,4 +1,4 @@
-"""What OpenAPI says of a call beside its path: the verb behind it, the permission, the body, every error."""
+"""Builds each route's OpenAPI description: request type, permission, body and errors."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ from tq.broker.api.rest.errors import (
     status_and_document,
     unsupported_media,
 )
-from tq.broker.api.rest.models import requests
-from tq.broker.api.rest.models import responses as answers
 from tq.broker.api.rest.models.responses import ErrorBody
 from tq.broker.auth.permissions import PERMISSION_OF
 from tq.errors import (
@@ -35,95 +33,85 @@ from tq.errors import (
     TqError,
     Unsupported,
 )
-from tq.messages import GetHealth, Ping, Request, Submit
+from tq.messages import Request, Submit
 from tq.version import VERSION
 
-BODIES: tuple[type[BaseModel], ...] = (
-    requests.NewTask,
-    requests.NewTasks,
-    requests.RetryBody,
-    requests.PauseBody,
-    requests.PurgeBody,
-    requests.CancelManyBody,
-    requests.RetryManyBody,
-    requests.DeleteManyBody,
-    requests.NewNode,
-    requests.TransferBody,
-)
+_MODELS: dict[str, type[BaseModel]] = {}
+"""Every model that a route refers to, by name. Filled as routes are added."""
 REF = "#/components/schemas/{model}"
 EXAMPLE_MS = 1_893_456_000_000
 VERB, PERMISSION, NO_PERMISSION, ANY_KEY = "x-tq-verb", "x-tq-permission", "none", "any"
-"""Which verb a call becomes, and what a key needs for it: for readers, and for the test that none slips by."""
+"""OpenAPI extensions naming a route's request type and permission. `app` enforces the permission from them.
+"""
 
 RESERVED_PATH_ERRORS = (no_such_method("GET", "POST"),)
-"""`batch` and `purge` stand where an id would, and take nothing but POST."""
+"""`batch` and `purge` match `{task_id}` but accept only POST."""
 
 DESCRIPTION = """\
-Tasks, queues and workers of one tq broker. Every error has the same body; `outcome` says whether to send the
-request again. Keys, when they are on, come as `Authorization: Bearer KEY`.
+Manage the tasks, queues and workers of a tq broker. All errors have the same body, whose `outcome` says
+whether to retry. With authentication on, send `Authorization: Bearer KEY`.
 """
 
 
 def route_spec(
-    verb: type[Request],
+    request_type: type[Request],
     *errors: type[TqError],
-    answer: type[BaseModel] | None = None,
+    response: type[BaseModel] | None = None,
     status: int = 200,
     text: str = "Done",
     body: type[BaseModel] | None = None,
     body_required: bool = True,
     also: Sequence[HttpError] = (),
 ) -> dict[str, Any]:
-    """Keyword arguments of a route's decorator. errors, also: those that only this call can have."""
+    """Return the keyword arguments for a route decorator. `errors` and `also` are specific to the route."""
     common: tuple[type[TqError], ...] = (BadRequest, BrokerUnavailable, OutcomeUnknown)
-    if verb not in (Ping, GetHealth):
-        common += (Unsupported,)  # a foreign store behind the broker may not be able to
-    if PERMISSION_OF[verb] is not None:
-        common += (AuthenticationFailed, PermissionDenied, RateLimited)
-    if verb is Submit:
+    if PERMISSION_OF[request_type] is not None:
+        common += (Unsupported, AuthenticationFailed, PermissionDenied, RateLimited)
+    if request_type is Submit:
         common += (QueueFull,)
-    faults: list[TqError | HttpError] = [*(kind() for kind in (*common, *errors)), internal_error(), *also]
+    examples: list[TqError | HttpError] = [*(kind() for kind in (*common, *errors)), internal_error(), *also]
     if body is not None:
-        faults += [PayloadTooLarge(), unsupported_media("the body must be application/json")]
-        faults.append(request_timeout("the request did not arrive in time"))
-    permission = PERMISSION_OF[verb]
-    extra: dict[str, Any] = {VERB: verb.__name__, PERMISSION: permission or NO_PERMISSION}
+        examples += [PayloadTooLarge(), unsupported_media("the body must be application/json")]
+        examples.append(request_timeout("the request did not arrive in time"))
+    permission = PERMISSION_OF[request_type]
+    extra: dict[str, Any] = {VERB: request_type.__name__, PERMISSION: permission or NO_PERMISSION}
     extra["security"] = [{"key": []}, {}] if permission is not None else []
     if body is not None:
         extra["requestBody"] = {
             "required": body_required,
             "content": {"application/json": {"schema": _reference(body)}},
         }
-    responses: dict[int | str, dict[str, Any]] = error_responses(faults)
-    responses[status] = response_spec(text, answer)
+    responses: dict[int | str, dict[str, Any]] = error_responses(examples)
+    responses[status] = response_spec(text, response)
     return {"status_code": status, "responses": responses, "openapi_extra": extra}
 
 
-def any_key_route_spec(*, answer: type[BaseModel], text: str) -> dict[str, Any]:
-    """As `described`, for a call that takes a known key but no permission: it is answered without a verb."""
-    faults = [*(kind() for kind in (BadRequest, BrokerUnavailable, AuthenticationFailed)), internal_error()]
-    responses: dict[int | str, dict[str, Any]] = error_responses(faults)
-    responses[200] = response_spec(text, answer)
+def any_key_route_spec(*, response: type[BaseModel], text: str) -> dict[str, Any]:
+    """Like `route_spec`, for a route that needs a valid key but no permission."""
+    examples = [*(kind() for kind in (BadRequest, BrokerUnavailable, AuthenticationFailed)), internal_error()]
+    responses: dict[int | str, dict[str, Any]] = error_responses(examples)
+    responses[200] = response_spec(text, response)
     extra = {PERMISSION: ANY_KEY, "security": [{"key": []}, {}]}
     return {"status_code": 200, "responses": responses, "openapi_extra": extra}
 
 
 def response_spec(text: str, model: type[BaseModel] | None) -> dict[str, Any]:
-    """A response. A reference, not FastAPI's `model`: that builds a validator for each, which nothing would use."""
+    """Describe a response by reference. FastAPI's `model` would build a validator that is never used."""
     if model is None:
         return {"description": text}
     return {"description": text, "content": {"application/json": {"schema": _reference(model)}}}
 
 
 def _reference(model: type[BaseModel]) -> dict[str, str]:
+    _MODELS[model.__name__] = model
     return {"$ref": REF.format(model=model.__name__)}
 
 
-def error_responses(faults: Sequence[TqError | HttpError]) -> dict[int | str, dict[str, Any]]:
-    """One entry a status, an example for each error that has it."""
+def error_responses(examples: Sequence[TqError | HttpError]) -> dict[int | str, dict[str, Any]]:
+    """Return one entry per status code, with an example of each error."""
     found: dict[int | str, dict[str, Any]] = {}
-    for fault in faults:
-        status, document = status_and_document(fault, EXAMPLE_MS)
+    for error in examples:
+        status, document = status_and_document(error, EXAMPLE_MS)
         entry = found.setdefault(
             status,
             {
@@ -136,7 +124,7 @@ def error_responses(faults: Sequence[TqError | HttpError]) -> dict[int | str, di
         entry["description"] = ", ".join(filter(None, [entry["description"], code]))
         if status == HTTPStatus.METHOD_NOT_ALLOWED:
             entry["headers"] = {
-                "Allow": {"description": "The methods there are.", "schema": {"type": "string"}}
+                "Allow": {"description": "The allowed methods.", "schema": {"type": "string"}}
             }
         if status in (429, 503):
             entry["headers"] = {
@@ -149,16 +137,15 @@ def error_responses(faults: Sequence[TqError | HttpError]) -> dict[int | str, di
 
 
 def build_openapi(app: FastAPI) -> dict[str, Any]:
-    """The whole document, made once."""
     document = get_openapi(
         title="tq", version=VERSION, description=DESCRIPTION, routes=app.routes, openapi_version="3.1.0"
     )
-    models = [*BODIES, *answers.ALL]
+    models = list(_MODELS.values())
     _, bodies = models_json_schema([(model, "validation") for model in models], ref_template=REF)
     components = document.setdefault("components", {})
     components.setdefault("schemas", {}).update(bodies.get("$defs", {}))
     components["securitySchemes"] = {"key": {"type": "http", "scheme": "bearer"}}
-    # FastAPI adds its own error for parameters; here they are BAD_REQUEST like everything else.
+    # Invalid parameters give 400, not FastAPI's 422.
     for item in document["paths"].values():
         for operation in item.values():
             operation["responses"].pop("422", None)

@@ -1,10 +1,7 @@
-"""Which pages may have a browser change something here, or listen. Programs send no Origin, and are not asked.
+"""Origin checks for browser writes and subscriptions. Other clients send no Origin header.
 
-Without keys this is all that stands between a broker on somebody's own machine and every page they open. Two things are
-looked at:
-- A page of another address says so in its Origin.
-- A page can have the name it was loaded from lead to 127.0.0.1 a moment later (DNS rebinding), and then is of this very
-  address. Names that nobody else can give away are those that no name server is asked for.
+With authentication off, only these checks protect a local broker from the web pages that its user opens. They
+reject cross-origin requests, and host names that DNS rebinding could point at 127.0.0.1.
 """
 
 from __future__ import annotations
@@ -19,10 +16,7 @@ from tq.broker.api.rest.errors import foreign_origin, rebindable_origin
 
 
 def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
-    """Only pages of the address that was called pass; without keys, on this machine's own address, not by any name.
-
-    Raises PermissionDenied.
-    """
+    """Raise PermissionDenied for a foreign origin or, on loopback without authentication, a DNS name."""
     headers = Headers(scope=scope)
     origin = headers.get("origin")
     if origin is None:
@@ -38,7 +32,6 @@ def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
 
 
 def _is_loopback(server: tuple[str, int | None] | None) -> bool:
-    """server: this end of the connection."""
     try:
         return server is not None and ip_address(server[0]).is_loopback
     except ValueError:
@@ -46,7 +39,7 @@ def _is_loopback(server: tuple[str, int | None] | None) -> bool:
 
 
 def _is_fixed(host: str) -> bool:
-    """Whether it leads where it leads without a name server."""
+    """Whether the host resolves without DNS."""
     if host == "localhost" or host.endswith(".localhost"):
         return True
     try:

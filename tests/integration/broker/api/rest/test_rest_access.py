@@ -17,6 +17,7 @@ from tq.ids import new_id, to_text
 from tq.messages import GetTask, Submit, Watch, Watching
 
 BODIES: dict[tuple[str, str], Any] = {
+    ("patch", "/api/v1/tasks/{task_id}"): {"priority": 1},
     ("post", "/api/v1/tasks"): {"task_type": "t"},
     ("post", "/api/v1/tasks/batch"): {"tasks": [{"task_type": "t"}]},
     ("post", "/api/v1/tasks/purge"): {"status": "completed"},
@@ -26,7 +27,7 @@ BODIES: dict[tuple[str, str], Any] = {
 }
 WHO_AM_I = "/api/v1/me"
 """Answered without a verb, to every key that is known."""
-OPEN = {"/docs", "/openapi.json"}
+OPEN = {"/docs/{name}", "/docs", "/openapi.json"}
 """What describes the interface, and shows nothing of the broker. OpenAPI has no words for the WebSocket."""
 
 

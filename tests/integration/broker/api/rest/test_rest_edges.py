@@ -243,7 +243,7 @@ def test_openapi_names_the_errors_that_can_happen() -> None:
         }
         assert all("500" in each["responses"] for each in operations.values())
         with_405 = {name for name, each in operations.items() if "405" in each["responses"]}
-        assert with_405 == {(f"{TASKS}/{{task_id}}", "get"), (f"{TASKS}/{{task_id}}", "delete")}
+        assert with_405 == {(f"{TASKS}/{{task_id}}", method) for method in ("get", "patch", "delete")}
         assert not_allowed.status_code == 405
         assert all(
             ("501" in each["responses"]) == (each.get("x-tq-verb") not in (None, "Ping", "GetHealth"))
@@ -253,16 +253,17 @@ def test_openapi_names_the_errors_that_can_happen() -> None:
     run(scenario())
 
 
-def test_the_page_of_the_docs_shows_every_call_and_asks_nobody_for_anything() -> None:
+def test_swagger_ui_is_served_entirely_by_the_broker() -> None:
     async def scenario() -> None:
         async with scripted() as door:
             page = await door.http.get("/docs")
-            paths = (await door.http.get("/openapi.json")).json()["paths"]
+            assets = [await door.http.get(path) for path in re.findall(r'"(/docs/[^"]+)"', page.text)]
+            assert (await door.http.get("/docs/other.js")).status_code == 404
 
         assert page.headers["content-type"] == "text/html; charset=utf-8"
         assert page.headers["content-security-policy"].startswith("default-src 'none'")
-        assert all(f"<code>{path}</code>" in page.text for path in paths)
-        assert not re.search(r"""(src|href)\s*=\s*["']?(https?:)?//|<script|@import|url\(""", page.text)
+        assert [asset.status_code for asset in assets] == [200] * 3
+        assert "//" not in page.text
 
     run(scenario())
 

@@ -111,7 +111,7 @@ BAD_BODIES = {
     "long type": (b'{"task_type":"' + b"t" * 256 + b'"}', "task_type: "),
     "control character": (b'{"task_type":"a\\u0000"}', "task_type: "),
     "lone surrogate": (b'{"task_type":"\\ud800"}', "body: Invalid JSON"),
-    "unknown field": (b'{"task_type":"t","max_retires":1}', "max_retires: is not a field"),
+    "unknown field": (b'{"task_type":"t","max_retires":1}', "max_retires: is not a known field"),
     "text for a number": (b'{"task_type":"t","max_retries":"3"}', "max_retries: "),
     "true for a number": (b'{"task_type":"t","priority":true}', "priority: "),
     "negative": (b'{"task_type":"t","max_retries":-1}', "max_retries: "),

@@ -1,4 +1,4 @@
-"""A page that is written out at once reads like one whose documents are encoded."""
+"""Responses encode every kind of task as the standard library would."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tq import json_views
-from tq.broker.api.rest.page_texts import page_text
+from tq.broker.api.rest.errors import json_response
 from tq.messages import TaskPage
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import STATUS_OF_STATE, Attempt, Cause, Counters, TaskView
@@ -84,4 +84,4 @@ PAGE = st.builds(
 @given(PAGE)
 def test_a_page_is_written_as_its_documents_are_encoded(page: TaskPage) -> None:
     encoded = json.dumps(json_views.of_page(page), ensure_ascii=False, separators=(",", ":"))
-    assert page_text(page) == encoded
+    assert json_response(json_views.of_page(page)).body.decode() == encoded

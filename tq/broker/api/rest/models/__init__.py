@@ -1,1 +1,1 @@
-"""The models package."""
+"""Pydantic models of request bodies, parameters and responses."""

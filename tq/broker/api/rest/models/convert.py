@@ -1,4 +1,4 @@
-"""From a checked body to the TaskSpec of the vocabulary."""
+"""Converts submit bodies to TaskSpecs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tq.task import TaskSpec
 
 
 def read_task(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[TaskSpec, ...]:
-    """The one task of a body. is_long: see `offload.takes_long`. Raises BadRequest naming every wrong field, PayloadTooLarge."""
+    """Parse one task. `is_long` marks a body that is slow to parse. Raises BadRequest or PayloadTooLarge."""
     if is_long:
         precheck_body(NewTask, body)
     task = parse_body(NewTask, body, more_errors=lambda: _broken_rules(from_json(body)))
@@ -26,7 +26,7 @@ def read_task(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[
 
 
 def read_tasks(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[TaskSpec, ...]:
-    """The same for a body that holds a batch."""
+    """Like `read_task`, for a batch."""
     if is_long:
         precheck_body(NewTasks, body)
     batch = parse_body(
@@ -38,10 +38,7 @@ def read_tasks(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple
 def task_specs(
     tasks: Sequence[NewTask], new_id: Callable[[], bytes], *, place: str = "tasks[{}]."
 ) -> tuple[TaskSpec, ...]:
-    """The tasks of one submit, ids made for those that have none.
-
-    place: how a problem names its task. Raises BadRequest naming every wrong field, PayloadTooLarge.
-    """
+    """Convert tasks and generate missing ids. `place` prefixes field names in errors."""
     problems: list[str] = []
     specs = []
     for position, task in enumerate(tasks):
@@ -57,7 +54,7 @@ def task_specs(
 
 
 def _payload(task: NewTask) -> bytes | None:
-    """The payload's bytes; None when its JSON holds what JSON has no text for."""
+    """Return the payload, or None if `payload_json` contains NaN or infinity."""
     if "payload_json" not in task.model_fields_set:
         return task.payload or b""
     try:
@@ -68,19 +65,19 @@ def _payload(task: NewTask) -> bytes | None:
 
 
 def _problems(task: NewTask, payload: bytes | None) -> list[str]:
-    """What no single field shows."""
+    """Check the cross-field rules."""
     problems = []
     if payload is None:
-        problems.append("payload_json: NaN, Infinity and what is larger than 1e308 are no JSON numbers")
+        problems.append("payload_json: NaN, Infinity and numbers above 1e308 are not valid JSON")
     if task.payload is not None and {"payload", "payload_json"} <= task.model_fields_set:
-        problems.append("payload: and payload_json are both given; one of them is the payload")
+        problems.append("payload: cannot be combined with payload_json")
     if task.schedule_at and task.delay_seconds:
-        problems.append("schedule_at: and delay_seconds are both given; one of them says when")
+        problems.append("schedule_at: cannot be combined with delay_seconds")
     if task.unique_ttl and not task.unique_key:
-        problems.append("unique_ttl: is given without a unique_key")
+        problems.append("unique_ttl: requires a unique_key")
     policy = task.retry
     if policy is not None and policy.strategy == "custom" and not policy.delays_seconds:
-        problems.append("retry.delays_seconds: the custom strategy takes at least one")
+        problems.append("retry.delays_seconds: the custom strategy requires at least one")
     return problems
 
 
@@ -91,7 +88,7 @@ def _broken_rules_of_batch(tasks: object) -> Iterator[dict[str, Any]]:
 
 
 def _broken_rules(sent: object, place: tuple[str | int, ...] = ()) -> Iterator[dict[str, Any]]:
-    """`_problems` of a task as it was sent, in a body that is refused: the rules ask only what is given."""
+    """Check the cross-field rules on a task that failed validation, to report all errors at once."""
     if not isinstance(sent, dict):
         return
     task = _unchecked(NewTask, sent)

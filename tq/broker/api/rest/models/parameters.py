@@ -1,4 +1,4 @@
-"""Parameters in paths and queries: strict, and unknown ones refused, like the fields of bodies."""
+"""Path and query parameters. Unknown ones are rejected."""
 
 from __future__ import annotations
 
@@ -17,30 +17,32 @@ from tq.broker.api.rest.models.types import Fingerprint, Name, NameOrEmpty
 from tq.errors import BadRequest
 from tq.limits import FAILURES_MAX, PAGE_OFFSET_MAX, PAGE_TASKS_MAX
 from tq.messages import LEADER, LINEARIZABLE, LOCAL
+from tq.parsing import parse_bool
 
 WAIT_S_MAX = 60
-"""A longer wait is asked again, so that proxies in between do not give up first."""
+"""Kept short so that proxies do not time out first."""
 UUID_CHARS_MAX = 36
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?", re.ASCII)
 
 
-def _strict_flag(value: object) -> object:
-    if value in ("true", "false"):
-        return value == "true"
-    raise ValueError("should be true or false")
+def _flag(value: object) -> object:
+    try:
+        return parse_bool(str(value), "flag")
+    except BadRequest:
+        raise ValueError("should be true or false") from None
 
 
 def _strict_number(value: object) -> object:
-    """Digits only: pydantic would take ` 5 `, `5.0` and `1_000` too."""
+    """Accept digits only. Pydantic would also accept ` 5 `, `5.0` and `1_000`."""
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 20:
         return int(value)
     if isinstance(value, int):
         return value
-    raise ValueError("should be a whole number, in digits")
+    raise ValueError("should be a non-negative integer")
 
 
 def _strict_seconds(value: object) -> object:
-    """Digits, and a fraction if need be: pydantic would take `1e3`, `inf` and ` 5 ` too."""
+    """Accept a plain decimal. Pydantic would also accept `1e3`, `inf` and ` 5 `."""
     if isinstance(value, str) and _SECONDS.fullmatch(value):
         return float(value)
     if isinstance(value, int | float):
@@ -48,18 +50,18 @@ def _strict_seconds(value: object) -> object:
     raise ValueError("should be a number of seconds, in digits")
 
 
-Flag: TypeAlias = Annotated[bool, BeforeValidator(_strict_flag), WithJsonSchema({"type": "boolean"})]
+Flag: TypeAlias = Annotated[bool, BeforeValidator(_flag), WithJsonSchema({"type": "boolean"})]
 DIGITS = BeforeValidator(_strict_number)
-"""Stands behind a number's bounds: in front of them pydantic would leave them out of OpenAPI."""
+"""Place it after the bounds, or pydantic omits them from OpenAPI."""
 TaskIdPath: TypeAlias = Annotated[
     str, Path(description="A UUID."), WithJsonSchema({"type": "string", "format": "uuid"})
 ]
-WorkerPath: TypeAlias = Annotated[Name, Path(description="A worker's id, or one of its sessions'.")]
+WorkerPath: TypeAlias = Annotated[Name, Path(description="A worker id or session id.")]
 QueuePath: TypeAlias = Annotated[Name, Path(description="The queue's name.")]
 
 
 class NoQuery(BaseModel):
-    """No parameters at all."""
+    """Rejects unknown parameters."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -68,7 +70,7 @@ Q = TypeVar("Q", bound=NoQuery)
 
 
 class CancelQuery(NoQuery):
-    force: Annotated[Flag, Field(description="Cancel it even while it runs.")] = False
+    force: Annotated[Flag, Field(description="Cancel the task even if it is running.")] = False
 
 
 CONSISTENCIES = {"local": LOCAL, "leader": LEADER, "linearizable": LINEARIZABLE}
@@ -78,8 +80,8 @@ class ReadQuery(NoQuery):
     consistency: Annotated[
         Literal["local", "leader", "linearizable"],
         Field(
-            description="Whose word it takes in a cluster: this node's, perhaps late; the leader's; the leader's once a "
-            "majority has confirmed that it still leads."
+            description="Read consistency: this node's possibly stale state, the leader's, "
+            "or the leader's after a quorum confirms its leadership."
         ),
     ] = "leader"
 
@@ -94,14 +96,14 @@ class TaskQuery(ReadQuery):
         Field(ge=0, le=WAIT_S_MAX, description="Seconds to wait for the task to end."),
         BeforeValidator(_strict_seconds),
     ] = 0
-    with_payload: Annotated[Flag, Field(description="Show the payload, too.")] = False
-    with_result: Annotated[Flag, Field(description="Show the result; result_bytes is shown anyway.")] = True
+    with_payload: Annotated[Flag, Field(description="Include the payload.")] = False
+    with_result: Annotated[Flag, Field(description="Include the result. result_bytes is always set.")] = True
 
 
 class TaskListQuery(ReadQuery):
     status: Annotated[Status | None, Field(description="Only tasks of this status.")] = None
-    task_type: Annotated[NameOrEmpty, Field(description="Only of this type.")] = ""
-    queue: Annotated[NameOrEmpty, Field(description="Only of this queue.")] = ""
+    task_type: Annotated[NameOrEmpty, Field(description="Filter by task type.")] = ""
+    queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""
     limit: Annotated[int, Field(ge=1, le=PAGE_TASKS_MAX), DIGITS] = 100
     offset: Annotated[
         int,
@@ -112,19 +114,17 @@ class TaskListQuery(ReadQuery):
         str | None,
         Field(
             pattern=r"^[1-9][0-9]{0,17}$",
-            description="A page's next_cursor: the page after it, whatever has moved meanwhile.",
+            description="The previous page's next_cursor.",
         ),
     ] = None
 
-    worker_id: Annotated[NameOrEmpty, Field(description="Only what this worker runs.")] = ""
+    worker_id: Annotated[NameOrEmpty, Field(description="Only tasks running on this worker.")] = ""
     fingerprint: Annotated[
         Fingerprint,
-        Field(
-            description="Only dead letters of this group; a page may be short though there is a next_cursor."
-        ),
+        Field(description="Filter by dead-letter group. A short page may still have a next_cursor."),
     ] = ""
     order: Annotated[
-        Literal["newest", "oldest"], Field(description="By submission; a fingerprint's are newest first.")
+        Literal["newest", "oldest"], Field(description="Submission order. Ignored with fingerprint.")
     ] = "newest"
     with_result: Annotated[Flag, Field(description="Show results.")] = True
 
@@ -134,12 +134,12 @@ class FailuresQuery(NoQuery):
 
 
 class DeadLettersQuery(NoQuery):
-    task_type: Annotated[NameOrEmpty, Field(description="Only of this type.")] = ""
-    queue: Annotated[NameOrEmpty, Field(description="Only of this queue.")] = ""
+    task_type: Annotated[NameOrEmpty, Field(description="Filter by task type.")] = ""
+    queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""
 
 
 def parse_query(request: HTTPConnection, kind: type[Q]) -> Q | None:
-    """The parameters of a query, as FastAPI takes them; None for those that it refuses, or that stand twice."""
+    """Parse the query as FastAPI would. Return None if it is invalid or repeats a parameter."""
     found = parse_qsl(request.scope["query_string"].decode("latin-1"), keep_blank_values=True)
     named = dict(found)
     if len(named) < len(found):
@@ -151,7 +151,7 @@ def parse_query(request: HTTPConnection, kind: type[Q]) -> Q | None:
 
 
 def reject_repeated_parameters(query: bytes) -> None:
-    """Raises BadRequest that names each parameter that stands more than once: which of the two was meant?"""
+    """Raise BadRequest naming each repeated parameter."""
     if b"&" not in query:
         return
     names = Counter(name for name, _ in parse_qsl(query.decode("latin-1"), keep_blank_values=True))
@@ -161,7 +161,7 @@ def reject_repeated_parameters(query: bytes) -> None:
 
 
 def parse_task_id(text: str) -> bytes:
-    """A task id in a path. Raises BadRequest."""
+    """Raises BadRequest."""
     if len(text) > UUID_CHARS_MAX:
         raise BadRequest("task_id: is longer than a UUID")
     try:

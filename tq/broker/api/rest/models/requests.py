@@ -1,14 +1,13 @@
-"""What bodies of requests look like. OpenAPI is made from these models, and every body is checked against them.
+"""Request body models, used for validation and OpenAPI.
 
-Reading is strict: the text "5" is no number, and a field that is not known here is an error rather than ignored,
-because a misspelt `max_retires` that is ignored costs more than one that is refused.
+Validation is strict, and unknown fields are rejected so that a typo such as `max_retires` is not ignored.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, Any, Literal, TypeAlias, get_args
 
-from pydantic import BaseModel, ConfigDict, FailFast, Field
+from pydantic import BaseModel, BeforeValidator, ConfigDict, FailFast, Field
 
 from tq.broker.api.rest.models.types import (
     NO_ID,
@@ -32,6 +31,7 @@ from tq.broker.api.rest.models.types import (
     Timeout,
     Timestamp,
     UniqueKey,
+    canonical_status,
 )
 from tq.limits import CHANGE_TASKS_MAX
 from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY
@@ -44,10 +44,10 @@ from tq.task import (
 )
 
 BATCH_TASKS_MAX = 1_000
-"""The contract's bound for one call; the wire allows ten times as many."""
+"""The TCP protocol allows ten times as many."""
 METADATA_MAX = 1_000
 
-Status: TypeAlias = Literal[
+StatusName: TypeAlias = Literal[
     "pending",
     "in_progress",
     "completed",
@@ -58,15 +58,16 @@ Status: TypeAlias = Literal[
     "cancelled",
     "expired",
 ]
+Status: TypeAlias = Annotated[StatusName, BeforeValidator(canonical_status)]
 Strategy: TypeAlias = Literal["exponential", "fixed", "linear", "custom"]
 
 
-class _Body(BaseModel):
+class StrictBody(BaseModel):
     model_config = ConfigDict(strict=True, extra="forbid")
 
 
 def _policy_rules(schema: dict[str, Any]) -> None:
-    """As `_task_rules`."""
+    """Like `_task_rules`."""
     properties = schema["properties"]
     properties["base_seconds"]["default"] = DEFAULT_RETRY.base_ms / 1000
     properties["factor"]["default"] = DEFAULT_RETRY.factor_permille / 1000
@@ -82,19 +83,19 @@ def _policy_rules(schema: dict[str, Any]) -> None:
     ]
 
 
-class RetryPolicyBody(_Body):
-    """When a failed task runs again. The `custom` strategy takes its waits from `delays_seconds`."""
+class RetryPolicyBody(StrictBody):
+    """Retry backoff. The `custom` strategy uses `delays_seconds`."""
 
     model_config = ConfigDict(json_schema_extra=_policy_rules)
 
     strategy: Annotated[Strategy, OR_NULL] = "exponential"
-    base_seconds: Annotated[Delay, OR_NULL, Field(description="The first wait.")] = DEFAULT_RETRY.base_ms
-    factor: Annotated[Factor, OR_NULL, Field(description="How much longer each wait is.")] = (
+    base_seconds: Annotated[Delay, OR_NULL, Field(description="The first delay.")] = DEFAULT_RETRY.base_ms
+    factor: Annotated[Factor, OR_NULL, Field(description="Backoff multiplier.")] = (
         DEFAULT_RETRY.factor_permille
     )
-    cap_seconds: Annotated[Delay, OR_NULL, Field(description="No wait is longer.")] = DEFAULT_RETRY.cap_ms
+    cap_seconds: Annotated[Delay, OR_NULL, Field(description="Maximum delay.")] = DEFAULT_RETRY.cap_ms
     jitter: Annotated[
-        Jitter, OR_NULL, Field(description="0.1 spreads a wait over 90 % to 110 % of itself.")
+        Jitter, OR_NULL, Field(description="0.1 randomizes each delay by up to 10 % either way.")
     ] = DEFAULT_RETRY.jitter_permille
     delays_seconds: Annotated[
         list[Delay], Field(default_factory=list, max_length=CUSTOM_DELAYS_MAX), FailFast(), OR_NULL
@@ -102,7 +103,7 @@ class RetryPolicyBody(_Body):
 
 
 def _task_rules(schema: dict[str, Any]) -> None:
-    """What the fields must be to each other, and defaults in the units of the interface instead of our own."""
+    """Add cross-field rules to the schema, and state defaults in the API's units."""
     delay = {"type": "number", "exclusiveMinimum": 0}
     schema["not"] = {
         "anyOf": [
@@ -130,29 +131,29 @@ def _task_rules(schema: dict[str, Any]) -> None:
     }
 
 
-class NewTask(_Body):
+class NewTask(StrictBody):
     """One task to submit."""
 
     model_config = ConfigDict(json_schema_extra=_task_rules)
 
-    task_type: Annotated[Name, Field(description="What is to be done; workers name the types they serve.")]
+    task_type: Annotated[Name, Field(description="Selects the handler that runs the task.")]
     task_id: Annotated[
         NewId,
-        Field(description="A UUID of the client's making, so that sending again is safe. None: one is made."),
+        Field(description="A client-generated UUID makes the submit idempotent. Generated if omitted."),
     ] = NO_ID
     queue: Annotated[Name, OR_NULL] = DEFAULT_QUEUE
-    payload: Annotated[Base64, Field(description="Bytes as base64, at most 10 MiB of them.")] = b""
+    payload: Annotated[Base64, Field(description="Base64, at most 10 MiB decoded.")] = b""
     payload_json: Annotated[
-        AnyJson, Field(description="Any JSON value instead of payload; handlers get its UTF-8 text.")
+        AnyJson, Field(description="Instead of payload: any JSON value, such as a task's arguments.")
     ] = None
     priority: Annotated[PriorityNumber, OR_NULL, Field(description="0-255; higher runs first.")] = (
         DEFAULT_PRIORITY
     )
-    schedule_at: Annotated[Timestamp, Field(description="Not handed out before. Without an offset: UTC.")] = 0
+    schedule_at: Annotated[Timestamp, Field(description="Earliest start. UTC if there is no offset.")] = 0
     delay_seconds: Annotated[
-        Delay, OR_NULL, Field(description="The same, counted from the broker's clock.")
+        Delay, OR_NULL, Field(description="Instead of schedule_at: a delay on the broker's clock.")
     ] = 0
-    timeout_seconds: Annotated[Timeout, OR_NULL, Field(description="The longest one attempt may run.")] = (
+    timeout_seconds: Annotated[Timeout, OR_NULL, Field(description="Timeout per attempt.")] = (
         DEFAULT_TIMEOUT_MS
     )
     max_retries: Annotated[Retries, OR_NULL] = DEFAULT_MAX_RETRIES
@@ -162,24 +163,24 @@ class NewTask(_Body):
         Field(
             default_factory=list,
             max_length=DEPENDENCIES_MAX,
-            description="Tasks that must complete first; they exist, or stand earlier in the batch.",
+            description="Tasks that must complete first; existing, or earlier in the batch.",
             json_schema_extra={"uniqueItems": True},
         ),
         FailFast(),
         OR_NULL,
     ]
-    expires_at: Annotated[Timestamp, Field(description="Not started by then, it ends as expired.")] = 0
+    expires_at: Annotated[Timestamp, Field(description="The task expires if not started by then.")] = 0
     unique_key: Annotated[
         UniqueKey,
         OR_NULL,
-        Field(description="While a task with this key lives, submitting it again gives that task."),
+        Field(description="Deduplication key. If an unfinished task has it, that task is returned."),
     ] = ""
     unique_ttl: Annotated[
         Delay,
         OR_NULL,
-        Field(description="Seconds since the submit for which the key stays taken, even after the end."),
+        Field(description="Seconds after the submit that the key stays reserved, even once finished."),
     ] = 0
-    # Made anew each time: pydantic copies a default that can change, which takes it four times as long.
+    # A factory is four times faster than pydantic's copy of a mutable default.
     metadata: Annotated[
         dict[str, str],
         Field(default_factory=dict, max_length=METADATA_MAX, description="At most 64 KiB in all."),
@@ -187,54 +188,57 @@ class NewTask(_Body):
     ]
 
 
-class NewTasks(_Body):
-    """Tasks to submit, all or none."""
+class NewTasks(StrictBody):
+    """Tasks to submit atomically."""
 
     tasks: Annotated[list[NewTask], Field(max_length=BATCH_TASKS_MAX)]
 
 
-class RetryBody(_Body):
-    """How a task that ended is to be tried again. max_retries: none keeps the task's own."""
+class RetryBody(StrictBody):
+    """Omit `max_retries` to keep the task's limit."""
 
     max_retries: Retries | None = None
 
 
-class PauseBody(_Body):
-    """Why the queue is paused, for whoever wonders."""
+class PauseBody(StrictBody):
+    """The reason is shown to operators."""
 
     reason: Note = ""
 
 
-class NewNode(_Body):
-    """A node that a cluster is to take in."""
+class NewNode(StrictBody):
+    """A node to add to the cluster."""
 
-    node_id: Annotated[Name, Field(description="As its own configuration says.")]
-    address: Annotated[Note, Field(min_length=1, description="Where its peers reach it, host:port.")]
+    node_id: Annotated[Name, Field(description="The node's raft.node_id.")]
+    address: Annotated[Note, Field(min_length=1, description="The node's Raft address, host:port.")]
     votes: Annotated[bool, Field(description="False: it stays an observer.")] = True
 
 
-class TransferBody(_Body):
+class TransferBody(StrictBody):
     node_id: Annotated[
-        NameOrEmpty, Field(description="Who is to lead; empty: the voter that is furthest on.")
+        NameOrEmpty, Field(description="The new leader. Empty selects the most up-to-date voter.")
     ] = ""
 
 
-class PurgeBody(_Body):
-    """Which tasks are to be forgotten. Those that wait are cancelled first; running ones cannot be named."""
+class PurgeBody(StrictBody):
+    """Tasks to delete. Waiting tasks are cancelled first; running tasks cannot be purged."""
 
-    status: Literal[
-        "pending", "completed", "failed", "dead_letter", "scheduled", "blocked", "cancelled", "expired"
+    status: Annotated[
+        Literal[
+            "pending", "completed", "failed", "dead_letter", "scheduled", "blocked", "cancelled", "expired"
+        ],
+        BeforeValidator(canonical_status),
     ]
     older_than_seconds: Annotated[
-        Delay, Field(description="Only those that nothing has happened to for so long.")
+        Delay, Field(description="Only tasks last updated at least this long ago.")
     ] = 0
     queue: NameOrEmpty = ""
     task_type: NameOrEmpty = ""
-    limit: Annotated[PurgeLimit, Field(description="At most so many in one call.")] = 1_000
+    limit: Annotated[PurgeLimit, Field(description="Maximum tasks per request.")] = 1_000
 
 
-class TaskFilter(_Body):
-    """Which tasks; what is left out does not matter. fingerprint: of a group of dead letters."""
+class TaskFilter(StrictBody):
+    """Omitted fields match every task. `fingerprint` selects a dead-letter group."""
 
     status: Status | None = None
     task_type: NameOrEmpty = ""
@@ -243,7 +247,7 @@ class TaskFilter(_Body):
 
 
 def _many_rules(schema: dict[str, Any]) -> None:
-    """Which tasks is said in exactly one way."""
+    """Require exactly one of `task_ids` and `filter`."""
     schema["oneOf"] = [
         {"required": ["task_ids"], "properties": {"task_ids": {"minItems": 1}, "filter": {"type": "null"}}},
         {"required": ["filter"], "properties": {"task_ids": {"maxItems": 0}, "filter": {"type": "object"}}},
@@ -251,28 +255,28 @@ def _many_rules(schema: dict[str, Any]) -> None:
     schema["example"] = {"filter": {"status": "dead_letter", "task_type": "send_email"}, "limit": 500}
 
 
-class ManyBody(_Body):
-    """One step of a change of many tasks: these, or the next `limit` of the filter after the cursor, newest first."""
+class ManyBody(StrictBody):
+    """One step of a bulk operation: `task_ids`, or the next `limit` matches after `cursor`, newest first."""
 
     model_config = ConfigDict(json_schema_extra=_many_rules)
 
     task_ids: Annotated[list[TaskId], Field(default_factory=list, max_length=CHANGE_TASKS_MAX)]
     filter: TaskFilter | None = None
-    limit: Annotated[BulkLimit, Field(description="At most so many in this step.")] = 500
-    cursor: Annotated[Cursor | None, Field(description="The next_cursor of the step before.")] = None
+    limit: Annotated[BulkLimit, Field(description="Maximum tasks per request.")] = 500
+    cursor: Annotated[Cursor | None, Field(description="The previous next_cursor.")] = None
 
 
 class CancelManyBody(ManyBody):
     """Tasks to cancel."""
 
-    force: Annotated[bool, Field(description="Those too that run.")] = False
+    force: Annotated[bool, Field(description="Also cancel running tasks.")] = False
 
 
 class RetryManyBody(ManyBody):
-    """Tasks to try again. max_retries: none keeps each task's own."""
+    """Tasks to requeue. Omit `max_retries` to keep each task's limit."""
 
     max_retries: Retries | None = None
 
 
 class DeleteManyBody(ManyBody):
-    """Ended tasks to forget."""
+    """Finished tasks to delete."""

@@ -1,11 +1,10 @@
-"""What bodies of answers look like, for OpenAPI. The documents themselves come from `tq.json_views`.
-
-Answers are not run through these models: they are made here, not taken in. A test holds real ones to the schema.
+"""Response models, used only for OpenAPI. `tq.json_views` builds the bodies, and tests check them against
+these.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import BaseModel, Field, WithJsonSchema
 
@@ -18,20 +17,20 @@ Bytes: TypeAlias = Annotated[str, WithJsonSchema({"type": "string", "contentEnco
 
 
 class ErrorBody(BaseModel):
-    """Every error of every call. outcome says whether to try again."""
+    """The body of every error. `outcome` says whether to retry."""
 
     error: str
     code: str
     outcome: Annotated[
         Literal["rejected", "unavailable", "unknown"],
         Field(
-            description="rejected: it did not happen, and would not if sent again. unavailable: it did not happen, "
-            "try again. unknown: it may have happened, try again with the same task_id."
+            description="rejected: not applied; fix the request. unavailable: not applied; retry. "
+            "unknown: possibly applied; retry with the same task_id."
         ),
     ]
     timestamp: Time
     task_ids: list[str] = Field(
-        default_factory=list, description="Only of a submit whose outcome is unknown: its tasks, in order."
+        default_factory=list, description="For a submit with an unknown outcome: the task ids, in order."
     )
 
 
@@ -42,7 +41,7 @@ class SubmittedTask(BaseModel):
 
 
 class SubmittedTasks(BaseModel):
-    """The ids in the order of the tasks. existing: which places of the list were there already."""
+    """Task ids in request order. `existing` lists the positions of tasks that already existed."""
 
     task_ids: list[Id]
     existing: list[int]
@@ -63,7 +62,7 @@ class RetryPolicyShown(BaseModel):
 
 
 class AttemptShown(BaseModel):
-    """One run. outcome: null while it runs."""
+    """One attempt. `outcome` is null while it runs."""
 
     number: int
     worker_id: str
@@ -80,7 +79,7 @@ class Progress(BaseModel):
 
 
 class CountersShown(BaseModel):
-    """How often each cause ended an attempt."""
+    """Attempts by outcome."""
 
     errors: int
     timeouts: int
@@ -90,8 +89,18 @@ class CountersShown(BaseModel):
     snoozes: int
 
 
+class DecodedValue(BaseModel):
+    """A best-effort reading of a payload or result. A `call` is `{"args": [...], "kwargs": {...}}`."""
+
+    format: Literal["call", "msgpack", "json", "text"]
+    value: Any
+
+
 class TaskShown(BaseModel):
-    """Everything that is known of one task. state_reason: in words, why it stands where it stands."""
+    """A task. `state_reason` explains its status.
+
+    The decoded fields are absent from lists, and null for omitted, empty or binary data or more than 64 KiB.
+    """
 
     task_id: Id
     task_type: str
@@ -121,10 +130,12 @@ class TaskShown(BaseModel):
     dependencies: list[Id]
     unique_key: str | None
     metadata: dict[str, str]
+    payload_decoded: DecodedValue | None = None
+    result_decoded: DecodedValue | None = None
 
 
 class TaskList(BaseModel):
-    """A page, newest first. next_cursor: for the next page; null = this was the last one."""
+    """A page of tasks. `next_cursor` is null on the last page."""
 
     tasks: list[TaskShown]
     total: int
@@ -160,7 +171,7 @@ class QueueShown(BaseModel):
 
 
 class TypeShown(BaseModel):
-    """One task type of a queue. workers: the connected ones that serve it there."""
+    """A task type in a queue, and the number of connected workers that serve it."""
 
     task_type: str
     pending: int
@@ -228,7 +239,7 @@ class WorkerDrained(BaseModel):
 
 
 class Me(BaseModel):
-    """The caller. keys_on: the broker asks for keys."""
+    """The caller. `keys_on` is true if authentication is enabled."""
 
     name: str
     permissions: list[Permission]
@@ -255,7 +266,7 @@ class LatencyShown(BaseModel):
 
 
 class SeriesShown(BaseModel):
-    """One number a minute; null = not known. failed: attempts. depth: pending tasks at the minute's end."""
+    """Per-minute values, null if unknown. `failed` counts attempts; `depth` is taken at the minute's end."""
 
     now: Time
     start: Time
@@ -268,7 +279,7 @@ class SeriesShown(BaseModel):
 
 
 class FailureShown(BaseModel):
-    """outcome: the attempt's; `dependency` when there was none. status: the task's, right after."""
+    """A failure and the status it led to. `outcome` is `dependency` if no attempt ran."""
 
     at: Time
     task_id: Id
@@ -299,7 +310,7 @@ class DeadLetterGroupShown(BaseModel):
 
 
 class DeadLetterGroups(BaseModel):
-    """scanned: how many dead letters were looked at, the newest; complete: all of them."""
+    """The groups cover the newest `scanned` dead letters, which is all of them if `complete`."""
 
     groups: list[DeadLetterGroupShown]
     total: int
@@ -308,7 +319,7 @@ class DeadLetterGroups(BaseModel):
 
 
 class ChangedTasks(BaseModel):
-    """skipped: their status did not allow it, or they are not there. next_cursor: null = that was all."""
+    """`skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step."""
 
     done: int
     skipped: int
@@ -330,6 +341,8 @@ class MemberShown(BaseModel):
     last_index: int
     snapshot_age_ms: int | None
     version: str
+    cluster_version: int
+    max_cluster_version: int
 
 
 class ClusterShown(BaseModel):
@@ -353,32 +366,7 @@ class Alive(BaseModel):
 
 
 class PurgedTasks(BaseModel):
-    """more: as many as the limit are gone and there are others; call again."""
+    """Repeat the request while `more` is true."""
 
     purged: int
     more: bool
-
-
-ALL: tuple[type[BaseModel], ...] = (
-    ErrorBody,
-    SubmittedTask,
-    SubmittedTasks,
-    TaskStatus,
-    TaskShown,
-    TaskList,
-    QueueList,
-    QueuePaused,
-    WorkerDrained,
-    Me,
-    SeriesShown,
-    FailureList,
-    DeadLetterGroups,
-    ChangedTasks,
-    StatsShown,
-    WorkerList,
-    ClusterShown,
-    HealthShown,
-    Alive,
-    PurgedTasks,
-)
-"""Whole answers; what they are made of comes along."""

@@ -1,13 +1,13 @@
-"""Kinds of field in request bodies: JSON in, the broker's own units out, and what OpenAPI says of each.
+"""Field types of request bodies. Each converts JSON to the broker's units and declares its OpenAPI schema.
 
-A validator says what is wrong without repeating the value: it may be a payload or a key.
+Error messages never echo the value, which may be a payload or a key.
 """
 
 from __future__ import annotations
 
 import binascii
-import re
 from base64 import b64decode
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, TypeAlias, TypeGuard
 
@@ -27,17 +27,27 @@ from pydantic_core.core_schema import CoreSchema, no_info_before_validator_funct
 from tq.errors import BadRequest
 from tq.ids import from_text, to_text
 from tq.limits import CHANGE_TASKS_MAX, FINGERPRINT_CHARS_MAX, PURGE_TASKS_MAX, TIME_MS_MAX
+from tq.parsing import parse_priority, parse_status, parse_timestamp
 from tq.retry import DELAY_MS_MAX
-from tq.task import NAME_CHARS_MAX, PRIORITY_MAX, RETRIES_MAX, TIMEOUT_MS_MAX, UNIQUE_KEY_CHARS_MAX, Priority
+from tq.task import (
+    NAME_CHARS_MAX,
+    PRIORITY_MAX,
+    RETRIES_MAX,
+    STATUS_OF_STATE,
+    TIMEOUT_MS_MAX,
+    UNIQUE_KEY_CHARS_MAX,
+    Priority,
+)
 
 NO_ID = b""
-"""A task that came without an id: the broker makes one."""
+"""The client gave no task id, so the broker generates one."""
 DAY_S = 24 * 3600
 
 _PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f]*$"
-_MOMENT = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d{1,9})?)?(Z|[+-]\d\d:?\d\d)?", re.ASCII | re.I)
-_MOMENT_SCHEMA = r"^(19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}T"
+_TIMESTAMP_SCHEMA = r"^(19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}T"
 _BASE64_SCHEMA = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
+_WRAPPED_SCHEMA = r"^([A-Za-z0-9+/]{4}|[\r\n])*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?[\r\n]*$"
+_WORD_CHARS_MAX = 64
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UUID_CHARS_MAX = 36
 _PRIORITIES = {member.name.lower(): int(member) for member in Priority}
@@ -65,37 +75,45 @@ def _base64(value: object) -> bytes | None:
         return None
     try:
         if isinstance(value, str):
-            return b64decode(value, validate=True)
+            return b64decode(value.replace("\r", "").replace("\n", ""), validate=True)
     except (binascii.Error, ValueError):
         pass
-    raise ValueError("should be bytes as base64 text, with its padding; or send payload_json")
+    raise ValueError("should be base64 with padding; or send payload_json")
 
 
-def _whole(value: object) -> object:
-    """A whole number may be written 5.0: to JSON that is the same number."""
+def _integral(value: object) -> object:
+    """Accept 5.0 as 5, since JSON does not distinguish them."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def _priority(value: object) -> int:
-    value = _PRIORITIES.get(value.lower(), value) if isinstance(value, str) else _whole(value)
+    value = _integral(value)
     if type(value) is int and 0 <= value <= PRIORITY_MAX:
         return value
-    raise ValueError(f"should be a whole number from 0 to {PRIORITY_MAX}, or high, normal or low")
+    if isinstance(value, str) and len(value) <= _WORD_CHARS_MAX:
+        with suppress(BadRequest):
+            return parse_priority(value)
+    raise ValueError(f"should be an integer from 0 to {PRIORITY_MAX}, or high, normal or low")
 
 
-def _moment(value: object) -> int:
-    """Milliseconds since 1970, 0 for none. A time without an offset is UTC."""
+def canonical_status(value: object) -> object:
+    """Normalize spellings such as `InProgress`. Other values are left for the field's Literal to reject."""
+    if isinstance(value, str) and len(value) <= _WORD_CHARS_MAX:
+        with suppress(BadRequest):
+            return STATUS_OF_STATE[parse_status(value)]
+    return value
+
+
+def _timestamp(value: object) -> int:
+    """Return epoch milliseconds, or 0 for null. A time without an offset is UTC."""
     if value is None:
         return 0
-    if isinstance(value, str) and _MOMENT.fullmatch(value):
-        try:
-            moment = datetime.fromisoformat(value.upper())
-            moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-            ms = (moment - _EPOCH) // timedelta(milliseconds=1)
-        except (ValueError, OverflowError):
-            ms = -1
-        if 0 < ms <= TIME_MS_MAX:
-            return ms
+    if isinstance(value, str):
+        with suppress(BadRequest, OverflowError):
+            time = parse_timestamp(value, "time", allow_naive=True)
+            ms = (time.replace(tzinfo=time.tzinfo or UTC) - _EPOCH) // timedelta(milliseconds=1)
+            if 0 < ms <= TIME_MS_MAX:
+                return ms
     raise ValueError("should be an ISO 8601 time after 1970, such as 2030-01-31T08:00:00Z")
 
 
@@ -104,10 +122,10 @@ def _is_number(value: object) -> TypeGuard[int | float]:
 
 
 def _milliseconds(low_ms: int, high_ms: int) -> PlainValidator:
-    """Seconds, whole or not, as milliseconds in these bounds."""
+    """Convert seconds to milliseconds within these bounds."""
 
     def read(value: object) -> int:
-        # NaN and the infinities are in no range, and an integer of a thousand digits may be compared, not divided.
+        # Compare first: it rejects NaN and infinity, and cannot overflow on a huge integer.
         if _is_number(value) and low_ms <= value * 1000 <= high_ms:
             return round(value * 1000)
         raise ValueError(f"should be a number of seconds from {low_ms / 1000:g} to {high_ms // 1000}")
@@ -129,23 +147,23 @@ def _permille(low: int, high: int) -> PlainValidator:
 
 
 class _OrNull:
-    """Lets a field be null, which stands for one that is left out: the default counts."""
+    """Treats null as an omitted field."""
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
-        return no_info_before_validator_function(_given, handler(source))
+        return no_info_before_validator_function(_default_if_null, handler(source))
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> Any:
         return {"anyOf": [handler(schema), {"type": "null"}]}
 
 
-def _given(value: object) -> object:
+def _default_if_null(value: object) -> object:
     if value is None:
         raise PydanticUseDefault
     return value
 
 
 OR_NULL = _OrNull()
-"""Stands behind a field's kind and bounds."""
+"""Place it after the field's type and bounds."""
 Name: TypeAlias = Annotated[
     str, StringConstraints(min_length=1, max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)
 ]
@@ -166,7 +184,7 @@ TaskIdText: TypeAlias = Annotated[
     AfterValidator(to_text),
     WithJsonSchema({"type": "string", "format": "uuid"}),
 ]
-"""However it was written, as the broker writes it."""
+"""A task id in canonical form."""
 Base64: TypeAlias = Annotated[
     bytes | None,
     PlainValidator(_base64),
@@ -174,6 +192,7 @@ Base64: TypeAlias = Annotated[
         {
             "anyOf": [
                 {"type": "string", "contentEncoding": "base64", "pattern": _BASE64_SCHEMA},
+                {"type": "string", "contentEncoding": "base64", "pattern": _WRAPPED_SCHEMA},
                 {"type": "null"},
             ]
         }
@@ -187,17 +206,18 @@ PriorityNumber: TypeAlias = Annotated[
             "anyOf": [
                 {"type": "integer", "minimum": 0, "maximum": PRIORITY_MAX},
                 {"type": "string", "enum": list(_PRIORITIES)},
+                {"type": "string", "pattern": "^0{0,6}(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])$"},
             ]
         }
     ),
 ]
 Timestamp: TypeAlias = Annotated[
     int,
-    PlainValidator(_moment),
+    PlainValidator(_timestamp),
     WithJsonSchema(
         {
             "anyOf": [
-                {"type": "string", "format": "date-time", "pattern": _MOMENT_SCHEMA},
+                {"type": "string", "format": "date-time", "pattern": _TIMESTAMP_SCHEMA},
                 {"type": "null"},
             ]
         }
@@ -211,11 +231,11 @@ Factor: TypeAlias = Annotated[
 Jitter: TypeAlias = Annotated[
     int, _permille(0, 1_000), WithJsonSchema({"type": "number", "minimum": 0, "maximum": 1})
 ]
-Retries: TypeAlias = Annotated[int, Field(ge=0, le=RETRIES_MAX), BeforeValidator(_whole)]
-BulkLimit: TypeAlias = Annotated[int, Field(ge=1, le=CHANGE_TASKS_MAX), BeforeValidator(_whole)]
+Retries: TypeAlias = Annotated[int, Field(ge=0, le=RETRIES_MAX), BeforeValidator(_integral)]
+BulkLimit: TypeAlias = Annotated[int, Field(ge=1, le=CHANGE_TASKS_MAX), BeforeValidator(_integral)]
 Fingerprint: TypeAlias = Annotated[
     str, StringConstraints(max_length=FINGERPRINT_CHARS_MAX, pattern=r"^[0-9a-f]*$")
 ]
 Cursor: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[1-9][0-9]{0,17}$")]
-PurgeLimit: TypeAlias = Annotated[int, Field(ge=1, le=PURGE_TASKS_MAX), BeforeValidator(_whole)]
+PurgeLimit: TypeAlias = Annotated[int, Field(ge=1, le=PURGE_TASKS_MAX), BeforeValidator(_integral)]
 AnyJson: TypeAlias = Annotated[Any, Field(json_schema_extra={"description": "Any JSON value."})]

@@ -1,1 +1,1 @@
-"""The routes package."""
+"""The REST endpoints, by resource."""

@@ -1,4 +1,4 @@
-"""Calls about the cluster: who is in it, taking nodes in and out, handing over the lead."""
+"""Cluster status, membership and leadership endpoints."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ from tq.protocol.validate import check_request
 NodePath: TypeAlias = Annotated[Name, Path(description="The node's id.")]
 
 
-def add_cluster_routes(router: APIRouter, gate: RestDispatcher, bodies: BodyReader) -> None:
+def add_cluster_routes(router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader) -> None:
 
-    @router.get("/cluster", **route_spec(GetCluster, answer=ClusterShown, text="The members"))
+    @router.get("/cluster", **route_spec(GetCluster, response=ClusterShown, text="The members"))
     async def cluster(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """The brokers of the cluster: what each says of itself, and how far it lags."""
-        return json_response(json_views.of_cluster(await gate.call(request, GetCluster(), Cluster)))
+        """List the members with their roles, versions and replication lag."""
+        return json_response(json_views.of_cluster(await dispatcher.call(request, GetCluster(), Cluster)))
 
-    @router.post("/cluster/nodes", **route_spec(AddNode, answer=ClusterShown, body=NewNode))
+    @router.post("/cluster/nodes", **route_spec(AddNode, response=ClusterShown, body=NewNode))
     async def add_node(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Take a node in. It begins as an observer and votes as soon as it has caught up."""
+        """Add a node as an observer. It becomes a voter once it has caught up."""
         body = await bodies.model(request, NewNode)
-        verb = check_request(AddNode(body.node_id, body.address, body.votes))
-        return json_response(json_views.of_cluster(await gate.call(request, verb, Cluster)))
+        message = check_request(AddNode(body.node_id, body.address, body.votes))
+        return json_response(json_views.of_cluster(await dispatcher.call(request, message, Cluster)))
 
-    @router.delete("/cluster/nodes/{node_id}", **route_spec(RemoveNode, answer=ClusterShown))
+    @router.delete("/cluster/nodes/{node_id}", **route_spec(RemoveNode, response=ClusterShown))
     async def remove_node(
         request: Request, node_id: NodePath, query: Annotated[NoQuery, Query()]
     ) -> Response:
-        """Take a node out. A leader hands over first."""
-        verb = check_request(RemoveNode(node_id))
-        return json_response(json_views.of_cluster(await gate.call(request, verb, Cluster)))
+        """Remove a node. A leader transfers leadership first."""
+        message = check_request(RemoveNode(node_id))
+        return json_response(json_views.of_cluster(await dispatcher.call(request, message, Cluster)))
 
     @router.post(
         "/cluster/transfer",
-        **route_spec(TransferLeadership, answer=ClusterShown, body=TransferBody, body_required=False),
+        **route_spec(TransferLeadership, response=ClusterShown, body=TransferBody, body_required=False),
     )
     async def transfer(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Let another voting node lead: the one that is named, or the one that is furthest on."""
+        """Transfer leadership to the named voter, or to the most up-to-date one."""
         body = await bodies.model(request, TransferBody)
-        verb = check_request(TransferLeadership(body.node_id))
-        return json_response(json_views.of_cluster(await gate.call(request, verb, Cluster)))
+        message = check_request(TransferLeadership(body.node_id))
+        return json_response(json_views.of_cluster(await dispatcher.call(request, message, Cluster)))

@@ -1,15 +1,9 @@
-"""The dashboard's files: read once when the broker starts, served from memory to everybody.
+"""Serves the dashboard's static files from memory.
 
-Rules of the file:
-- They hold nothing of this broker, so they need no key; what they show comes through the calls, which do.
-- Every answer carries a policy under which a browser runs no script and loads nothing but these files, whatever a
-  payload or an error text may hold. A page that needs it loosened is wrong.
-- A path that is not here is not ours: it goes on to the calls. Nothing below /api, no probe and no description is shadowed.
-- Pages name the files by addresses that have a hash of all of them in front, so a browser keeps them for good and an
-  upgrade is seen at once: a page that was there before is opened again with one question.
-
-Which modules a page of the dashboard stands on: its first answer names them all, so that a browser asks for them at
-once, and for no others. It would learn of each only from the one before, over a dozen round trips.
+- They contain no broker data, so they need no key.
+- The Content-Security-Policy allows only these files, whatever a payload or error contains. Do not relax it.
+- Asset URLs include a hash of all files, so browsers cache them forever and still see upgrades at once.
+- Each page preloads its modules, which saves about a dozen round trips.
 """
 
 from __future__ import annotations
@@ -26,17 +20,14 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 
 _IMPORT = re.compile(rb"^(?:import|export)\b[^'\";]*'(\.{1,2}/[^'\"]+)'", re.MULTILINE)
-"""As Prettier lays them out. What is imported later, by a call, is not needed for the page to be shown."""
+"""Static imports as Prettier formats them. Dynamic imports are not needed for the first render."""
 
 
 def transitive_imports(files: Mapping[str, bytes], *entries: str) -> list[str]:
-    """The entries that are there, and all they import, each after who asked for it first.
-
-    files: path -> content; what an import names and is not there is left out: the browser will say so.
-    """
+    """Return the entries and everything they import, breadth first, skipping missing files."""
     found: dict[str, None] = {}
     waiting = list(entries)
-    for name in waiting:  # it grows while it is walked
+    for name in waiting:  # grows during iteration
         if name in found or name not in files:
             continue
         found[name] = None
@@ -57,20 +48,20 @@ PAGES = {
     "/dlq": "dlq",
     "/cluster": "cluster",
 }
-"""path -> the module that draws it; each task's is below /tasks/."""
+"""URL path -> page module."""
 TASK_PAGE, MISSING_PAGE = "task", "missing"
 MAIN = "app/main.js"
 MODULES = b"<!-- modules -->"
-"""Where the shell names what its page stands on."""
+"""Placeholder in index.html for the preload links."""
 NOT_PAGES = ("/api/", "/docs", "/openapi", "/metrics", "/health", "/livez", "/readyz", ASSETS)
-"""What these begin is never answered with a page, not even when it does not exist."""
+"""Path prefixes that never get an HTML page, even when the path does not exist."""
 MEDIA_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".svg": "image/svg+xml",
 }
-"""Files with other endings are not served."""
+"""Files with other extensions are not served."""
 POLICY = "; ".join(
     (
         "default-src 'none'",
@@ -91,11 +82,10 @@ HEADERS = {
     "Cross-Origin-Opener-Policy": "same-origin",
 }
 REVALIDATE = {"Cache-Control": "no-cache"}
-"""Kept, and asked after each time."""
 IMMUTABLE = {"Cache-Control": "public, max-age=31536000, immutable"}
 _HASHED = re.compile(r"[0-9a-f]{16}/")
 DEPTH_MAX = 4
-"""Directories within each other."""
+"""Maximum directory nesting."""
 
 
 class StaticFile(NamedTuple):
@@ -106,35 +96,35 @@ class StaticFile(NamedTuple):
 
 class DashboardFiles:
     def __init__(self, found: Mapping[str, StaticFile]) -> None:
-        """found: path below the directory -> file; one of them is `index.html`."""
+        """`found` maps relative paths to files and must include `index.html`."""
         hashes = "".join(f"{name} {file.etag}\n" for name, file in sorted(found.items()))
         self._hashed = blake2b(hashes.encode(), digest_size=8).hexdigest() + "/"
         self._assets = {name: file for name, file in found.items() if name != "index.html"}
         self._shells = {page: self._shell(found, page) for page in (*PAGES.values(), TASK_PAGE, MISSING_PAGE)}
 
     def respond(self, path: str, headers: Headers) -> Response | None:
-        """The file at a path, 304 when the browser has it; None when the path is not the dashboard's."""
-        file, keeping = self._asset(path), REVALIDATE
+        """Return the file or a 304, or None if the path is not part of the dashboard."""
+        file, caching = self._asset(path), REVALIDATE
         if file is not None and path.startswith(self._hashed, len(ASSETS)):
-            keeping = IMMUTABLE
+            caching = IMMUTABLE
         if file is None and self._is_page(path, headers):
             file = self._shells[_page_at(path)]
         if file is None:
             return None
-        told = {**HEADERS, **keeping, "ETag": file.etag}
-        if _has(headers.get("if-none-match", ""), file.etag):
-            return Response(status_code=304, headers=told)
-        return Response(file.body, headers=told, media_type=file.media_type)
+        response_headers = {**HEADERS, **caching, "ETag": file.etag}
+        if _matches_etag(headers.get("if-none-match", ""), file.etag):
+            return Response(status_code=304, headers=response_headers)
+        return Response(file.body, headers=response_headers, media_type=file.media_type)
 
     def _asset(self, path: str) -> StaticFile | None:
-        """With the hash in front, without it, or with that of another node's files, which is no address to keep it at."""
+        """Find an asset with or without a hash prefix. The hash may come from a node of another release."""
         if not path.startswith(ASSETS):
             return None
         name = path.removeprefix(ASSETS)
         return self._assets.get(_HASHED.sub("", name, count=1) if _HASHED.match(name) else name)
 
     def _shell(self, found: Mapping[str, StaticFile], page: str) -> StaticFile:
-        """The document of one page: it names the modules of that page, and everything where it may be kept."""
+        """Build a page's HTML, with preload links and hashed asset URLs."""
         modules = transitive_imports(
             {name: file.body for name, file in found.items()}, MAIN, f"pages/{page}.js"
         )
@@ -152,12 +142,12 @@ class DashboardFiles:
             return False
         if path.startswith("/tasks/") and path.count("/") == 2:
             return True
-        # Whoever mistypes an address in a browser is told so by the page; a program gets its JSON error.
+        # Browsers get the not-found page; other clients get the JSON error.
         return "." not in path and "text/html" in headers.get("accept", "")
 
 
 def load_dashboard() -> DashboardFiles:
-    """The files as they were installed. Raises OSError for an installation without them."""
+    """Load the installed files. Raises OSError if they are missing."""
     root = files("tq.broker.api").joinpath("dashboard")
     return DashboardFiles(dict(_walk(root, "", DEPTH_MAX)))
 
@@ -180,6 +170,6 @@ def _page_at(path: str) -> str:
     return PAGES.get(path, TASK_PAGE if path.startswith("/tasks/") else MISSING_PAGE)
 
 
-def _has(if_none_match: str, etag: str) -> bool:
+def _matches_etag(if_none_match: str, etag: str) -> bool:
     known = (tag.strip().removeprefix("W/") for tag in if_none_match.split(","))
     return any(tag in (etag, "*") for tag in known)

@@ -1,14 +1,7 @@
-"""The stream of events: a WebSocket that pushes what happens, filtered as the client asks, resumable by number.
+"""The WebSocket event stream. docs/rest.md describes its filters, resumption and close codes.
 
-Rules of the file:
-- An event is sent as one text message: `{"seq", "type", "at", ...}`. `seq` rises; a client that comes back says
-  `?since=SEQ` and gets what came after, as far as it is kept; a message `{"type": "gap"}` says that something is not.
-- A client that does not read is dropped with close code 4008 and the number to resume from. It costs the broker the
-  feed's capacity in references, no more, and holds nobody up.
-- The one thing a client sends is a filter, which replaces the one before and is sent back when it holds. Anything
-  else ends the stream with 4000. The address may carry the first filter: `?since=7&queues=mail,bills`.
-
-Events as messages. Each is written out once, however many listen: ten dashboards cost little more than one.
+A slow client holds at most the event buffer's capacity in references and never blocks others. It is then
+closed with the sequence number to resume from.
 """
 
 from __future__ import annotations
@@ -36,20 +29,19 @@ from tq.limits import INT_MAX
 from tq.messages import Watch
 
 CACHE_CHARS_MAX = 1_000_000
-"""Kept of the latest messages. Listeners that keep up take the same few events; one that is behind pays for its own."""
+"""Size of the cache of encoded events. Subscribers that keep up share its entries."""
 
 
 class EventEncoder:
-    """The latest messages of one feed. To be used on the event loop."""
+    """Encodes each recent event once for all subscribers. Not thread-safe."""
 
     def __init__(self, chars_max: int = CACHE_CHARS_MAX) -> None:
         self._chars_max = chars_max
         self._chars = 0
-        self._texts: dict[int, str] = {}
+        self._encoded: dict[int, str] = {}
 
     def encode(self, event: FeedEvent) -> str:
-        """The event as the JSON text that is sent."""
-        text = self._texts.get(event.seq)
+        text = self._encoded.get(event.seq)
         return text if text is not None else self._write(event)
 
     def _write(self, event: FeedEvent) -> str:
@@ -59,10 +51,10 @@ class EventEncoder:
             "at": json_views.iso_timestamp(event.at_ms),
             **event.fields,
         }
-        text = self._texts[event.seq] = compact_json(document)
+        text = self._encoded[event.seq] = compact_json(document)
         self._chars += len(text)
         while self._chars > self._chars_max:
-            self._chars -= len(self._texts.pop(next(iter(self._texts))))
+            self._chars -= len(self._encoded.pop(next(iter(self._encoded))))
         return text
 
 
@@ -72,12 +64,11 @@ def compact_json(document: object) -> str:
 
 SUBPROTOCOL = "tq.events"
 BEARER = "tq.bearer."
-"""A browser cannot send an Authorization header with a WebSocket; it may offer `tq.bearer.` + base64url(KEY) beside
-`tq.events` instead. That a key never stands in the address is the point: addresses end up in logs."""
+"""Subprotocol prefix for a base64url key. Browsers cannot set WebSocket headers, and URLs end up in logs."""
 EVENTS_PER_BATCH = 100
-"""Events sent before the loop gets a turn."""
+"""Events sent before yielding to the event loop."""
 KEY_CHECK_S = 5.0
-"""How soon a stream whose key was withdrawn ends."""
+"""How often a stream checks whether its key was revoked."""
 BAD_MESSAGE, KEY_REVOKED, TOO_SLOW, RESTARTING = 4000, 4001, 4008, 1012
 NAMES_MAX = 100
 REASON_BYTES_MAX = 120
@@ -87,9 +78,9 @@ EventType = Literal["task_update", "worker_update", "stats"]
 
 
 class EventFilter(BaseModel):
-    """What a client wants to hear; an empty list is everything. Names narrow task updates, and leave the others alone.
+    """A subscription filter. An empty list matches everything; all but `types` apply only to task updates.
 
-    What no event can have is refused: a stream that is silent for ever would be all there is to see of a typing error.
+    Impossible values are rejected, so that a typo does not produce a silent stream.
     """
 
     model_config = ConfigDict(strict=True, extra="forbid")
@@ -106,7 +97,7 @@ class EventFilter(BaseModel):
 
     @property
     def only_task(self) -> str | None:
-        """The one task it is all about, as canonical UUID text."""
+        """The canonical task id, if the filter matches exactly one task."""
         if self.types != ["task_update"] or len(self.task_ids) != 1:
             return None
         try:
@@ -129,14 +120,19 @@ class EventFilter(BaseModel):
 
 
 class EventStream:
-    """One client's stream. Two things run beside each other: what is sent, and what the client says."""
+    """One client's stream. `send` and `listen` run concurrently."""
 
     def __init__(
-        self, socket: WebSocket, feed: Feed, texts: EventEncoder, wishes: EventFilter, since: int | None
+        self,
+        socket: WebSocket,
+        feed: Feed,
+        encoder: EventEncoder,
+        event_filter: EventFilter,
+        since: int | None,
     ) -> None:
         self._socket = socket
-        self._texts = texts
-        self._filter = wishes
+        self._encoded = encoder
+        self._filter = event_filter
         self._ready = asyncio.Event()
         self.lagged = asyncio.Event()
         self.last_seq = feed.last_seq if since is None else since
@@ -144,7 +140,7 @@ class EventStream:
         self._subscription = self._subscribe(since)
 
     def _subscribe(self, since: int | None = None) -> Subscription:
-        """As narrow as the filter allows: what nobody asked for is not made."""
+        """Subscribe as narrowly as the filter allows, so that unwanted events are never built."""
         narrow: dict[str, Any] = {}
         if self._filter.leaves_tasks_out:
             narrow = {"leaves_tasks_out": True}
@@ -152,16 +148,16 @@ class EventStream:
             narrow = {"task_id": self._filter.only_task}
         return self._feed.subscribe(self._wants, since=since, on_ready=self._on_ready, **narrow)
 
-    def _replace_filter(self, wishes: EventFilter) -> None:
-        """What was heard under the old one and is not sent yet is looked at under the new one."""
+    def _replace_filter(self, event_filter: EventFilter) -> None:
+        """Switch filters. Queued events are checked against the new one."""
         before = self._subscription
-        self._filter = wishes
+        self._filter = event_filter
         self._subscription = self._subscribe()
         self._subscription.take_over(before)
         before.close()
 
     async def send(self) -> None:
-        """Send events as they come, for ever."""
+        """Send events until cancelled."""
         if self._subscription.missed:
             await self._socket.send_text(compact_json({"type": "gap", "since": self.last_seq}))
         while True:
@@ -172,15 +168,12 @@ class EventStream:
                 continue
             for event in events:
                 if self._filter.wants(event):
-                    await self._socket.send_text(self._texts.encode(event))
+                    await self._socket.send_text(self._encoded.encode(event))
                 self.last_seq = event.seq
             await asyncio.sleep(0)
 
     async def listen(self) -> str:
-        """Take filters, each answered by itself; at the first message that is none, return what is wrong with it.
-
-        Raises WebSocketDisconnect when the client has gone.
-        """
+        """Apply and echo filters. Return the error for the first invalid one. Raises WebSocketDisconnect."""
         while True:
             message = await self._socket.receive()
             if message["type"] == "websocket.disconnect":
@@ -188,7 +181,7 @@ class EventStream:
             try:
                 self._replace_filter(EventFilter.model_validate_json(message.get("text") or ""))
             except ValidationError as error:
-                return validation_error(_faults(error)).text
+                return validation_error(_error_details(error)).text
             await self._socket.send_text(compact_json({"type": "filter", **self._filter.model_dump()}))
 
     def close(self) -> None:
@@ -205,28 +198,28 @@ class EventStream:
 
 def add_event_routes(
     router: APIRouter,
-    gate: RestDispatcher,
+    dispatcher: RestDispatcher,
     feed: Feed,
-    answers: ErrorResponder,
+    responder: ErrorResponder,
     stopping: asyncio.Event,
     check_s: float,
 ) -> None:
-    """check_s: how often it is asked whether a stream's key still holds."""
-    texts = EventEncoder()
+    """Streams check for a revoked key every `check_s` seconds."""
+    encoder = EventEncoder()
 
     @router.websocket("/events")
     async def events(socket: WebSocket) -> None:
         try:
-            check_origin(socket.scope, asks_for_keys=gate.asks_for_keys)
-            caller = await gate.authorize(socket, Watch, token=_offered_key(socket))
-            wishes, since = _asked_for(socket)
+            check_origin(socket.scope, asks_for_keys=dispatcher.asks_for_keys)
+            caller = await dispatcher.authorize(socket, Watch, token=_offered_key(socket))
+            event_filter, since = _parse_query(socket)
         except TqError as error:
-            await socket.send_denial_response(answers.response(error))
+            await socket.send_denial_response(responder.response(error))
             return
         await socket.accept(SUBPROTOCOL if SUBPROTOCOL in socket.scope["subprotocols"] else None)
-        stream = EventStream(socket, feed, texts, wishes, since)
+        stream = EventStream(socket, feed, encoder, event_filter, since)
         try:
-            code, reason = await _run(stream, gate, caller, stopping, check_s)
+            code, reason = await _run(stream, dispatcher, caller, stopping, check_s)
             await socket.close(code, reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore"))
         except WebSocketDisconnect:
             return
@@ -235,9 +228,9 @@ def add_event_routes(
 
 
 async def _run(
-    stream: EventStream, gate: RestDispatcher, caller: Caller, stopping: asyncio.Event, check_s: float
+    stream: EventStream, dispatcher: RestDispatcher, caller: Caller, stopping: asyncio.Event, check_s: float
 ) -> tuple[int, str]:
-    """Run a stream until it must end; why. Raises WebSocketDisconnect when the client has gone."""
+    """Run a stream and return its close code and reason. Raises WebSocketDisconnect."""
     sending = asyncio.ensure_future(stream.send())
     listening = asyncio.ensure_future(stream.listen())
     lagging = asyncio.ensure_future(stream.lagged.wait())
@@ -254,17 +247,17 @@ async def _run(
                 return BAD_MESSAGE, listening.result()
             if sending in done:
                 sending.result()
-            if not gate.is_key_valid(caller):
-                return KEY_REVOKED, "the key was withdrawn"
+            if not dispatcher.is_key_valid(caller):
+                return KEY_REVOKED, "the API key was revoked"
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _asked_for(socket: WebSocket) -> tuple[EventFilter, int | None]:
-    """The filter and the number to go on from, from the address. Raises BadRequest."""
-    wishes: dict[str, list[str]] = {}
+def _parse_query(socket: WebSocket) -> tuple[EventFilter, int | None]:
+    """Parse the filter and `since` from the query string. Raises BadRequest."""
+    event_filter: dict[str, list[str]] = {}
     since: int | None = None
     for name, value in socket.query_params.multi_items():
         if name == "since":
@@ -274,15 +267,15 @@ def _asked_for(socket: WebSocket) -> tuple[EventFilter, int | None]:
                 raise BadRequest("since: should be the seq of an event")
             since = int(value)
         else:
-            wishes.setdefault(name, []).extend(filter(None, value.split(",")))
+            event_filter.setdefault(name, []).extend(filter(None, value.split(",")))
     try:
-        return EventFilter.model_validate(wishes), since
+        return EventFilter.model_validate(event_filter), since
     except ValidationError as error:
-        raise validation_error(_faults(error)) from None
+        raise validation_error(_error_details(error)) from None
 
 
 def _offered_key(socket: WebSocket) -> str | None:
-    """The key among the offered subprotocols; None = look at the Authorization header. Raises AuthenticationFailed."""
+    """Return the key offered as a subprotocol, if any. Raises AuthenticationFailed."""
     offered = [name for name in socket.scope["subprotocols"] if name.startswith(BEARER)]
     if not offered:
         return None
@@ -293,5 +286,5 @@ def _offered_key(socket: WebSocket) -> str | None:
         raise AuthenticationFailed(f"the subprotocol {BEARER}... is not base64url of a key") from None
 
 
-def _faults(error: ValidationError) -> list[Any]:
+def _error_details(error: ValidationError) -> list[Any]:
     return list(error.errors(include_url=False, include_context=False, include_input=False))

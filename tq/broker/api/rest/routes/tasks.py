@@ -1,9 +1,4 @@
-"""Calls that make tasks and change them: submit, one or many, cancel, retry.
-
-Calls that look at tasks: one, with a wait for its end, and lists of them.
-
-Calls that change many tasks, a step at a time: cancel, retry, delete.
-"""
+"""Task endpoints: submit, read, list, update, cancel, retry and bulk operations."""
 
 from __future__ import annotations
 
@@ -14,6 +9,7 @@ from functools import partial
 from typing import Annotated, Any, TypeAlias, TypedDict
 
 from fastapi import APIRouter, Query
+from pydantic import ConfigDict, Field
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
@@ -21,7 +17,7 @@ from tq import ids, json_views
 from tq.broker.api.errors import renamed
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, BodyReader, check_media_type
 from tq.broker.api.rest.dispatch import RestDispatcher
-from tq.broker.api.rest.errors import json_response, text_response
+from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.convert import read_task, read_tasks
 from tq.broker.api.rest.models.parameters import (
     CancelQuery,
@@ -40,6 +36,7 @@ from tq.broker.api.rest.models.requests import (
     NewTasks,
     RetryBody,
     RetryManyBody,
+    StrictBody,
 )
 from tq.broker.api.rest.models.responses import (
     ChangedTasks,
@@ -49,8 +46,8 @@ from tq.broker.api.rest.models.responses import (
     TaskShown,
     TaskStatus,
 )
+from tq.broker.api.rest.models.types import OR_NULL, PriorityNumber
 from tq.broker.api.rest.openapi import RESERVED_PATH_ERRORS, response_spec, route_spec
-from tq.broker.api.rest.page_texts import page_text
 from tq.broker.parser_process import Offload, takes_long
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError
 from tq.messages import (
@@ -69,9 +66,11 @@ from tq.messages import (
     TaskEnded,
     TaskPage,
     TaskRef,
+    UpdateTask,
     Watch,
     Watching,
 )
+from tq.payloads import readable_payload, readable_result
 from tq.task import STATE_OF_STATUS, STATUS_OF_STATE, TaskSpec, TaskView
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
@@ -79,25 +78,42 @@ from tq.telemetry.tracing import with_trace_headers
 ReadBody: TypeAlias = Callable[[bytes, Callable[[], bytes], bool], tuple[TaskSpec, ...]]
 
 
+class UpdateBody(StrictBody):
+    """Set `priority`, `run_now` or both."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "anyOf": [
+                {"required": ["priority"], "properties": {"priority": {"type": ["integer", "string"]}}},
+                {"required": ["run_now"], "properties": {"run_now": {"const": True}}},
+            ],
+            "example": {"priority": "high"},
+        }
+    )
+
+    priority: PriorityNumber | None = None
+    run_now: Annotated[bool, OR_NULL, Field(description="End the task's delay or retry backoff.")] = False
+
+
 class SubmitHandlers:
-    """The two calls that carry the traffic. Handlers of plain requests: see `front` for why."""
+    """The submit endpoints. They take a plain Request so that `RootMiddleware` can bypass FastAPI."""
 
     def __init__(
-        self, gate: RestDispatcher, bodies: BodyReader, offload: Offload, new_id: Callable[[], bytes]
+        self, dispatcher: RestDispatcher, bodies: BodyReader, offload: Offload, new_id: Callable[[], bytes]
     ) -> None:
-        self._gate = gate
+        self._dispatcher = dispatcher
         self._bodies = bodies
         self._offload = offload
         self._new_id = new_id
 
     async def one(self, request: Request) -> Response:
-        """Put one task on its queue. 200 instead of 201: a task with this id, or unique key, was there already."""
-        await self._gate.authorize(request, Submit)
+        """Submit a task. Returns 200 instead of 201 if its id or unique key already exists."""
+        await self._dispatcher.authorize(request, Submit)
         async with self._bodies.read(request, SUBMIT_BODY_BYTES_MAX) as body:
             check_media_type(request)
             try:
                 tasks = await self._read(request, read_task, body)
-                done = await self._gate.call(request, Submit(_traced(tasks, request)), Submitted)
+                done = await self._dispatcher.call(request, Submit(_traced(tasks, request)), Submitted)
             except TqError as error:
                 raise renamed(error, lambda path: path.removeprefix("tasks[0].")) from None
         task_id, created_ms = tasks[0].task_id, done.created_ms
@@ -108,12 +124,12 @@ class SubmitHandlers:
         return json_response(document, 200 if done.existing else 201, headers)
 
     async def many(self, request: Request) -> Response:
-        """Put up to 1,000 tasks on their queues, all or none. 200 instead of 201: all of them were there already."""
-        await self._gate.authorize(request, Submit)
+        """Submit up to 1,000 tasks atomically. Returns 200 instead of 201 if all of them already exist."""
+        await self._dispatcher.authorize(request, Submit)
         async with self._bodies.read(request, SUBMIT_BODY_BYTES_MAX) as body:
             check_media_type(request)
             tasks = await self._read(request, read_tasks, body)
-            done = await self._gate.call(request, Submit(_traced(tasks, request)), Submitted)
+            done = await self._dispatcher.call(request, Submit(_traced(tasks, request)), Submitted)
         document = {
             "task_ids": _ids_of(tasks, done),
             "existing": [existing.position for existing in done.existing],
@@ -123,25 +139,46 @@ class SubmitHandlers:
     async def _read(self, request: Request, read: ReadBody, body: bytes) -> tuple[TaskSpec, ...]:
         if not takes_long(body):
             return read(body, self._new_id, False)
-        await self._gate.check_quota(request)
+        await self._dispatcher.check_quota(request)
         return await self._offload.run(partial(read, body, self._new_id, True))
 
 
 def _traced(tasks: tuple[TaskSpec, ...], request: Request) -> tuple[TaskSpec, ...]:
-    """The tasks with the trace context of the request in their metadata."""
+    """Copy the request's trace context into the tasks' metadata."""
     headers = request.headers
     return with_trace_headers(tasks, headers.get(TRACEPARENT), ",".join(headers.getlist(TRACESTATE)))
 
 
 def add_task_routes(
-    router: APIRouter, gate: RestDispatcher, bodies: BodyReader, submits: SubmitHandlers
+    router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader, submits: SubmitHandlers
 ) -> None:
-    one = route_spec(Submit, answer=SubmittedTask, status=201, text="Submitted", body=NewTask)
-    one["responses"][200] = response_spec("It existed", SubmittedTask)
+    one = route_spec(Submit, response=SubmittedTask, status=201, text="Submitted", body=NewTask)
+    one["responses"][200] = response_spec("The task already exists", SubmittedTask)
     router.post("/tasks", **one)(submits.one)
-    many = route_spec(Submit, answer=SubmittedTasks, status=201, text="All submitted", body=NewTasks)
-    many["responses"][200] = response_spec("All of them existed", SubmittedTasks)
+    many = route_spec(Submit, response=SubmittedTasks, status=201, text="All submitted", body=NewTasks)
+    many["responses"][200] = response_spec("All tasks already exist", SubmittedTasks)
     router.post("/tasks/batch", **many)(submits.many)
+
+    @router.patch(
+        "/tasks/{task_id}",
+        **route_spec(
+            UpdateTask,
+            TaskNotFound,
+            InvalidStatus,
+            response=TaskStatus,
+            body=UpdateBody,
+            also=RESERVED_PATH_ERRORS,
+        ),
+    )
+    async def update(request: Request, task_id: TaskIdPath, query: Annotated[NoQuery, Query()]) -> Response:
+        """Change a waiting task's priority, or run it now."""
+        found = parse_task_id(task_id)
+        body = await bodies.model(request, UpdateBody)
+        if body.priority is None and not body.run_now:
+            raise BadRequest("body: set priority, run_now or both")
+        return _status_response(
+            await dispatcher.call(request, UpdateTask(found, body.priority, body.run_now), TaskRef)
+        )
 
     @router.delete(
         "/tasks/{task_id}",
@@ -150,27 +187,40 @@ def add_task_routes(
     async def cancel(
         request: Request, task_id: TaskIdPath, query: Annotated[CancelQuery, Query()]
     ) -> Response:
-        """End a task that waits; with force, one that runs too."""
-        await gate.call(request, Cancel(parse_task_id(task_id), query.force), TaskRef)
+        """Cancel a waiting task, or a running one with `force`."""
+        await dispatcher.call(request, Cancel(parse_task_id(task_id), query.force), TaskRef)
         return Response(status_code=204)
 
     @router.post(
         "/tasks/{task_id}/retry",
         **route_spec(
-            Retry, TaskNotFound, InvalidStatus, answer=TaskStatus, body=RetryBody, body_required=False
+            Retry, TaskNotFound, InvalidStatus, response=TaskStatus, body=RetryBody, body_required=False
         ),
     )
     async def retry(request: Request, task_id: TaskIdPath, query: Annotated[NoQuery, Query()]) -> Response:
-        """Bring a dead-lettered or cancelled task back, its counters at zero."""
+        """Requeue a dead-lettered or cancelled task and reset its counters."""
         found = parse_task_id(task_id)
         body = await bodies.model(request, RetryBody)
-        most = -1 if body.max_retries is None else body.max_retries
-        ref = await gate.call(request, Retry(found, most), TaskRef)
-        return json_response({"task_id": ids.to_text(ref.task_id), "status": STATUS_OF_STATE[ref.state]})
+        max_retries = -1 if body.max_retries is None else body.max_retries
+        return _status_response(await dispatcher.call(request, Retry(found, max_retries), TaskRef))
+
+
+def _status_response(ref: TaskRef) -> Response:
+    return json_response({"task_id": ids.to_text(ref.task_id), "status": STATUS_OF_STATE[ref.state]})
+
+
+def _decoded_fields(task: TaskView) -> dict[str, object]:
+    payload = readable_payload(task.payload or b"")
+    is_call = payload is not None and payload.format in ("call", "json")
+    result = readable_result(task.result or b"", is_call=is_call)
+    return {
+        "payload_decoded": payload._asdict() if payload else None,
+        "result_decoded": result._asdict() if result else None,
+    }
 
 
 def _ids_of(tasks: tuple[TaskSpec, ...], done: Submitted) -> list[str]:
-    """In the order of the request; one that existed under another id, by its unique key, has that one's."""
+    """Return the ids in request order. A task deduplicated by its unique key gets the existing task's id."""
     found = [task.task_id for task in tasks]
     for existing in done.existing:
         found[existing.position] = existing.task_id
@@ -178,47 +228,47 @@ def _ids_of(tasks: tuple[TaskSpec, ...], done: Submitted) -> list[str]:
 
 
 def add_read_routes(
-    router: APIRouter, gate: RestDispatcher, pages: TaskListHandler, stopping: asyncio.Event
+    router: APIRouter, dispatcher: RestDispatcher, pages: TaskListHandler, stopping: asyncio.Event
 ) -> None:
-    """stopping: once it is set nobody is kept waiting any longer."""
+    """Long polls end when `stopping` is set."""
 
     @router.get(
         "/tasks/{task_id}",
-        **route_spec(GetTask, TaskNotFound, answer=TaskShown, text="The task", also=RESERVED_PATH_ERRORS),
+        **route_spec(GetTask, TaskNotFound, response=TaskShown, text="The task", also=RESERVED_PATH_ERRORS),
     )
     async def get_task(
         request: Request, task_id: TaskIdPath, query: Annotated[TaskQuery, Query()]
     ) -> Response:
-        """One task, as it is or, with `wait`, as soon as it has ended or the time is up."""
+        """Get a task. With `wait`, respond when it finishes or the wait times out."""
         found = parse_task_id(task_id)
         if query.wait:
-            await _ended(gate, request, found, query, stopping)
-        verb = GetTask(
+            await _wait_for_task(dispatcher, request, found, query, stopping)
+        message = GetTask(
             found,
             with_payload=query.with_payload,
             consistency=query.level,
             with_result=query.with_result,
         )
-        view = await gate.call(request, verb, TaskView)
-        return json_response(json_views.of_task(view))
+        view = await dispatcher.call(request, message, TaskView)
+        return json_response(json_views.of_task(view) | _decoded_fields(view))
 
-    router.get("/tasks", **route_spec(ListTasks, answer=TaskList, text="A page"))(pages.list_tasks)
+    router.get("/tasks", **route_spec(ListTasks, response=TaskList, text="A page"))(pages.list_tasks)
 
 
 class TaskListHandler:
-    """The list of tasks: what dashboards and scripts ask again and again."""
+    """The task list, which dashboards and scripts poll."""
 
-    def __init__(self, gate: RestDispatcher) -> None:
-        self._gate = gate
+    def __init__(self, dispatcher: RestDispatcher) -> None:
+        self._dispatcher = dispatcher
 
     def shortcut(self, request: Request) -> Awaitable[Response] | None:
-        """The call without FastAPI; None when its parameters are not right, and FastAPI is to say so."""
+        """Serve the request directly, or return None so that FastAPI reports its invalid parameters."""
         query = parse_query(request, TaskListQuery)
         return None if query is None else self.list_tasks(request, query)
 
     async def list_tasks(self, request: Request, query: Annotated[TaskListQuery, Query()]) -> Response:
-        """A page of tasks, newest first. A cursor's pages show every task that was there once, while tasks move."""
-        verb = ListTasks(
+        """List tasks, newest first. Paging by cursor returns each task once, even while tasks change."""
+        message = ListTasks(
             STATE_OF_STATUS[query.status] if query.status else 0,
             query.task_type,
             query.queue,
@@ -231,11 +281,11 @@ class TaskListHandler:
             oldest_first=query.order == "oldest",
             with_result=query.with_result,
         )
-        return text_response(page_text(await self._gate.call(request, verb, TaskPage)))
+        return json_response(json_views.of_page(await self._dispatcher.call(request, message, TaskPage)))
 
 
 class _Waiter:
-    """The peer of one call that waits: woken by the push, and nothing else."""
+    """The `Peer` of one long poll."""
 
     def __init__(self) -> None:
         self.is_over = asyncio.Event()
@@ -248,32 +298,34 @@ class _Waiter:
         self.is_over.set()
 
 
-async def _ended(
-    gate: RestDispatcher, request: Request, task_id: bytes, query: TaskQuery, stopping: asyncio.Event
+async def _wait_for_task(
+    dispatcher: RestDispatcher, request: Request, task_id: bytes, query: TaskQuery, stopping: asyncio.Event
 ) -> None:
-    """Return when the task has ended or the time is up.
+    """Wait until the task finishes or the wait times out.
 
-    Raises BrokerUnavailable for a broker that stops, ClientDisconnect for a client that has hung up.
+    Raises BrokerUnavailable if the broker stops, or ClientDisconnect.
     """
     waiter = _Waiter()
     try:
         if query.level == LOCAL:
-            # A Watch is the leader's, and only needed for a task that may still be on its way here.
-            verb = GetTask(task_id, round(query.wait * 1000), consistency=LOCAL, with_result=False)
+            # Watch needs the leader, so use it only if the task has not replicated here yet.
+            message = GetTask(task_id, round(query.wait * 1000), consistency=LOCAL, with_result=False)
             with suppress(TaskNotFound):
-                await _wait(gate.call(request, verb, TaskView, peer=waiter), request, stopping, seconds=None)
+                await _wait(
+                    dispatcher.call(request, message, TaskView, peer=waiter), request, stopping, seconds=None
+                )
                 return
-        watching = await gate.call(request, Watch((task_id,)), Watching, peer=waiter)
+        watching = await dispatcher.call(request, Watch((task_id,)), Watching, peer=waiter)
         if not watching.unknown and not watching.ended:
             await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
     finally:
-        gate.disconnect(waiter)
+        dispatcher.disconnect(waiter)
 
 
 async def _wait(
     end: Awaitable[object], request: Request, stopping: asyncio.Event, *, seconds: float | None
 ) -> None:
-    """Raises what `end` does, and as `_ended`. seconds: None when `end` keeps the time itself."""
+    """Await `end`, a disconnect or shutdown. Pass `seconds=None` if `end` has its own timeout."""
     over, gone = asyncio.ensure_future(end), asyncio.ensure_future(_disconnected(request))
     waits = [over, gone, asyncio.ensure_future(stopping.wait())]
     try:
@@ -287,43 +339,43 @@ async def _wait(
     if over in done:
         over.result()
     elif stopping.is_set():
-        raise BrokerUnavailable("the broker is stopping; ask again, or another node")
+        raise BrokerUnavailable("the broker is stopping; retry or use another node")
 
 
 async def _disconnected(request: Request) -> None:
-    """Return when the client has hung up: then nobody waits any more."""
+    """Return when the client disconnects."""
     while (await request.receive())["type"] != "http.disconnect":
         continue
 
 
-def add_bulk_routes(router: APIRouter, gate: RestDispatcher, bodies: BodyReader) -> None:
+def add_bulk_routes(router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader) -> None:
 
-    @router.post("/tasks/bulk/cancel", **_step(CancelMany, CancelManyBody))
+    @router.post("/tasks/bulk/cancel", **_bulk_spec(CancelMany, CancelManyBody))
     async def cancel(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Cancel tasks; with force, running ones too. Without a status: all that have not ended."""
+        """Cancel tasks, including running ones with `force`. Without a status, matches all unfinished tasks."""
         body = await bodies.model(request, CancelManyBody)
         if _fingerprint(body):
-            raise BadRequest("filter.fingerprint: is of dead letters, which have ended; retry or delete them")
-        verb = CancelMany(**_chosen(body), force=body.force)
-        return json_response(json_views.of_changed(await gate.call(request, verb, Changed)))
+            raise BadRequest("filter.fingerprint: dead letters cannot be cancelled; retry or delete them")
+        message = CancelMany(**_selection(body), force=body.force)
+        return json_response(json_views.of_changed(await dispatcher.call(request, message, Changed)))
 
-    @router.post("/tasks/bulk/retry", **_step(RetryMany, RetryManyBody))
+    @router.post("/tasks/bulk/retry", **_bulk_spec(RetryMany, RetryManyBody))
     async def retry(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Put tasks back to pending. Without a status: dead letters and cancelled ones."""
+        """Requeue tasks. Without a status, matches dead-lettered and cancelled tasks."""
         body = await bodies.model(request, RetryManyBody)
         max_retries = -1 if body.max_retries is None else body.max_retries
-        verb = RetryMany(**_chosen(body), fingerprint=_fingerprint(body), max_retries=max_retries)
-        return json_response(json_views.of_changed(await gate.call(request, verb, Changed)))
+        message = RetryMany(**_selection(body), fingerprint=_fingerprint(body), max_retries=max_retries)
+        return json_response(json_views.of_changed(await dispatcher.call(request, message, Changed)))
 
-    @router.post("/tasks/bulk/delete", **_step(ForgetMany, DeleteManyBody))
+    @router.post("/tasks/bulk/delete", **_bulk_spec(ForgetMany, DeleteManyBody))
     async def delete(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Forget ended tasks for good. Without a status: all that have ended."""
+        """Permanently delete finished tasks. Without a status, matches all of them."""
         body = await bodies.model(request, DeleteManyBody)
-        verb = ForgetMany(**_chosen(body), fingerprint=_fingerprint(body))
-        return json_response(json_views.of_changed(await gate.call(request, verb, Changed)))
+        message = ForgetMany(**_selection(body), fingerprint=_fingerprint(body))
+        return json_response(json_views.of_changed(await dispatcher.call(request, message, Changed)))
 
 
-class _Chosen(TypedDict):
+class _Selection(TypedDict):
     task_ids: tuple[bytes, ...]
     state: int
     task_type: str
@@ -332,10 +384,10 @@ class _Chosen(TypedDict):
     cursor: int
 
 
-def _chosen(body: ManyBody) -> _Chosen:
-    """Which tasks, as the three verbs have it. Raises BadRequest unless it is said in exactly one way."""
+def _selection(body: ManyBody) -> _Selection:
+    """Raises BadRequest unless exactly one of `task_ids` and `filter` is set."""
     if bool(body.task_ids) == (body.filter is not None):
-        raise BadRequest("task_ids: or filter says which tasks; give one of them, {} for all that may be")
+        raise BadRequest("task_ids: set either task_ids or filter; the filter {} matches every eligible task")
     status = body.filter.status if body.filter else None
     return {
         "task_ids": tuple(dict.fromkeys(body.task_ids)),
@@ -351,7 +403,7 @@ def _fingerprint(body: ManyBody) -> str:
     return body.filter.fingerprint if body.filter else ""
 
 
-def _step(
-    verb: type[CancelMany] | type[RetryMany] | type[ForgetMany], body: type[ManyBody]
+def _bulk_spec(
+    message: type[CancelMany] | type[RetryMany] | type[ForgetMany], body: type[ManyBody]
 ) -> dict[str, Any]:
-    return route_spec(verb, answer=ChangedTasks, text="A step; go on at next_cursor", body=body)
+    return route_spec(message, response=ChangedTasks, text="One step; continue with next_cursor", body=body)
