@@ -13,6 +13,7 @@ import errno
 import os
 import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias, cast
 
@@ -29,6 +30,13 @@ from tq.errors import StoreDamaged
 
 Row: TypeAlias = tuple[bytes, bytes]
 
+SUSPECT_FILE = "SUSPECT"
+"""Created when corruption is found in an open database. It makes the next start verify every row."""
+RECLAIM_BYTES_MIN = 8 * 1024**2
+"""Deletions that would free less than this are left for the next regular flush."""
+RECLAIM_SHARE_MIN = 0.1
+"""The same, as a share of the column family's rows. It bounds the write amplification of extra flushes."""
+
 
 class Database:
     """An open database. Column families are read through `families` and written through `handles`."""
@@ -44,6 +52,9 @@ class Database:
         self.handles: dict[str, ColumnFamily] = {
             f.name: rdict.get_column_family_handle(f.name) for f in families
         }
+        self.unverified: list[str] = []
+        """Column families whose verification was deferred and has not finished."""
+        self._history = [f.name for f in families if f.is_history]
         self._unsynced = WriteOptions()
         self._failure: OSError | None = None
         self._is_open = True
@@ -57,16 +68,24 @@ class Database:
         create: bool,
         cache_bytes: int,
         on_verified: OnVerified = ignore_progress,
+        defer_history: bool = False,
     ) -> Database:
         """Verify the database, then open it for reading and writing.
 
         With `create`, a missing or partly created database is completed, unless it has synced writes.
         `on_verified` receives the progress of verification. Raises StoreDamaged, without changing any file,
         if synced data is missing or unreadable.
+
+        With `defer_history`, large history families are listed in `unverified` instead of being read, and
+        the caller must run a `Scrubber`. Every later read still verifies the blocks that it touches.
         """
         cache = Cache(cache_bytes)
+        suspect = Path(path, SUSPECT_FILE)
+        unverified = []
         if not create or _was_synced(path):
-            check_integrity(path, families, cache, on_verified=on_verified)
+            defer = defer_history and not suspect.exists()
+            unverified = check_integrity(path, families, cache, on_verified=on_verified, defer_history=defer)
+            suspect.unlink(missing_ok=True)
             create = False
         elif not has_database(path):
             os.makedirs(path, exist_ok=True)
@@ -77,6 +96,7 @@ class Database:
         except StoreDamaged as error:
             raise corruption_error(error.text) from error
         database = cls(path, rdict, families, marker)
+        database.unverified = unverified
         # Opening wrote a new manifest and dropped the replayed WALs, so the old manifest is now invalid.
         database._record_sync(database.note)
         database.fsync_marker()
@@ -96,13 +116,13 @@ class Database:
         try:
             return cast("bytes | None", family.get(key))
         except Exception as error:
-            raise translate_error(error, self.path) from error
+            raise self._translate(error) from error
 
     def get_many(self, family: Rdict, keys: Sequence[bytes]) -> list[bytes | None]:
         try:
             return cast("list[bytes | None]", family.get(list(keys)))
         except Exception as error:
-            raise translate_error(error, self.path) from error
+            raise self._translate(error) from error
 
     def scan(
         self, family: Rdict, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
@@ -112,7 +132,32 @@ class Database:
         try:
             yield from found(family, start, stop)
         except Exception as error:
-            raise translate_error(error, self.path) from error
+            raise self._translate(error) from error
+
+    def verify_below(self, name: str, end: bytes | None, *, deadline: float) -> bytes | None:
+        """Verify part of a column family; see `rows.verify_below`. Raises StoreDamaged or OSError."""
+        try:
+            return rows.verify_below(self.families[name], end, deadline)
+        except Exception as error:
+            raise self._translate(error) from error
+
+    def reclaim_space(self) -> None:
+        """Start flushing each history family that has many deletions in its memtable.
+
+        Tombstones are too small to fill a memtable, so an idle database would otherwise keep purged rows
+        on disk. RocksDB compacts the flushed tombstones in the background.
+        """
+        for family in (self.families[name] for name in self._history):
+            deleted = family.property_int_value("rocksdb.num-deletes-active-mem-table")
+            if not deleted:
+                continue
+            share = deleted / (deleted + (family.property_int_value("rocksdb.estimate-num-keys") or 0))
+            size = family.property_int_value("rocksdb.total-sst-files-size") or 0
+            if share >= RECLAIM_SHARE_MIN and share * size >= RECLAIM_BYTES_MIN:
+                try:
+                    family.flush(wait=False)
+                except Exception as error:
+                    raise self._failed(error) from error
 
     def batch(self) -> WriteBatch:
         return WriteBatch(raw_mode=True)
@@ -182,7 +227,7 @@ class Database:
                 family.flush()
             Checkpoint(self._rdict).create_checkpoint(staging)
         except Exception as error:
-            raise translate_error(error, self.path) from error
+            raise self._translate(error) from error
         SyncMarker.create(staging)
         marker = SyncMarker.open(staging)
         try:
@@ -223,7 +268,7 @@ class Database:
             self._rdict.close()
         except Exception as error:
             if self._failure is None:
-                raise translate_error(error, self.path) from error
+                raise self._translate(error) from error
 
     def _record_sync(self, note: bytes) -> None:
         sequence = self._rdict.latest_sequence_number()
@@ -248,9 +293,16 @@ class Database:
         if not self._is_open:
             raise OSError(errno.EBADF, "the database is closed", self.path)
 
+    def _translate(self, error: Exception) -> Exception:
+        translated = translate_error(error, self.path)
+        if isinstance(translated, StoreDamaged):
+            with suppress(OSError):  # without the file, the next scrub finds the corruption again
+                Path(self.path, SUSPECT_FILE).touch()
+        return translated
+
     def _failed(self, error: Exception) -> OSError:
         """Disable writing. A failed write or sync may be partly on disk and must not be retried."""
-        found = translate_error(error, self.path)
+        found = self._translate(error)
         self._failure = found if isinstance(found, OSError) else OSError(errno.EIO, str(found), self.path)
         return self._failure
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NoReturn
 
@@ -22,6 +22,9 @@ from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.sync_marker import SyncPosition, read_sync_marker
 from tq.broker.rocksdb.wal_reader import corruption_at, end_of_records
 from tq.errors import StoreDamaged
+
+EAGER_BYTES_MAX = 16 * 1024**2
+"""A history column family up to this size is always verified before the database opens."""
 
 OnVerified = Callable[[str, int], None]
 """Progress callback: a column family's name and the number of its rows verified so far."""
@@ -38,15 +41,23 @@ def raise_corruption(error: StoreDamaged) -> NoReturn:
 
 
 def check_integrity(
-    path: str, families: Sequence[Family], cache: Cache, *, on_verified: OnVerified = ignore_progress
-) -> None:
+    path: str,
+    families: Sequence[Family],
+    cache: Cache,
+    *,
+    on_verified: OnVerified = ignore_progress,
+    defer_history: bool = False,
+) -> list[str]:
     """Raise StoreDamaged, with the location and a remedy, unless all synced data is intact.
 
-    Reads every row: about two seconds for 1,000,000 tasks of 1 KB in the page cache.
+    Reads every row: about two seconds for 1,000,000 tasks of 1 KB in the page cache. With `defer_history`,
+    the rows of large history families are skipped. Returns the names of those families.
     """
     try:
-        with open_verified(path, families, cache, on_verified=on_verified):
-            pass
+        with open_verified(
+            path, families, cache, on_verified=on_verified, defer_history=defer_history
+        ) as rdict:
+            return _large_history(rdict, families) if defer_history else []
     except StoreDamaged as error:
         raise corruption_error(error.text) from error
 
@@ -59,6 +70,7 @@ def open_verified(
     *,
     on_verified: OnVerified = ignore_progress,
     on_damage: OnCorruption = raise_corruption,
+    defer_history: bool = False,
 ) -> Iterator[Rdict]:
     """Run all checks and yield the database, opened read-only.
 
@@ -78,7 +90,8 @@ def open_verified(
             _check_sequence(path, rdict, synced)
         except StoreDamaged as error:
             on_damage(error)
-        for family in families:
+        deferred = _large_history(rdict, families) if defer_history else []
+        for family in (each for each in families if each.name not in deferred):
             try:
                 _verify(path, rdict, family.name, on_verified)
             except StoreDamaged as error:
@@ -86,6 +99,15 @@ def open_verified(
         yield rdict
     finally:
         rdict.close()
+
+
+def _large_history(rdict: Rdict, families: Sequence[Family]) -> list[str]:
+    names = []
+    for name in (family.name for family in families if family.is_history):
+        with closing(rdict.get_column_family(name)) as family:
+            if (family.property_int_value("rocksdb.total-sst-files-size") or 0) > EAGER_BYTES_MAX:
+                names.append(name)
+    return names
 
 
 def _with_file_names(path: str, text: str) -> str:

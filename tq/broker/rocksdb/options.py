@@ -8,7 +8,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options
+from rocksdict import (
+    BlockBasedIndexType,
+    BlockBasedOptions,
+    Cache,
+    DBCompressionType,
+    DBRecoveryMode,
+    Options,
+)
 
 WRITE_BUFFERS_BYTES = 32 * 1024**2
 """Total memtable size at which the largest memtable is flushed."""
@@ -16,6 +23,8 @@ WAL_BYTES_MAX = 64 * 1024**2
 """Total WAL size that forces a flush. It bounds replay at start."""
 OPEN_FILES_MAX = 256
 """Table files kept open. At 64 MiB each, they cover 16 GiB."""
+TOMBSTONE_RATIO = 0.6
+"""A history file with this share of deletions is compacted at once. Steady retention gives 0.5."""
 LOG_FILES_KEPT = 3
 LOG_FILE_BYTES_MAX = 4 * 1024**2
 """Size of each RocksDB info log (`LOG`)."""
@@ -27,12 +36,14 @@ class Family(NamedTuple):
     has_point_lookups: missing keys are often looked up, so it gets a Bloom filter.
     is_cold: written once and rarely read, so it uses stronger compression.
     buffer_bytes: its memtable size.
+    is_history: grows with the number of finished tasks, and shrinks only by retention or a purge.
     """
 
     name: str
     has_point_lookups: bool = False
     is_cold: bool = False
     buffer_bytes: int = 8 * 1024**2
+    is_history: bool = False
 
 
 def database_options(*, create: bool) -> Options:
@@ -65,6 +76,13 @@ def family_options(family: Family, cache: Cache, *, create: bool) -> Options:
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_format_version(5)
+    if family.is_history:
+        options.add_compact_on_deletion_collector_factory(0, 0, TOMBSTONE_RATIO)
+    if family.is_history or family.has_point_lookups:
+        # An unpartitioned filter outgrows its cache shard at about 630,000 keys and is then read from the
+        # file for every lookup. A partitioned index or filter costs one small block at any size.
+        table.set_index_type(BlockBasedIndexType.two_level_index_search())
+        table.set_partition_filters(True)
     if family.has_point_lookups:
         table.set_bloom_filter(10, block_based=False)
         # Filter the memtable too.

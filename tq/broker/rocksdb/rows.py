@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
+from time import monotonic
 from typing import cast
 
 from rocksdict import Rdict, ReadOptions
@@ -71,3 +72,22 @@ def count(family: Rdict, on_progress: Callable[[int], None]) -> int:
     if probe.valid():
         raise StoreDamaged(f"rows after key {next_key.hex()} cannot be read")
     return total
+
+
+def verify_below(family: Rdict, end: bytes | None, deadline: float) -> bytes | None:
+    """Read the keys below `end`, highest first, until the monotonic `deadline`, verifying block checksums.
+
+    Returns the `end` to continue with, or None when done. Going downwards, a pass never chases appended rows.
+    """
+    options = ReadOptions()
+    options.fill_cache(False)  # type: ignore[call-arg]
+    if end is not None:
+        options.set_iterate_upper_bound(end)
+    rows = family.iter(options)
+    rows.seek_to_last()
+    while rows.valid():
+        if monotonic() >= deadline:
+            return cast("bytes", rows.key())
+        rows.prev()
+    rows.status()
+    return None

@@ -12,6 +12,7 @@ from functools import partial
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.options import Family
+from tq.broker.rocksdb.scrubber import Scrubber
 from tq.broker.storage.store import Write
 from tq.broker.tables import Table
 
@@ -21,8 +22,12 @@ CACHE_BYTES = 48 * 1024**2
 _POINT_LOOKUPS = {Table.ENDED, Table.UNIQUE}
 """Every submit checks whether its id belongs to a finished task, and nearly always misses."""
 _COLD = {Table.ENDED, Table.RESULT, Table.ATTEMPT}
+_HISTORY = {*_COLD, Table.PAYLOAD, Table.EXTRA, Table.INDEX}
 
-FAMILIES = tuple(Family(t.value, has_point_lookups=t in _POINT_LOOKUPS, is_cold=t in _COLD) for t in Table)
+FAMILIES = tuple(
+    Family(t.value, has_point_lookups=t in _POINT_LOOKUPS, is_cold=t in _COLD, is_history=t in _HISTORY)
+    for t in Table
+)
 
 
 class RocksStore:
@@ -33,13 +38,41 @@ class RocksStore:
         # Keyed by name, because hashing an Enum member runs Python code.
         self._families = database.families
         self._handles = database.handles
+        self._scrubber: Scrubber | None = None
 
     @classmethod
-    def open(cls, path: str, *, create: bool, on_verified: OnVerified = ignore_progress) -> RocksStore:
-        """Verify and open the store. See `Database.open` for the arguments and errors."""
-        return cls(
-            Database.open(path, FAMILIES, create=create, cache_bytes=CACHE_BYTES, on_verified=on_verified)
+    def open(
+        cls,
+        path: str,
+        *,
+        create: bool,
+        on_verified: OnVerified = ignore_progress,
+        on_scrub_error: Callable[[Exception], None] | None = None,
+    ) -> RocksStore:
+        """Verify and open the store. See `Database.open` for the arguments and errors.
+
+        With `on_scrub_error`, large history tables are verified after opening, on a thread that reports
+        corruption to it. The next open then verifies everything first, and fails.
+        """
+        defer = on_scrub_error is not None
+        database = Database.open(
+            path,
+            FAMILIES,
+            create=create,
+            cache_bytes=CACHE_BYTES,
+            on_verified=on_verified,
+            defer_history=defer,
         )
+        store = cls(database)
+        if on_scrub_error is not None and database.unverified:
+            store._scrubber = Scrubber(database, on_scrub_error)
+            store._scrubber.start()
+        return store
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether every row that was present at opening has been verified."""
+        return not self._database.unverified
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         return self._database.get(self._families[table._value_], key)
@@ -69,6 +102,7 @@ class RocksStore:
     def sync(self) -> None:
         self._database.sync()
         self._database.fsync_marker()
+        self._database.reclaim_space()
 
     def checkpoint(self, directory: str) -> None:
         self._database.checkpoint(directory)
@@ -79,4 +113,6 @@ class RocksStore:
         )
 
     def close(self) -> None:
+        if self._scrubber is not None:
+            self._scrubber.stop()
         self._database.close()
