@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 import tomllib
+from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -56,7 +58,13 @@ def test_nothing_released_was_removed_or_changed(part: str) -> None:
 
 def test_openapi_keeps_the_released_routes_and_models(tmp_path: Path) -> None:
     current = surface.of_openapi(asyncio.run(read_openapi(tmp_path)))
-    changes = surface.breaking_changes(surface.load("openapi"), current)
+    released = surface.load("openapi")
+    # A widened pattern cannot be compared as text: `payload` now accepts more base64 variants.
+    prefix = "payload.anyOf.pattern="
+    released["NewTask"] -= {fact for fact in released["NewTask"] if fact.startswith(prefix)}
+    for pattern in (fact.removeprefix(prefix) for fact in current["NewTask"] if fact.startswith(prefix)):
+        assert all(re.search(pattern, b64encode(bytes(range(size))).decode()) for size in range(257))
+    changes = surface.breaking_changes(released, current)
     assert not changes, "\n".join(changes)
 
 

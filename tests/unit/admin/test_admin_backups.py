@@ -72,7 +72,7 @@ def test_a_directory_without_a_manifest_is_not_a_backup(tmp_path: Path) -> None:
 )
 def test_a_corrupt_manifest_is_refused(text: str, backup: Path) -> None:
     (backup / MANIFEST).write_text(text)
-    with pytest.raises(NotABackup, match="damaged"):
+    with pytest.raises(NotABackup, match="corrupt"):
         read_backup(backup)
 
 
