@@ -1,4 +1,4 @@
-"""`tq-broker` as people and supervisors meet it: a real process, its output and its exit code."""
+"""The output and exit codes of a real `tq-broker` process."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TASK_ID = bytes(range(16))
 
 
 def command(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
-    """Run `tq-broker` to its end."""
+    """Run `tq-broker` until it exits."""
     return subprocess.run(
         [program("tq-broker"), *arguments],
         capture_output=True,
@@ -45,7 +45,7 @@ def broker(tmp_path: Path) -> Iterator[Process]:
 
 
 class Client:
-    """A blocking client of a few lines: the protocol core over a plain socket."""
+    """A minimal blocking client on the sans-I/O protocol."""
 
     def __init__(self, address: str) -> None:
         host, port = address.rsplit(":", 1)
@@ -62,7 +62,7 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self._socket.close()
 
-    def ask(self, request: Request) -> Reply:
+    def call(self, request: Request) -> Reply:
         request_id = self._core.send_request(request)
         self._socket.sendall(self._core.data_to_send())
         while True:
@@ -72,7 +72,7 @@ class Client:
                     return event.reply
 
     def read_to_end(self) -> None:
-        """Read until the broker hangs up; pushes are kept."""
+        """Read to EOF, collecting pushes."""
         while data := self._socket.recv(65_536):
             events = self._core.receive(data)
             self.pushes += [event.push for event in events if isinstance(event, PushReceived)]
@@ -83,7 +83,7 @@ class Client:
         return data
 
 
-# ---------------------------------------------------------------- asking about the program
+# Flags and validation
 
 
 def test_version_names_the_release() -> None:
@@ -92,13 +92,26 @@ def test_version_names_the_release() -> None:
     assert (done.returncode, done.stdout.strip()) == (0, f"tq-broker {VERSION}")
 
 
-def test_help_shows_every_flag_of_the_contract_with_examples() -> None:
+def test_help_lists_the_flags_and_examples() -> None:
     done = command("--help")
 
     assert done.returncode == 0
     for flag in (
-        *("config", "host", "port", "data-dir", "node-id", "rest-port", "grpc-port", "max-connections"),
-        *("queue-depth-threshold", "tls-cert", "tls-key", "log-level", "log-format", "validate", "version"),
+        "config",
+        "host",
+        "port",
+        "data-dir",
+        "node-id",
+        "rest-port",
+        "grpc-port",
+        "max-connections",
+        "queue-depth-threshold",
+        "tls-cert",
+        "tls-key",
+        "log-level",
+        "log-format",
+        "validate",
+        "version",
     ):
         assert f"--{flag}" in done.stdout
     assert "examples:" in done.stdout
@@ -136,14 +149,13 @@ def test_every_problem_of_file_environment_and_flags_is_reported_at_once(tmp_pat
     [
         (
             "persistence: {durability: relaxed}\n"
-            "raft: {enabled: true, advertise: 'h:1', secret: 0123456789abcdef, peers: {node2: 'h:2', node3: 'h:3'}}",
+            "raft: {enabled: true, advertise: 'h:1', secret: 0123456789abcdef,"
+            " peers: {node2: 'h:2', node3: 'h:3'}}",
             "persistence.durability",
         ),
     ],
 )
-def test_a_setting_that_this_release_cannot_honour_stops_the_start(
-    tmp_path: Path, settings: str, name: str
-) -> None:
+def test_unsupported_setting_prevents_startup(tmp_path: Path, settings: str, name: str) -> None:
     file = tmp_path / "tq.yaml"
     file.write_text(settings + "\n")
 
@@ -154,7 +166,7 @@ def test_a_setting_that_this_release_cannot_honour_stops_the_start(
     assert not (tmp_path / "data").exists()
 
 
-def test_a_certificate_that_cannot_be_used_is_a_problem_of_the_configuration(tmp_path: Path) -> None:
+def test_unusable_certificate_is_a_configuration_error(tmp_path: Path) -> None:
     (tmp_path / "cert.pem").write_text("no certificate")
     (tmp_path / "key.pem").write_text("no key")
 
@@ -166,7 +178,7 @@ def test_a_certificate_that_cannot_be_used_is_a_problem_of_the_configuration(tmp
     assert "tls_cert_path" in done.stderr
 
 
-# ---------------------------------------------------------------- starting
+# Startup
 
 
 def test_ready_is_one_json_line_with_the_addresses_that_are_served(broker: Process) -> None:
@@ -177,16 +189,16 @@ def test_ready_is_one_json_line_with_the_addresses_that_are_served(broker: Proce
     assert isinstance(addresses, dict)
     assert set(addresses) == {"tcp", "rest", "grpc"}
     with Client(addresses["tcp"]) as client:
-        assert isinstance(client.ask(Submit((TaskSpec(TASK_ID, "t"),))), Submitted)
+        assert isinstance(client.call(Submit((TaskSpec(TASK_ID, "t"),))), Submitted)
 
 
-def test_without_a_format_logs_are_json_and_text_can_be_asked_for(tmp_path: Path) -> None:
+def test_text_log_format(tmp_path: Path) -> None:
     log = tmp_path / "text.log"
     with start_broker(tmp_path, "--log-format", "text", log_path=log) as process:
         wait_until(lambda: "[ready]" in log.read_text(), COMMAND_SECONDS_MAX, what=lambda: process.log_tail())
 
 
-def test_a_port_in_use_is_named_with_what_to_do(tmp_path: Path) -> None:
+def test_port_in_use_is_reported_with_a_remedy(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
 
@@ -208,7 +220,7 @@ def test_a_data_directory_of_another_broker_is_refused_with_its_process_id(
     assert broker.is_running
 
 
-def test_a_data_directory_that_is_a_file_is_named_with_what_to_do(tmp_path: Path) -> None:
+def test_data_directory_that_is_a_file_is_reported_with_a_remedy(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("not a directory")
 
     with start_broker(tmp_path, *TCP_ONLY) as process:
@@ -219,7 +231,7 @@ def test_a_data_directory_that_is_a_file_is_named_with_what_to_do(tmp_path: Path
     assert "choose another path" in problem
 
 
-def test_a_host_that_nobody_knows_is_named_with_what_to_do(tmp_path: Path) -> None:
+def test_unresolvable_host_is_reported_with_a_remedy(tmp_path: Path) -> None:
     with start_broker(tmp_path, *TCP_ONLY, "--host", "no-such-host.invalid") as process:
         assert process.wait() in (2, 69)
 
@@ -227,10 +239,10 @@ def test_a_host_that_nobody_knows_is_named_with_what_to_do(tmp_path: Path) -> No
     assert "see the reason" not in _cannot_start(process)
 
 
-def test_a_damaged_store_is_refused_with_its_name_and_a_command_that_helps(tmp_path: Path) -> None:
+def test_corrupt_store_is_reported_with_the_file_and_a_remedy(tmp_path: Path) -> None:
     with start_broker(tmp_path, *TCP_ONLY) as process:
         with Client(broker_address(process)) as client:
-            client.ask(Submit((TaskSpec(TASK_ID, "t", b"x" * 1000),)))
+            client.call(Submit((TaskSpec(TASK_ID, "t", b"x" * 1000),)))
         process.stop()
     (tmp_path / "data" / "store" / "CURRENT").unlink()
 
@@ -242,12 +254,12 @@ def test_a_damaged_store_is_refused_with_its_name_and_a_command_that_helps(tmp_p
     assert "estore" in problem
 
 
-# ---------------------------------------------------------------- stopping
+# Shutdown
 
 
-def test_sigterm_says_goodbye_and_exits_cleanly_within_ten_seconds(broker: Process) -> None:
+def test_sigterm_notifies_clients_and_exits_cleanly_within_ten_seconds(broker: Process) -> None:
     with Client(broker_address(broker)) as client:
-        client.ask(Submit((TaskSpec(TASK_ID, "t"),)))
+        client.call(Submit((TaskSpec(TASK_ID, "t"),)))
 
         broker.terminate()
         client.read_to_end()
@@ -258,9 +270,9 @@ def test_sigterm_says_goodbye_and_exits_cleanly_within_ten_seconds(broker: Proce
     assert _seconds_to_stop(broker) < STOP_SECONDS_MAX
 
 
-def test_a_peer_that_holds_on_cannot_keep_the_broker_from_stopping(broker: Process) -> None:
+def test_open_connection_does_not_prevent_shutdown(broker: Process) -> None:
     with Client(broker_address(broker)) as client:
-        client.ask(Submit((TaskSpec(TASK_ID, "t"),)))
+        client.call(Submit((TaskSpec(TASK_ID, "t"),)))
 
         broker.terminate()
 
@@ -268,9 +280,9 @@ def test_a_peer_that_holds_on_cannot_keep_the_broker_from_stopping(broker: Proce
     assert _seconds_to_stop(broker) < STOP_SECONDS_MAX
 
 
-def test_a_second_signal_hurries_and_still_ends_cleanly(broker: Process) -> None:
+def test_second_signal_still_exits_cleanly(broker: Process) -> None:
     with Client(broker_address(broker)) as client:
-        client.ask(Submit((TaskSpec(TASK_ID, "t"),)))
+        client.call(Submit((TaskSpec(TASK_ID, "t"),)))
 
         broker.terminate()
         broker.terminate()
@@ -280,16 +292,16 @@ def test_a_second_signal_hurries_and_still_ends_cleanly(broker: Process) -> None
 
 
 def _seconds_to_stop(broker: Process) -> float:
-    """From the signal until nothing was left to do, by the broker's own log: how fast Python ends is not its affair."""
+    """Shutdown time according to the broker's log, which excludes interpreter exit."""
     at = {line["event"]: datetime.fromisoformat(str(line["timestamp"])) for line in broker.events()}
     return (at["stopped"] - at["stopping"]).total_seconds()
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
-def test_what_was_acknowledged_is_there_after_a_restart(tmp_path: Path, end: signal.Signals) -> None:
+def test_acknowledged_task_survives_a_restart(tmp_path: Path, end: signal.Signals) -> None:
     with start_broker(tmp_path, *TCP_ONLY) as process:
         with Client(broker_address(process)) as client:
-            assert isinstance(client.ask(Submit((TaskSpec(TASK_ID, "t", b"kept"),))), Submitted)
+            assert isinstance(client.call(Submit((TaskSpec(TASK_ID, "t", b"kept"),))), Submitted)
         os.kill(process.pid, end)
         try:
             assert process.wait() == (-9 if end == signal.SIGKILL else 0)
@@ -298,14 +310,14 @@ def test_what_was_acknowledged_is_there_after_a_restart(tmp_path: Path, end: sig
             raise
 
     with start_broker(tmp_path, *TCP_ONLY) as process, Client(broker_address(process)) as client:
-        view = client.ask(GetTask(TASK_ID, with_payload=True))
+        view = client.call(GetTask(TASK_ID, with_payload=True))
 
     assert isinstance(view, TaskView)
     assert (view.state, view.payload) == (PENDING, b"kept")
 
 
 def _cannot_start(process: Process) -> str:
-    """The one line that says why; nothing else but `starting` may have been said, and no traceback."""
+    """Return the `cannot_start` message, which must end a log that has no traceback."""
     text = process.log_path.read_text()
     assert "Traceback" not in text
     (line,) = [line for line in process.events() if line["event"] == "cannot_start"]

@@ -1,4 +1,4 @@
-"""Who may do what."""
+"""Which requests each permission allows."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from tq.broker.auth.permissions import PERMISSION_OF, OpenAccess, Permission, Pr
 from tq.errors import AuthenticationFailed
 from tq.messages import Backup, Cancel, GetHealth, GetTask, Ping, Purge, Register, Request, Settle, Submit
 
-VERBS = set(get_args(Request))
+REQUEST_TYPES = set(get_args(Request))
 
 
-def test_every_verb_has_a_decision() -> None:
-    assert PERMISSION_OF.keys() == VERBS
+def test_every_request_has_a_permission_entry() -> None:
+    assert PERMISSION_OF.keys() == REQUEST_TYPES
 
 
-def test_admin_may_send_every_verb() -> None:
-    assert principal("root", [Permission.ADMIN]).verbs == VERBS
+def test_admin_may_send_every_request() -> None:
+    assert principal("root", [Permission.ADMIN]).verbs == REQUEST_TYPES
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_admin_may_send_every_verb() -> None:
         (Permission.WORK_TASKS, Register, Backup),
     ],
 )
-def test_a_permission_opens_its_verbs_and_no_others(
+def test_permission_allows_only_its_requests(
     permission: Permission, may: type[Request], may_not: type[Request]
 ) -> None:
     verbs = principal("key", [permission]).verbs
@@ -40,17 +40,17 @@ def test_a_permission_opens_its_verbs_and_no_others(
     assert may_not not in verbs
 
 
-def test_a_key_without_permissions_may_only_ask_whether_the_broker_is_there() -> None:
+def test_key_without_permissions_may_only_check_health() -> None:
     assert principal("key", []).verbs == {Ping, GetHealth}
 
 
-def test_a_verb_without_a_decision_is_denied_even_to_admin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_without_a_permission_entry_is_denied_even_to_admin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(PERMISSION_OF, Submit)
 
     assert Submit not in principal("root", [Permission.ADMIN]).verbs
 
 
-def test_a_denial_names_the_verb_and_the_missing_permission() -> None:
+def test_denial_names_the_request_and_the_missing_permission() -> None:
     text = denial(principal("ci", []), Cancel).text
 
     assert "ci" in text
@@ -58,7 +58,7 @@ def test_a_denial_names_the_verb_and_the_missing_permission() -> None:
     assert "cancel_tasks" in text
 
 
-def test_without_authentication_everybody_is_the_anonymous_admin() -> None:
+def test_every_client_is_admin_without_authentication() -> None:
     verdicts: list[Principal | AuthenticationFailed] = []
 
     OpenAccess().authenticate("", verdicts.append)

@@ -1,4 +1,4 @@
-"""Does it fit."""
+"""Admission control."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def test_a_submit_that_reaches_the_depth_limit_fits() -> None:
     assert ADMISSION.refuse_submit(4, 6) is None
 
 
-def test_a_submit_that_would_pass_the_depth_limit_is_told_when_and_how_to_try_again() -> None:
+def test_submit_over_the_depth_limit_gets_a_retry_delay_and_a_remedy() -> None:
     refusal = ADMISSION.refuse_submit(5, 6)
 
     assert isinstance(refusal, QueueFull)
@@ -21,14 +21,14 @@ def test_a_submit_that_would_pass_the_depth_limit_is_told_when_and_how_to_try_ag
     assert "--queue-depth-threshold" in refusal.text
 
 
-def test_a_batch_that_can_never_fit_is_rejected_rather_than_put_off() -> None:
+def test_batch_larger_than_the_limit_is_not_retryable() -> None:
     refusal = ADMISSION.refuse_submit(11, 0)
 
     assert isinstance(refusal, BadRequest)
     assert refusal.outcome is Outcome.REJECTED
 
 
-def test_the_last_connection_fits_and_the_next_is_told_the_limit() -> None:
+def test_connection_over_the_limit_is_refused() -> None:
     assert ADMISSION.refuse_connection(1) is None
     refusal = ADMISSION.refuse_connection(2)
     assert isinstance(refusal, TooManyConnections)

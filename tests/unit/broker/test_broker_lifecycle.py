@@ -1,4 +1,4 @@
-"""How a broker process ends."""
+"""Startup failures, fatal errors and signals."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tq.telemetry import logs
         (Unsupported("the journal is that of a cluster's node"), EXIT_CONFIGURATION, "a cluster's node"),
     ],
 )
-def test_a_failed_opening_says_what_why_and_what_to_do(error: Exception, code: int, words: str) -> None:
+def test_startup_failure_has_an_exit_code_and_a_remedy(error: Exception, code: int, words: str) -> None:
     with pytest.raises(CannotStart) as caught, opening("the thing"):
         raise error
 
@@ -60,7 +60,7 @@ def test_a_failed_opening_says_what_why_and_what_to_do(error: Exception, code: i
         (AssertionError(), EXIT_DEFECT, "report this line"),
     ],
 )
-def test_a_fatal_error_is_one_line_and_then_the_end(error: Exception, code: int, remedy: str) -> None:
+def test_fatal_error_logs_one_line_and_exits(error: Exception, code: int, remedy: str) -> None:
     out, codes = StringIO(), list[int]()
     logs.configure("info", "json", out)
 
@@ -92,7 +92,7 @@ def test_an_error_that_escapes_a_callback_is_fatal_and_one_in_a_connection_is_no
         loop.close()
 
 
-def test_the_first_signal_asks_for_a_stop_and_the_second_to_hurry() -> None:
+def test_first_signal_stops_gracefully_and_the_second_forces() -> None:
     async def scenario() -> None:
         signals = Signals()
         signals.install(asyncio.get_running_loop())

@@ -1,4 +1,4 @@
-"""The command line, as far as it can be asked without starting a broker."""
+"""Command line behaviour that does not start a broker."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_help_shows_examples(capsys: pytest.CaptureFixture[str]) -> None:
     assert "examples:" in capsys.readouterr().out
 
 
-def test_validate_says_that_the_settings_are_good(capsys: pytest.CaptureFixture[str]) -> None:
+def test_validate_accepts_valid_settings(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--validate", "--port", "0"]) == 0
     assert "valid" in capsys.readouterr().out
 
@@ -37,13 +37,14 @@ def test_validate_says_that_the_settings_are_good(capsys: pytest.CaptureFixture[
     [
         ("broker: {prot: 1}", "port"),
         (
-            "{backend: {redis_url: 'redis://h:1/0', database_url: 'postgres://h/d'}, raft: {enabled: true, secret: sixteen-or-more-x,"
+            "{backend: {redis_url: 'redis://h:1/0', database_url: 'postgres://h/d'},"
+            " raft: {enabled: true, secret: sixteen-or-more-x,"
             " node_id: a, bind: '127.0.0.1:1', peers: {b: 'h:2', c: 'h:3'}}}",
             "shared by any number of brokers",
         ),
     ],
 )
-def test_what_cannot_be_done_is_named_and_exits_with_2(
+def test_invalid_settings_are_reported_and_exit_with_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], settings: str, words: str
 ) -> None:
     file = tmp_path / "tq.yaml"
@@ -53,7 +54,7 @@ def test_what_cannot_be_done_is_named_and_exits_with_2(
     assert words in capsys.readouterr().err
 
 
-def test_a_certificate_that_is_none_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_certificate_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("cert.pem", "key.pem"):
         (tmp_path / name).write_text("nothing")
     flags = ["--tls-cert", str(tmp_path / "cert.pem"), "--tls-key", str(tmp_path / "key.pem")]
@@ -76,12 +77,13 @@ def test_a_certificate_that_is_none_is_named(tmp_path: Path, capsys: pytest.Capt
         ),
         ("api: {enable_tls: true, tls_cert_path: tq.yaml, tls_key_path: tq.yaml}", True),
         (
-            "api: {enable_tls: true, tls_cert_path: tq.yaml, tls_key_path: tq.yaml, tls_client_ca_path: tq.yaml}",
+            "api: {enable_tls: true, tls_cert_path: tq.yaml, tls_key_path: tq.yaml,"
+            " tls_client_ca_path: tq.yaml}",
             False,
         ),
     ],
 )
-def test_a_broker_knows_whether_it_is_open_to_everybody(
+def test_unauthenticated_network_exposure_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: str, is_open: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -9,7 +9,7 @@ from tq.broker.metrics.request_counters import DEPTH_CALM, DEPTH_WARNING, Observ
 from tq.telemetry import logs
 
 
-def test_a_deep_queue_is_warned_of_once_until_it_has_calmed_down() -> None:
+def test_depth_warning_repeats_only_after_the_depth_has_dropped() -> None:
     out = StringIO()
     logs.configure("warning", "json", out)
     observer = Observer()

@@ -1,4 +1,4 @@
-"""The one way in."""
+"""The service that every API calls: authorization, admission and shutdown."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _never(error: BaseException) -> None:
     raise AssertionError("the broker would stop") from error
 
 
-def ask(target: Service, request: Request, caller: Caller = ROOT) -> Reply | TqError:
+def send(target: Service, request: Request, caller: Caller = ROOT) -> Reply | TqError:
     answers: list[Reply | TqError] = []
     target.handle(caller, request, answers.append)
     (answer,) = answers
@@ -42,47 +42,47 @@ def submit(count: int = 1) -> Submit:
 def test_a_permitted_request_reaches_the_backend_and_its_reply_comes_back() -> None:
     backend = MemoryBackend()
 
-    assert isinstance(ask(service(backend), submit()), Submitted)
+    assert isinstance(send(service(backend), submit()), Submitted)
     assert len(backend.tasks) == 1
 
 
-def test_a_verb_the_caller_may_not_send_never_reaches_the_backend() -> None:
+def test_denied_request_never_reaches_the_backend() -> None:
     backend = MemoryBackend()
     reader = Caller(Silent(), principal("reader", [Permission.READ_TASKS]))
 
-    assert isinstance(ask(service(backend), Cancel(new_id()), reader), PermissionDenied)
+    assert isinstance(send(service(backend), Cancel(new_id()), reader), PermissionDenied)
     assert backend.seen == []
 
 
-def test_a_submit_over_the_depth_is_refused_whole_while_other_verbs_pass() -> None:
+def test_submit_over_the_depth_limit_is_refused_whole_while_other_requests_pass() -> None:
     backend = MemoryBackend()
     target = service(backend, depth=3)
-    ask(target, submit(2))
+    send(target, submit(2))
 
-    assert isinstance(ask(target, submit(2)), QueueFull)
+    assert isinstance(send(target, submit(2)), QueueFull)
     assert len(backend.tasks) == 2
-    assert isinstance(ask(target, submit(1)), Submitted)
-    assert ask(target, Ping()) == Done()
+    assert isinstance(send(target, submit(1)), Submitted)
+    assert send(target, Ping()) == Done()
 
 
-def test_a_task_that_exists_is_found_again_though_the_queue_is_full() -> None:
+def test_duplicate_submit_succeeds_when_the_queue_is_full() -> None:
     target = service(MemoryBackend(), depth=3)
     accepted = submit(3)
-    ask(target, accepted)
+    send(target, accepted)
 
-    assert isinstance(ask(target, accepted), Submitted)
-    assert isinstance(ask(target, Submit((*accepted.tasks[:2], *submit(1).tasks))), QueueFull)
+    assert isinstance(send(target, accepted), Submitted)
+    assert isinstance(send(target, Submit((*accepted.tasks[:2], *submit(1).tasks))), QueueFull)
 
 
-def test_while_draining_new_work_is_put_off_and_running_work_may_end() -> None:
+def test_draining_refuses_submits_and_accepts_heartbeats() -> None:
     backend = MemoryBackend()
     target = service(backend)
     target.drain()
 
-    refusal = ask(target, submit())
+    refusal = send(target, submit())
     assert isinstance(refusal, BrokerUnavailable)
     assert refusal.retry_after_ms > 0
-    assert ask(target, Heartbeat()) == Done()
+    assert send(target, Heartbeat()) == Done()
 
 
 def test_once_closed_nothing_reaches_the_backend() -> None:
@@ -91,7 +91,7 @@ def test_once_closed_nothing_reaches_the_backend() -> None:
     target.close()
     target.drain()
 
-    assert isinstance(ask(target, Heartbeat()), BrokerUnavailable)
+    assert isinstance(send(target, Heartbeat()), BrokerUnavailable)
     target.disconnected(Silent())
     assert backend.seen == []
     assert backend.gone == []
@@ -107,7 +107,7 @@ def test_call_gives_the_reply_or_raises_the_error() -> None:
     asyncio.run(scenario())
 
 
-def test_an_answer_after_the_caller_gave_up_is_dropped() -> None:
+def test_reply_to_a_cancelled_call_is_dropped() -> None:
     async def scenario() -> None:
         backend = MemoryBackend()
         backend.hold = True
@@ -121,12 +121,12 @@ def test_an_answer_after_the_caller_gave_up_is_dropped() -> None:
     asyncio.run(scenario())
 
 
-def test_requests_are_counted_by_verb() -> None:
+def test_requests_are_counted_by_type() -> None:
     observer = Observer()
     target = Service(MemoryBackend(), OpenAccess(), Admission(Limits()), observer, _never)
 
     for _ in range(3):
-        ask(target, Ping())
+        send(target, Ping())
 
     assert observer.requests == {Ping: 3}
 

@@ -1,4 +1,4 @@
-"""Work in a process of its own: what comes back from it, and that it can be lost."""
+"""The parser subprocess: results, errors, crashes and limits."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, run
+from tests.support.waiting import async_wait_until
 from tq.broker.parser_process import Offload
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.ids import from_text
@@ -18,29 +19,27 @@ from tq.protocol.validate import check_tasks
 from tq.task import TaskSpec
 
 
-async def gone(process_id: int) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while os.path.exists(f"/proc/{process_id}"):  # noqa: ASYNC110, ASYNC240  nothing else tells of its end
-            await asyncio.sleep(0.002)
+async def wait_for_exit(process_id: int) -> None:
+    await async_wait_until(lambda: not os.path.exists(f"/proc/{process_id}"), WAIT_S)
 
 
-def test_function_runs_elsewhere_and_returns_or_raises() -> None:
+def test_function_runs_in_a_subprocess_and_returns_or_raises() -> None:
     async def scenario() -> None:
         offload = Offload()
-        asked: list[Callable[[], object]] = [partial(sorted, [3, 1, 2]), os.getpid, os.getpid]
-        found = await asyncio.gather(*(offload.run(each) for each in asked))
+        calls: list[Callable[[], object]] = [partial(sorted, [3, 1, 2]), os.getpid, os.getpid]
+        found = await asyncio.gather(*(offload.run(each) for each in calls))
         assert found[0] == [1, 2, 3]
         assert found[1] == found[2] != os.getpid()
         with pytest.raises(BadRequest, match="no id"):
             await offload.run(partial(from_text, "no id"))
         assert await offload.run(os.getpid) == found[1]
         offload.close()
-        await gone(int(str(found[1])))
+        await wait_for_exit(int(str(found[1])))
 
     run(scenario())
 
 
-def test_process_that_dies_fails_what_it_was_asked_and_the_next_has_another() -> None:
+def test_crash_fails_pending_calls_and_the_next_call_starts_a_new_process() -> None:
     async def scenario() -> None:
         offload = Offload()
         first = await offload.run(os.getpid)
@@ -54,16 +53,16 @@ def test_process_that_dies_fails_what_it_was_asked_and_the_next_has_another() ->
     run(scenario())
 
 
-def test_process_ends_when_there_was_nothing_to_do_for_a_while() -> None:
+def test_idle_process_exits() -> None:
     async def scenario() -> None:
         offload = Offload(idle_s=0.01)
-        await gone(await offload.run(os.getpid))
-        await gone(await offload.run(os.getpid))
+        await wait_for_exit(await offload.run(os.getpid))
+        await wait_for_exit(await offload.run(os.getpid))
 
     run(scenario())
 
 
-def test_who_no_longer_waits_is_no_trouble_to_the_others() -> None:
+def test_cancelled_call_does_not_affect_others() -> None:
     async def scenario() -> None:
         offload = Offload()
         leaving = asyncio.create_task(offload.run(os.getpid))
@@ -77,8 +76,8 @@ def test_who_no_longer_waits_is_no_trouble_to_the_others() -> None:
     run(scenario())
 
 
-def test_nothing_that_was_read_stays_there() -> None:
-    """A refusal holds what it is about, and itself."""
+def test_failed_call_leaves_no_garbage_in_the_subprocess() -> None:
+    """An exception's traceback forms a reference cycle that holds the input."""
 
     async def scenario() -> None:
         offload = Offload()
@@ -90,7 +89,7 @@ def test_nothing_that_was_read_stays_there() -> None:
     run(scenario())
 
 
-def test_who_comes_when_seconds_of_work_wait_is_told_to_come_again() -> None:
+def test_full_backlog_returns_a_retryable_error() -> None:
     async def scenario() -> None:
         offload = Offload(waiting_bytes_max=1_000)
         first, second = (asyncio.create_task(offload.run(partial(len, bytes(900)))) for _ in range(2))
@@ -98,7 +97,7 @@ def test_who_comes_when_seconds_of_work_wait_is_told_to_come_again() -> None:
             await second
         assert refusal.value.retry_after_ms
         assert await first == 900
-        assert await offload.run(partial(len, bytes(9_000))) == 9_000, "one alone may be as large as it is"
+        assert await offload.run(partial(len, bytes(9_000))) == 9_000, "a single call may exceed the limit"
         offload.close()
         with pytest.raises(BrokerUnavailable, match="stopping"):
             await offload.run(os.getpid)

@@ -1,1 +1,1 @@
-"""Every door, through real sockets."""
+"""Tests of the TCP, REST and gRPC servers over real sockets."""

@@ -1,4 +1,4 @@
-"""A small backend that keeps tasks in a dictionary: honest about the port's rules, nothing behind it."""
+"""A minimal in-memory backend for testing the API servers."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from tq.task import COMPLETED, IN_PROGRESS, PENDING, TaskSpec, TaskView
 
 
 class MemoryBackend:
-    """Implements `tq.broker.backend.Backend` for the verbs the door tests use.
+    """Implements `tq.broker.backend.Backend` for the requests that the server tests use.
 
-    hold: answers wait until `release`, as they do while a real backend waits for its disk.
+    While `hold` is set, replies wait for `release`, as they would for a slow disk.
     """
 
     capabilities = Capabilities()
@@ -66,31 +66,31 @@ class MemoryBackend:
         self.workers.pop(peer, None)
 
     def release(self, *, newest_first: bool = False) -> None:
-        """Give the held answers, in order or in reverse, and hold no more."""
+        """Send all held replies and stop holding new ones."""
         self.hold = False
         held, self._held = self._held, []
         for answer in reversed(held) if newest_first else held:
             answer()
 
     def release_one(self) -> None:
-        """Give the oldest held answer and go on holding the others."""
+        """Send only the oldest held reply."""
         self._held.pop(0)()
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
         self.seen.append(request)
         if self.hold:
-            self._held.append(lambda: self._act(peer, request, answer))
+            self._held.append(lambda: self._execute(peer, request, answer))
         else:
-            self._act(peer, request, answer)
+            self._execute(peer, request, answer)
 
-    def _act(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def _execute(self, peer: Peer, request: Request, answer: Answer) -> None:
         match request:
             case Submit(tasks):
                 for task in tasks:
                     self.tasks[task.task_id] = task
                     self.states[task.task_id] = PENDING
                 answer(Submitted(1, bytes([PENDING] * len(tasks))))
-                self._hand_out()
+                self._dispatch()
             case GetTask(task_id):
                 answer(
                     self._view(task_id) if task_id in self.tasks else TaskNotFound(f"no task {task_id.hex()}")
@@ -98,20 +98,20 @@ class MemoryBackend:
             case Register():
                 answer(Registered((), 5_000))
                 self.workers[peer] = request.capacity
-                self._hand_out()
+                self._dispatch()
             case Settle(items):
                 for item in items:
                     self.states[item.task_id] = COMPLETED
                     self.results[item.task_id] = item.result
                     self.workers[peer] += 1
                 answer(Settled(bytes(len(items))))
-                self._hand_out()
+                self._dispatch()
             case Ping() | Heartbeat():
                 answer(Done())
             case _:
                 answer(Unsupported(f"the double has no {type(request).__name__}"))
 
-    def _hand_out(self) -> None:
+    def _dispatch(self) -> None:
         waiting = [task_id for task_id, state in self.states.items() if state == PENDING]
         for peer in list(self.workers):
             taken, waiting = waiting[: self.workers[peer]], waiting[self.workers[peer] :]

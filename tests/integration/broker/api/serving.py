@@ -1,4 +1,4 @@
-"""A TCP door on a free port of this machine, and a peer that dials it with the protocol's own other half."""
+"""A TCP server on a free loopback port, and a test client built on the sans-I/O protocol."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 import uvloop
 
 from tests.integration.broker.api.double import MemoryBackend
+from tests.support.waiting import async_wait_until
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import Access, OpenAccess
@@ -24,13 +25,13 @@ from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Event, PushReceived, ReplyReceived, Welcomed
 
 WAIT_S = 40.0
-"""Far longer than anything here takes, on any machine; a test that reaches it has failed."""
+"""Timeout for any wait. Only a failing test reaches it."""
 
 Found = TypeVar("Found", bound=Event)
 
 
 def run(scenario: Coroutine[Any, Any, None]) -> None:
-    """Run one scenario on the loop the broker uses, for at most two waits."""
+    """Run a scenario on uvloop, as the broker does, with a timeout."""
 
     async def bounded() -> None:
         async with asyncio.timeout(2 * WAIT_S):
@@ -42,7 +43,7 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
 
 @dataclass
 class Serving:
-    """What a scenario may look at."""
+    """The running server and its dependencies."""
 
     door: TcpServer
     backend: MemoryBackend
@@ -53,21 +54,18 @@ class Serving:
     dialled: list[asyncio.StreamWriter]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Let the loop turn until the condition holds. Raises TimeoutError after WAIT_S."""
-        async with asyncio.timeout(WAIT_S):
-            while not condition():  # noqa: ASYNC110  conditions of the door have no event of their own
-                await asyncio.sleep(0.002)
+        await async_wait_until(condition, WAIT_S)
 
     async def until_held(self, count: int) -> None:
-        """Until the backend holds back so many answers."""
+        """Wait until the backend is holding `count` replies."""
         await self.until(lambda: self.backend.held_count >= count)
 
     async def stranger(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A connection that has said nothing yet."""
+        """Open a connection without sending a hello."""
         return await self._connect(None)
 
     async def dial(self, role: str = "client", token: str = "", tls: ssl.SSLContext | None = None) -> Dialler:
-        """A peer whose hello was accepted."""
+        """Open a connection and complete the handshake."""
         peer = Dialler(*await self._connect(tls))
         peer.core.start_hello(role, token, "test")
         peer.flush()
@@ -84,15 +82,12 @@ class Serving:
 async def serving(
     limits: Limits | None = None, access: Access | None = None, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[Serving]:
-    """A door over a MemoryBackend, closed at the end with everything that is still connected to it.
-
-    Fails when anything raised where nothing may: a peer must not be able to cause that.
-    """
+    """Run a server on a MemoryBackend. Fails on exit if any exception went unhandled."""
     backend, observer = MemoryBackend(), Observer()
     admission = Admission(limits or Limits())
-    defects: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
-    service = Service(backend, access or OpenAccess(), admission, observer, defects.append)
+    unhandled: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
+    service = Service(backend, access or OpenAccess(), admission, observer, unhandled.append)
     door = TcpServer(service, admission, observer, SystemClock(), node_id="node1")
     host, port = await door.open("127.0.0.1", 0, tls)
     here = Serving(door, backend, service, observer, host, port, [])
@@ -103,11 +98,11 @@ async def serving(
             writer.transport.abort()
         backend.release()
         await door.cut()
-    assert defects == []
+    assert unhandled == []
 
 
 class Dialler:
-    """One peer: the protocol core in the role of the peer, over plain streams."""
+    """The client side of the protocol over asyncio streams."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.core = Connection(Role.PEER)
@@ -117,22 +112,22 @@ class Dialler:
         self.ended = False
 
     def flush(self) -> None:
-        """Hand what the core wants sent to the socket."""
+        """Write the protocol's pending output to the socket."""
         self.writer.write(self.core.data_to_send())
 
     def send(self, request: Request) -> int:
-        """Send one request and do not wait for the answer. Returns its id."""
+        """Send a request without waiting. Return its id."""
         request_id = self.core.send_request(request)
         self.flush()
         return request_id
 
     async def ask(self, request: Request) -> Reply | TqError:
-        """Send one request and wait for its answer, error or not."""
+        """Send a request and return its reply or error."""
         request_id = self.send(request)
         return await self.reply_to(request_id)
 
     async def reply_to(self, request_id: int) -> Reply | TqError:
-        """The answer to this request; other events stay in `events`."""
+        """Wait for the reply to this request. Other events stay in `events`."""
         while True:
             for event in self.events:
                 if isinstance(event, ReplyReceived) and event.request_id == request_id:
@@ -153,7 +148,7 @@ class Dialler:
         return (await self.next(PushReceived)).push
 
     async def farewell(self) -> TqError | None:
-        """The reason the broker gave for ending the connection; returns once the socket is at its end."""
+        """Read to EOF and return the error in the broker's close frame."""
         closed = await self.next(CloseReceived)
         await self.read_to_end()
         return closed.error
@@ -163,14 +158,14 @@ class Dialler:
             await self._read()
 
     def stop_reading(self) -> None:
-        """Leave everything from now on in the kernel's buffers."""
+        """Leave incoming data in the kernel's buffers."""
         cast(asyncio.Transport, self.writer.transport).pause_reading()
 
     def read_again(self) -> None:
         cast(asyncio.Transport, self.writer.transport).resume_reading()
 
     async def hang_up(self) -> None:
-        """Close the socket without a word."""
+        """Close the socket without sending a close frame."""
         self.writer.close()
         await self.writer.wait_closed()
 

@@ -1,4 +1,4 @@
-"""Beside a crowd of connections that say nothing, or hardly anything, honest clients are answered and memory holds."""
+"""Many idle or slow connections neither lock out other clients nor exhaust memory."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ import uvloop
 
 from lab.processes import start_broker
 from tests.integration.broker.api.crowd import (
-    ASK,
-    HONEST_S_MAX,
+    CALLERS,
+    REQUEST_S_MAX,
     address_of,
     allow_files,
-    answered,
-    crowded,
+    call_with_retries,
     memory_mb,
+    slow_clients,
 )
 
 CONNECTIONS = 1_500
-"""Half as many again as a door takes."""
+"""1.5 times the default connection limit."""
 GROWTH_MB_MAX = 256
 
 
-@pytest.mark.parametrize("door", ASK)
-def test_a_crowd_keeps_nobody_out_and_costs_little_memory(door: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("api", CALLERS)
+def test_slow_clients_do_not_block_others_and_use_little_memory(api: str, tmp_path: Path) -> None:
     count = allow_files(CONNECTIONS)
-    assert count > 1_000, "this machine lets a process have too few open files to fill a door"
+    assert count > 1_000, "the open file limit is too low to reach the connection limit"
 
     async def scenario(address: str) -> None:
-        await ASK[door](address, times=1)
+        await CALLERS[api](address, times=1)
         before_mb = memory_mb(broker)
-        async with crowded(door, address, count), asyncio.timeout(HONEST_S_MAX):
-            # A crowd has its quarter of a second, too, in which nobody gives way; from then on it keeps nobody out.
-            await answered(door, address)
+        async with slow_clients(api, address, count), asyncio.timeout(REQUEST_S_MAX):
+            # New connections cannot be evicted for 250 ms, so only the first call may be refused.
+            await call_with_retries(api, address)
             for _ in range(5):
-                assert await answered(door, address) == 0
+                assert await call_with_retries(api, address) == 0
             assert memory_mb(broker) - before_mb < GROWTH_MB_MAX
 
     config = tmp_path / "tq.yaml"
     config.write_text("broker: {handshake_timeout_seconds: 2}\n")
     with start_broker(tmp_path, "--config", str(config)) as broker:
-        uvloop.run(scenario(address_of(broker, door)))
+        uvloop.run(scenario(address_of(broker, api)))

@@ -1,4 +1,4 @@
-"""JSON that takes long to read: everybody else is answered meanwhile, and it is read as any other."""
+"""JSON that is slow to parse goes to a subprocess, so it does not block other clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DENSE = [{"b": 1, "a": 2}] * PARTS_MAX
 
 
 class Gate:
-    """Holds back what is done in the process beside the broker until it is opened."""
+    """Blocks work for the parser process until `open` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.reached, self.open = asyncio.Event(), asyncio.Event()
@@ -39,7 +39,7 @@ class Gate:
         monkeypatch.setattr(Offload, "run", held)
 
 
-def test_rest_answers_others_while_a_submit_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rest_serves_others_while_a_submit_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         gate = Gate(monkeypatch)
         async with scripted() as rest:
@@ -50,14 +50,14 @@ def test_rest_answers_others_while_a_submit_is_read(monkeypatch: pytest.MonkeyPa
             gate.open.set()
 
             assert (await submitting).status_code == 201
-            submits = [verb for verb in rest.backend.seen if isinstance(verb, Submit)]
+            submits = [request for request in rest.backend.seen if isinstance(request, Submit)]
             assert json.loads(submits[0].tasks[0].payload) == DENSE
 
     run(scenario())
 
 
 @pytest.mark.parametrize("path", ["", "/batch"])
-def test_rest_names_what_is_wrong_in_it(path: str) -> None:
+def test_rest_names_the_invalid_field(path: str) -> None:
     async def scenario() -> None:
         async with scripted() as rest:
             task = {"task_type": "t", "payload_json": DENSE, "priority": 256}
@@ -69,7 +69,7 @@ def test_rest_names_what_is_wrong_in_it(path: str) -> None:
     run(scenario())
 
 
-def test_stackduck_answers_others_while_a_job_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stackduck_serves_others_while_a_job_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         gate = Gate(monkeypatch)
         async with grpc_serving.serving() as here:
@@ -92,7 +92,7 @@ def test_stackduck_answers_others_while_a_job_is_read(monkeypatch: pytest.Monkey
     grpc_serving.run(scenario())
 
 
-def test_job_that_could_not_be_read_goes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_is_requeued_when_the_parser_process_dies(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         run_as_usual = Offload.run
 
@@ -111,7 +111,7 @@ def test_job_that_could_not_be_read_goes_back(monkeypatch: pytest.MonkeyPatch) -
     grpc_serving.run(scenario())
 
 
-def test_who_is_in_debt_has_nothing_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limited_request_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with scripted(rates=Rates(lambda: 0, per_address=1)) as rest:
             assert (await rest.http.get("/api/v1/stats")).status_code == 200
@@ -122,7 +122,7 @@ def test_who_is_in_debt_has_nothing_read(monkeypatch: pytest.MonkeyPatch) -> Non
     run(scenario())
 
 
-def test_stackduck_refuses_what_is_no_json() -> None:
+def test_stackduck_rejects_invalid_json() -> None:
     async def scenario() -> None:
         async with grpc_serving.serving() as here:
             refusal = await grpc_serving.refused(enqueue(here, payload=json.dumps(DENSE)[:-1]))
@@ -132,8 +132,8 @@ def test_stackduck_refuses_what_is_no_json() -> None:
     grpc_serving.run(scenario())
 
 
-def test_refusals_of_it_keep_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each would count as a stream of its connection until it is collected, and hold what it was about."""
+def test_rejected_calls_are_freed_without_garbage_collection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call kept alive by a reference cycle holds its payload and one of the connection's streams."""
     monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
 
     async def scenario() -> None:

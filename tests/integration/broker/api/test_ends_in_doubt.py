@@ -1,4 +1,4 @@
-"""The end of a job that another node handed out is on its way when the leader is lost."""
+"""The leader is lost while FailJob settles a job that another node dispatched."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tq.messages import Claim, GetTask, Register, Reply, Request, Settle
 from tq.task import Cause, TaskSpec, TaskView
 
 
-@pytest.mark.parametrize(("runs_anew", "status"), [(False, "failed"), (True, "in_progress")])
-def test_failure_is_said_again_but_not_of_the_next_run(runs_anew: bool, status: str) -> None:
+@pytest.mark.parametrize(("runs_again", "status"), [(False, "failed"), (True, "in_progress")])
+def test_failure_is_resent_but_never_applied_to_the_next_attempt(runs_again: bool, status: str) -> None:
     async def run(engine: Engine) -> None:
         holder, losses = FakePeer(), [OutcomeUnknown("the leader is gone")]
 
@@ -28,9 +28,9 @@ def test_failure_is_said_again_but_not_of_the_next_run(runs_anew: bool, status: 
             async def call(self, caller: Caller, request: Request) -> Reply:
                 if not (isinstance(request, Settle) and losses):
                     return await super().call(caller, request)
-                if runs_anew:
-                    handed_back = request.items[0]._replace(cause=Cause.RELEASED, delay_ms=0)
-                    await engine.call(Settle((handed_back,)))
+                if runs_again:
+                    released = request.items[0]._replace(cause=Cause.RELEASED, delay_ms=0)
+                    await engine.call(Settle((released,)))
                     await engine.call(Claim(1), holder)
                 raise losses.pop()
 

@@ -1,4 +1,4 @@
-"""Many large answers over one connection, as a follower asks for its clients: they are read as fast as they are taken."""
+"""Backpressure on many large replies over one connection, as when a follower forwards reads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tq.task import TaskView
 READS = 20
 
 
-def test_peer_that_asks_for_more_than_may_lie_unread_gets_all_and_keeps_its_connection() -> None:
+def test_pipelined_reads_beyond_the_send_buffer_limit_all_succeed() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec(payload=bytes(2 * MIB)))
         admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), Observer()
@@ -34,7 +34,7 @@ def test_peer_that_asks_for_more_than_may_lie_unread_gets_all_and_keeps_its_conn
             for _ in range(READS):
                 reads.append(peer.core.send_request(GetTask(task_id, with_payload=True)))
             write = peer.send(Submit((spec(),)))
-            for _ in range(2 * READS):  # others are served meanwhile, and each gives the peer a turn
+            for _ in range(2 * READS):  # Other requests are served meanwhile; each one runs the loop.
                 await engine.call(GetTask(task_id))
             engine.log.commit_held()
 

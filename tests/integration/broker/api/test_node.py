@@ -1,4 +1,4 @@
-"""A whole broker in this process: put together, asked, taken apart, and what happens when a part is missing."""
+"""Starting and stopping a complete in-process broker."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from tq.messages import Deliver, Draining, GetTask, Register, Registered, Submit
 from tq.protocol.events import Welcomed
 from tq.task import PENDING, TaskSpec, TaskView
 
-MADE = 500_000
-WALKED_MAX = 250_000
-"""New objects that one collection may walk: about 40 ms."""
+OBJECTS = 500_000
+SCANNED_MAX = 250_000
+"""Most new objects that one garbage collection may scan (about 40 ms)."""
 
 
 def config(path: Path, port: int = 0, durability: str = "strict") -> BrokerConfig:
@@ -51,7 +51,7 @@ async def dial(addresses: dict[str, str], role: str = "client") -> Dialler:
 
 
 @pytest.mark.parametrize("durability", ["strict", "relaxed"])
-def test_what_one_broker_acknowledged_the_next_one_has(tmp_path: Path, durability: str) -> None:
+def test_acknowledged_task_survives_a_restart(tmp_path: Path, durability: str) -> None:
     async def scenario() -> None:
         task = TaskSpec(new_id(), "t", b"kept")
         first = node(config(tmp_path, durability=durability))
@@ -80,7 +80,7 @@ def test_what_one_broker_acknowledged_the_next_one_has(tmp_path: Path, durabilit
     run(scenario())
 
 
-def test_the_collector_walks_few_of_a_crowd_of_new_tasks_at_once(tmp_path: Path) -> None:
+def test_garbage_collections_scan_a_bounded_number_of_new_objects(tmp_path: Path) -> None:
     made: list[list[object]] = []
     walks = [0]
 
@@ -93,18 +93,18 @@ def test_the_collector_walks_few_of_a_crowd_of_new_tasks_at_once(tmp_path: Path)
         await broker.start()
         gc.callbacks.append(note)
         try:
-            # As heads do: they come, are tracked, and stay.
-            made.extend([] for _ in range(MADE))
+            # Long-lived tracked objects, like the records of unfinished tasks.
+            made.extend([] for _ in range(OBJECTS))
         finally:
             gc.callbacks.remove(note)
         await broker.stop(asyncio.Event())
 
     run(scenario())
-    walks.append(MADE)
-    assert max(end - start for start, end in pairwise(walks)) <= WALKED_MAX
+    walks.append(OBJECTS)
+    assert max(end - start for start, end in pairwise(walks)) <= SCANNED_MAX
 
 
-def test_a_hurried_stop_waits_for_nobody(tmp_path: Path) -> None:
+def test_forced_stop_does_not_wait_for_requests(tmp_path: Path) -> None:
     async def scenario() -> None:
         broker = node(config(tmp_path))
         client = await dial(await broker.start())
@@ -120,7 +120,7 @@ def test_a_hurried_stop_waits_for_nobody(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_start_that_fails_at_the_port_lets_go_of_the_data(tmp_path: Path) -> None:
+def test_failed_bind_releases_the_data_directory(tmp_path: Path) -> None:
     async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(CannotStart) as caught:
             await node(config(tmp_path, taken.getsockname()[1])).start()

@@ -1,1 +1,1 @@
-"""Who gets in and what they may do: keys, permissions, rates, TLS."""
+"""Tests of API keys, permissions, rate limits and TLS."""

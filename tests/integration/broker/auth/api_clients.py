@@ -1,6 +1,6 @@
-"""Each door as the access matrix sees it: send a verb with a key, and learn the code of the answer.
+"""One interface to every API: send a request with a key and get the error code.
 
-A door that is added goes into DOORS, with the verbs it has no call for.
+Add a new API to APIS, with the requests that it does not offer.
 """
 
 from __future__ import annotations
@@ -74,18 +74,18 @@ from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.protocol.events import CloseReceived, Welcomed
 
-Verb = type[Request]
+RequestType = type[Request]
 TASK = ids.to_text(TASK_ID)
 
 
 class Recorder:
-    """A backend that can do nothing, and notes what came through to it."""
+    """A backend that records each request type and replies Unsupported."""
 
     capabilities = Capabilities()
     depth = 0
 
     def __init__(self) -> None:
-        self.seen: list[Verb] = []
+        self.seen: list[RequestType] = []
 
     async def start(self) -> None:
         return
@@ -101,8 +101,8 @@ class Recorder:
         answer(Unsupported("the recorder only records"))
 
 
-class Behind(NamedTuple):
-    """What a door is made over. tls: None = it speaks in the clear."""
+class ServerParts(NamedTuple):
+    """The dependencies of a server. `tls` is None for plaintext."""
 
     service: Service
     admission: Admission
@@ -113,40 +113,40 @@ class Behind(NamedTuple):
 
 def behind(
     access: Access, recorder: Recorder, tls: TlsContext | None = None, rates: Rates | None = None
-) -> Behind:
+) -> ServerParts:
     def never(error: BaseException) -> None:
         raise AssertionError("the broker would stop") from error
 
     admission, observer = Admission(Limits()), Observer()
     service = Service(recorder, access, admission, observer, never, rates)
-    return Behind(service, admission, observer, Feed(100), tls)
+    return ServerParts(service, admission, observer, Feed(100), tls)
 
 
-class Open(Protocol):
-    """A door that is open."""
+class ApiClient(Protocol):
+    """A client of a running server."""
 
     address: tuple[str, int]
 
-    async def send(self, verb: Verb, token: str | None) -> str:
-        """The code of the error that answers, empty for none. token: None = no key is given at all."""
+    async def send(self, request_type: RequestType, token: str | None) -> str:
+        """Return the error code, or an empty string on success. A `token` of None sends no key."""
         ...
 
 
-class Door(NamedTuple):
-    """open: opens it and closes it. lacks: the verbs that it has no call for."""
+class Api(NamedTuple):
+    """`open` runs the server and yields a client. `lacks` holds the requests that the API does not offer."""
 
-    open: Callable[[Behind], AbstractAsyncContextManager[Open]]
-    lacks: frozenset[Verb]
+    open: Callable[[ServerParts], AbstractAsyncContextManager[ApiClient]]
+    lacks: frozenset[RequestType]
 
 
 # ---------------------------------------------------------------- TCP
 
 
-class OpenTcp:
+class TcpClient:
     def __init__(self, address: tuple[str, int]) -> None:
         self.address = address
 
-    async def send(self, verb: Verb, token: str | None) -> str:
+    async def send(self, request_type: RequestType, token: str | None) -> str:
         peer = Dialler(*await asyncio.open_connection(*self.address))
         peer.core.start_hello("client", token or "", "test")
         peer.flush()
@@ -156,23 +156,23 @@ class OpenTcp:
             greeting = peer.events[0]
             if isinstance(greeting, CloseReceived):
                 return greeting.error.code if greeting.error else ""
-            return str(getattr(await peer.ask(SAMPLES[verb]), "code", ""))
+            return str(getattr(await peer.ask(SAMPLES[request_type]), "code", ""))
         finally:
             await peer.hang_up()
 
 
 @asynccontextmanager
-async def open_tcp(parts: Behind) -> AsyncIterator[Open]:
-    door = TcpServer(parts.service, parts.admission, parts.observer, SystemClock(), node_id="n")
+async def open_tcp(parts: ServerParts) -> AsyncIterator[ApiClient]:
+    server = TcpServer(parts.service, parts.admission, parts.observer, SystemClock(), node_id="n")
     try:
-        yield OpenTcp(await door.open("127.0.0.1", 0, parts.tls.context if parts.tls else None))
+        yield TcpClient(await server.open("127.0.0.1", 0, parts.tls.context if parts.tls else None))
     finally:
-        await door.cut()
+        await server.cut()
 
 
 # ---------------------------------------------------------------- REST
 
-CALLS: dict[Verb, tuple[str, str, object]] = {
+CALLS: dict[RequestType, tuple[str, str, object]] = {
     Submit: ("POST", "/tasks", {"task_type": "t"}),
     Retry: ("POST", f"/tasks/{TASK}/retry", None),
     GetTask: ("GET", f"/tasks/{TASK}", None),
@@ -198,22 +198,22 @@ CALLS: dict[Verb, tuple[str, str, object]] = {
     PauseQueue: ("POST", "/queues/mail/pause", {"reason": "test"}),
     ResumeQueue: ("POST", "/queues/mail/resume", None),
 }
-"""verb -> method, path below /api/v1, body"""
+"""Method, path under /api/v1 and body for each request type."""
 
 
-class OpenRest:
+class RestClient:
     def __init__(self, address: tuple[str, int]) -> None:
         self.address = address
         self._at = f"{address[0]}:{address[1]}"
 
-    async def send(self, verb: Verb, token: str | None) -> str:
+    async def send(self, request_type: RequestType, token: str | None) -> str:
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-        if verb is Watch:
+        if request_type is Watch:
             return await self._watch(headers)
-        if verb is Ping:
+        if request_type is Ping:
             method, path, body = "GET", f"http://{self._at}/livez", None
         else:
-            method, below, body = CALLS[verb]
+            method, below, body = CALLS[request_type]
             path = f"http://{self._at}/api/v1{below}"
         async with httpx.AsyncClient(headers=headers, trust_env=False, verify=False) as client:
             answer = await client.request(method, path, json=body)
@@ -231,38 +231,38 @@ class OpenRest:
 
 
 @asynccontextmanager
-async def open_rest(parts: Behind) -> AsyncIterator[Open]:
-    made = RestContext(parts.service, parts.observer, parts.feed, SystemClock(), ids.new_id)
-    door = RestServer(made, parts.admission)
+async def open_rest(parts: ServerParts) -> AsyncIterator[ApiClient]:
+    context = RestContext(parts.service, parts.observer, parts.feed, SystemClock(), ids.new_id)
+    server = RestServer(context, parts.admission)
     try:
-        yield OpenRest(await door.open("127.0.0.1", 0, parts.tls))
+        yield RestClient(await server.open("127.0.0.1", 0, parts.tls))
     finally:
-        await door.close(0)
+        await server.close(0)
 
 
 # ---------------------------------------------------------------- gRPC
 
 
-class OpenGrpc:
+class GrpcClient:
     def __init__(self, address: tuple[str, int], channel: grpc.aio.Channel) -> None:
         self.address = address
         self._stub: Any = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
 
-    async def send(self, verb: Verb, token: str | None) -> str:
+    async def send(self, request_type: RequestType, token: str | None) -> str:
         metadata = () if token is None else (("authorization", f"Bearer {token}"),)
         try:
-            if verb in WORK_PARTS:
-                return await self._work(verb, metadata)
-            method, message = UNARY[verb]
+            if request_type in WORK_PARTS:
+                return await self._work(request_type, metadata)
+            method, message = UNARY[request_type]
             await getattr(self._stub, method)(message, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             found: dict[Any, Any] = dict(error.trailing_metadata() or ())
             return str(found["tq-code"])
         return ""
 
-    async def _work(self, verb: Verb, metadata: tuple[tuple[str, str], ...]) -> str:
+    async def _work(self, request_type: RequestType, metadata: tuple[tuple[str, str], ...]) -> str:
         stream = self._stub.Work(metadata=metadata)
-        await stream.write(pb.WorkRequest(request_id=1, **WORK_PARTS[verb]))
+        await stream.write(pb.WorkRequest(request_id=1, **WORK_PARTS[request_type]))
         async for response in stream:
             for answer in response.answers:
                 stream.cancel()
@@ -270,7 +270,7 @@ class OpenGrpc:
         raise AssertionError("the stream ended without an answer")
 
 
-UNARY: dict[Verb, tuple[str, object]] = {
+UNARY: dict[RequestType, tuple[str, object]] = {
     Submit: ("SubmitTask", pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))),
     GetTask: ("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK)),
     Watch: ("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK, wait_seconds=1)),
@@ -279,7 +279,7 @@ UNARY: dict[Verb, tuple[str, object]] = {
     ListTasks: ("ListTasks", pb.ListTasksRequest()),
     GetStats: ("GetStats", pb.GetStatsRequest()),
 }
-WORK_PARTS: dict[Verb, dict[str, Any]] = {
+WORK_PARTS: dict[RequestType, dict[str, Any]] = {
     Register: {
         "register": pb.Register(
             session_id=TASK, worker_id="w", queues=["default"], task_types=["t"], capacity=1
@@ -294,33 +294,50 @@ WORK_PARTS: dict[Verb, dict[str, Any]] = {
 
 
 @asynccontextmanager
-async def open_grpc(parts: Behind) -> AsyncIterator[Open]:
-    door = GrpcDoor(parts.service, parts.admission, parts.observer, parts.feed)
-    host, port = await door.open("127.0.0.1", 0, parts.tls)
+async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
+    server = GrpcDoor(parts.service, parts.admission, parts.observer, parts.feed)
+    host, port = await server.open("127.0.0.1", 0, parts.tls)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:
-            yield OpenGrpc((host, port), channel)
+            yield GrpcClient((host, port), channel)
     finally:
-        await door.close(0)
+        await server.close(0)
 
 
-DOORS = {
-    "tcp": Door(open_tcp, frozenset()),
-    "rest": Door(
+APIS = {
+    "tcp": Api(open_tcp, frozenset()),
+    "rest": Api(
         open_rest,
-        # Workers do not speak REST, a copy of the data is not made from afar, and only programs that adopt import.
+        # Worker requests, backups and imports are not exposed over REST.
         frozenset({Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister, Backup, Import}),
     ),
-    "grpc": Door(
+    "grpc": Api(
         open_grpc,
-        # Claims are the credit of the Work stream; health is the standard service, which asks for no key.
+        # The Work stream's credit replaces Claim, and the standard health service needs no key.
         frozenset(
             {
-                *(Retry, Purge, PauseQueue, ResumeQueue, Backup),
-                *(ListWorkers, GetCluster, GetHealth, Claim, Ping),
-                *(AddNode, RemoveNode, TransferLeadership),
-                *(DrainWorker, GetSeries, ListQueues, ListFailures, GroupDeadLetters),
-                *(CancelMany, RetryMany, ForgetMany, Import),
+                Retry,
+                Purge,
+                PauseQueue,
+                ResumeQueue,
+                Backup,
+                ListWorkers,
+                GetCluster,
+                GetHealth,
+                Claim,
+                Ping,
+                AddNode,
+                RemoveNode,
+                TransferLeadership,
+                DrainWorker,
+                GetSeries,
+                ListQueues,
+                ListFailures,
+                GroupDeadLetters,
+                CancelMany,
+                RetryMany,
+                ForgetMany,
+                Import,
             }
         ),
     ),

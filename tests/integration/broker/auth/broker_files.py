@@ -1,4 +1,4 @@
-"""A configuration file with keys and TLS, and a broker process that was started with it."""
+"""Write a configuration with API keys and TLS, and run a broker process on it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TOKENS = {
     "ci": ("ci-token-2", "submit_tasks, read_tasks"),
     "worker": ("worker-token-3", "work_tasks"),
 }
-"""key name -> its token, its permissions"""
+"""Token and permissions by key name."""
 
 
 def write_config(
@@ -28,7 +28,7 @@ def write_config(
     files: TlsFiles | None = None,
     more: str = "",
 ) -> Path:
-    """tokens: key name -> (its token, its permissions as the file writes them). more: further lines."""
+    """`tokens` has the form of TOKENS. `more` is extra YAML."""
     lines = [more, "auth:", "  enabled: true", "  api_keys:"]
     for name, (token, permissions) in tokens.items():
         lines += [
@@ -49,13 +49,13 @@ def write_config(
 
 @contextmanager
 def running(directory: Path, config: Path, *arguments: str) -> Iterator[tuple[Process, str]]:
-    """A broker that is ready, and its address."""
+    """Start a broker and yield it with its address once it is ready."""
     with start_broker(directory, "--config", str(config), *arguments) as broker:
         yield broker, broker_address(broker)
 
 
 def reload(broker: Process) -> list[dict[str, object]]:
-    """Send SIGHUP and wait for the end of the reload. Returns what it logged, the outcome last."""
+    """Send SIGHUP, wait for the reload and return its log lines. The last one is the outcome."""
     before = len(_reloads(broker))
     seen = len(list(broker.events()))
     os.kill(broker.pid, signal.SIGHUP)

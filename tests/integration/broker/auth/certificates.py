@@ -1,4 +1,4 @@
-"""Certificates for tests: authorities of our own, and PEM files signed by them."""
+"""Test certificate authorities and the PEM files that they issue."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Pair(NamedTuple):
 
 
 class Authority:
-    """Signs certificates and writes them below a directory. name: beginning of its files' names."""
+    """A CA that writes its files to `directory`, prefixed with `name`."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._ca = trustme.CA()
@@ -36,13 +36,13 @@ class Authority:
         return pair
 
     def broker(self, name: str = "broker", *, clients: Authority | None = None) -> TlsFiles:
-        """Files of a broker at 127.0.0.1. clients: whose certificates it asks for."""
+        """Issue files for a broker at 127.0.0.1. `clients` is the CA for mutual TLS."""
         pair = self.issue(name)
         return TlsFiles(pair.cert, pair.key, clients.path if clients else None)
 
-    def trusting(self, shown: Pair | None = None) -> ssl.SSLContext:
-        """What a client has that trusts this authority. shown: the certificate it has."""
+    def trusting(self, client_cert: Pair | None = None) -> ssl.SSLContext:
+        """Return a client context that trusts this CA."""
         context = ssl.create_default_context(cafile=self.path)
-        if shown is not None:
-            context.load_cert_chain(shown.cert, shown.key)
+        if client_cert is not None:
+            context.load_cert_chain(client_cert.cert, client_cert.key)
         return context

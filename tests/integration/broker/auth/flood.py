@@ -1,8 +1,9 @@
-"""A flood of wrong keys at one door, each another one, and what an honest client with a right key notices of it.
+"""Measure how a flood of distinct invalid API keys affects a client with a valid key.
 
-`python -m tests.integration.broker.auth.flood [tcp|rest|grpc ...] [--attackers 64]` starts a broker with keys for each door, measures
-honest requests without the flood and beside it, and how many wrong keys it took meanwhile. The attackers are one process
-beside the honest one, and share the machine's processors with the broker.
+    python -m tests.integration.broker.auth.flood [tcp|rest|grpc ...] [--attackers 64]
+
+Starts a broker for each API, times valid requests with and without the flood, and reports the rate of invalid
+keys. The flood runs in one separate process that shares CPUs with the broker.
 """
 
 from __future__ import annotations
@@ -30,26 +31,26 @@ from tq.errors import TqError
 
 RIGHT = "honest-key"
 COST = 12
-"""As `tq-admin hash-key` makes them: a check takes a good part of a second."""
+"""The default of `tq-admin hash-key`. One check takes a large fraction of a second."""
 REQUESTS = 2_000
 ATTACK_S_MAX = 120.0
 
 
 Keys = Iterable[str]
-Took = Callable[[float], None]
+OnReply = Callable[[float], None]
 
 
-async def ask_tcp(address: str, keys: Keys, took: Took) -> None:
-    """The key stands in the hello: a connection for each key, and ten requests over it."""
+async def call_tcp(address: str, keys: Keys, on_reply: OnReply) -> None:
+    """Open a connection per key, because the hello carries it, and send ten requests on each."""
     for key in keys:
         async with AsyncClient(address, api_key=key, timeout=10) as client:
             for _ in range(10):
                 start = time.perf_counter()
                 await client.stats()
-                took(start)
+                on_reply(start)
 
 
-async def ask_rest(address: str, keys: Keys, took: Took) -> None:
+async def call_rest(address: str, keys: Keys, on_reply: OnReply) -> None:
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:
@@ -59,45 +60,45 @@ async def ask_rest(address: str, keys: Keys, took: Took) -> None:
             writer.write(head.encode())
             answer = (await reader.readuntil(b"\r\n\r\n")).lower()
             await reader.readexactly(int(answer.partition(b"content-length: ")[2].partition(b"\r")[0]))
-            took(start)
+            on_reply(start)
     finally:
         writer.close()
 
 
-async def ask_grpc(address: str, keys: Keys, took: Took) -> None:
+async def call_grpc(address: str, keys: Keys, on_reply: OnReply) -> None:
     async with grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
         call = channel.unary_unary("/taskqueue.v1.TaskQueue/GetStats")
         for key in keys:
             start = time.perf_counter()
             with suppress(grpc.aio.AioRpcError):
                 await call(b"", metadata=(("authorization", f"Bearer {key}"),))
-            took(start)
+            on_reply(start)
 
 
-ASK: dict[str, Callable[[str, Keys, Took], Awaitable[None]]] = {
-    "tcp": ask_tcp,
-    "rest": ask_rest,
-    "grpc": ask_grpc,
+CALLERS: dict[str, Callable[[str, Keys, OnReply], Awaitable[None]]] = {
+    "tcp": call_tcp,
+    "rest": call_rest,
+    "grpc": call_grpc,
 }
-"""door -> asks with these keys, one after the other, and says when each began"""
+"""Per API, a function that sends requests with each key and reports their start times."""
 
 
-class Honest(NamedTuple):
-    """What a request took."""
-
+class Latency(NamedTuple):
     p50_ms: float
     p99_ms: float
 
 
-async def honest(door: str, address: str) -> Honest:
+async def sample_latency(api: str, address: str) -> Latency:
     times: list[float] = []
-    await ASK[door](address, repeat(RIGHT, REQUESTS), lambda start: times.append(time.perf_counter() - start))
+    await CALLERS[api](
+        address, repeat(RIGHT, REQUESTS), lambda start: times.append(time.perf_counter() - start)
+    )
     times.sort()
-    return Honest(times[len(times) // 2] * 1000, times[len(times) * 99 // 100] * 1000)
+    return Latency(times[len(times) // 2] * 1000, times[len(times) * 99 // 100] * 1000)
 
 
-async def attack(door: str, address: str, attackers: int) -> None:
-    """Until it is killed, or ATTACK_S_MAX is over; says how many wrong keys were answered."""
+async def attack(api: str, address: str, attackers: int) -> None:
+    """Send invalid keys for at most ATTACK_S_MAX, printing a running count of replies."""
     numbers, answered = count(), count(1)
 
     def wrong_keys() -> Iterator[str]:
@@ -109,7 +110,7 @@ async def attack(door: str, address: str, attackers: int) -> None:
         keys = wrong_keys()
         while True:
             with suppress(TqError, OSError, EOFError):
-                await ASK[door](address, keys, lambda _: None)
+                await CALLERS[api](address, keys, lambda _: None)
 
     with suppress(TimeoutError):
         async with asyncio.timeout(ATTACK_S_MAX):
@@ -117,13 +118,13 @@ async def attack(door: str, address: str, attackers: int) -> None:
 
 
 @contextmanager
-def flooded(door: str, address: str, attackers: int) -> Iterator[subprocess.Popen[str]]:
-    """Inside, the attackers are at it; their standard output says how many keys have been answered."""
+def flooded(api: str, address: str, attackers: int) -> Iterator[subprocess.Popen[str]]:
+    """Run the flood in a subprocess for the duration of the block."""
     command = [
         sys.executable,
         "-m",
         "tests.integration.broker.auth.flood",
-        door,
+        api,
         "--attack",
         address,
         "--attackers",
@@ -138,41 +139,45 @@ def flooded(door: str, address: str, attackers: int) -> Iterator[subprocess.Pope
             process.kill()
 
 
-def measure(door: str, attackers: int) -> str:
+def measure(api: str, attackers: int) -> str:
     with tempfile.TemporaryDirectory() as directory:
         config = Path(directory, "tq.yaml")
-        key = f"{{name: honest, key_hash: '{hash_of(RIGHT, COST)}', permissions: [admin], rate_limit_per_second: null}}"
+        key = (
+            f"{{name: valid, key_hash: '{hash_of(RIGHT, COST)}', permissions: [admin], "
+            "rate_limit_per_second: null}"
+        )
         config.write_text(f"auth: {{enabled: true, api_keys: [{key}]}}\n")
         with start_broker(Path(directory), "--config", str(config)) as broker:
-            address = address_of(broker, door)
-            uvloop.run(honest(door, address))
-            before = uvloop.run(honest(door, address))
+            address = address_of(broker, api)
+            uvloop.run(sample_latency(api, address))
+            before = uvloop.run(sample_latency(api, address))
             start = time.perf_counter()
-            with flooded(door, address, attackers) as process:
-                beside = uvloop.run(honest(door, address))
+            with flooded(api, address, attackers) as process:
+                loaded = uvloop.run(sample_latency(api, address))
                 seconds = time.perf_counter() - start
                 process.kill()
                 assert process.stdout is not None
                 lines = process.stdout.read().split()
     rate = int(lines[-1]) / seconds if lines else 0
     return (
-        f"{door}: a request of an honest client p50 {before.p50_ms:.2f}, p99 {before.p99_ms:.2f} ms; beside {attackers} "
-        f"attackers with {rate:,.0f} wrong keys a second p50 {beside.p50_ms:.2f}, p99 {beside.p99_ms:.2f} ms "
-        f"({beside.p99_ms / before.p99_ms:.1f} x)"
+        f"{api}: valid requests p50 {before.p50_ms:.2f}, p99 {before.p99_ms:.2f} ms; "
+        f"with {attackers} clients sending {rate:,.0f} invalid keys/s "
+        f"p50 {loaded.p50_ms:.2f}, p99 {loaded.p99_ms:.2f} ms "
+        f"({loaded.p99_ms / before.p99_ms:.1f} x)"
     )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tests.integration.broker.auth.flood", description=__doc__)
-    parser.add_argument("doors", nargs="*", metavar="DOOR", help="of tcp, rest, grpc; all when none is given")
+    parser.add_argument("apis", nargs="*", metavar="API", help="tcp, rest or grpc (default: all)")
     parser.add_argument("--attackers", type=int, default=64)
-    parser.add_argument("--attack", metavar="ADDRESS", help="be the attackers of a broker that runs")
+    parser.add_argument("--attack", metavar="ADDRESS", help="run only the flood, against this broker")
     arguments = parser.parse_args()
-    for door in arguments.doors or ASK:
+    for api in arguments.apis or CALLERS:
         if arguments.attack:
-            uvloop.run(attack(door, arguments.attack, arguments.attackers))
+            uvloop.run(attack(api, arguments.attack, arguments.attackers))
         else:
-            print(measure(door, arguments.attackers), flush=True)
+            print(measure(api, arguments.attackers), flush=True)
 
 
 if __name__ == "__main__":

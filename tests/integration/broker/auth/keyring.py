@@ -1,4 +1,4 @@
-"""Keys for tests: hashes that are cheap to check, and waiting for verdicts."""
+"""API keys with hashes that are cheap to verify."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tq.clock import Clock, ManualClock
 from tq.errors import TqError
 
 COST = 4
-"""The least that bcrypt takes: a check is about a millisecond."""
+"""The minimum bcrypt cost: about a millisecond per check."""
 SECRET = b"0123456789abcdef"
 
 Verdicts = list[Principal | TqError]
@@ -34,14 +34,14 @@ def key(
 
 
 def keyring(*keys: Key, clock: Clock | None = None, checks: Checks | None = None) -> KeyAccess:
-    """On the running loop."""
+    """Requires a running event loop."""
     checks = checks or Checks(asyncio.get_running_loop())
     later = asyncio.get_running_loop().call_later
     return KeyAccess(keys, checks, (clock or ManualClock()).monotonic_ms, secret=SECRET, later=later)
 
 
 async def verdict_of(access: KeyAccess, token: str, address: str = "") -> Principal | TqError:
-    told: asyncio.Future[Principal | TqError] = asyncio.get_running_loop().create_future()
-    access.authenticate(token, told.set_result, address)
+    result: asyncio.Future[Principal | TqError] = asyncio.get_running_loop().create_future()
+    access.authenticate(token, result.set_result, address)
     async with asyncio.timeout(60):
-        return await told
+        return await result

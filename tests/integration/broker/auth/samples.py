@@ -1,4 +1,4 @@
-"""One harmless request of each verb, for doors to send."""
+"""One harmless sample of each request type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the service refuses because of who asks and how often."""
+"""Authorization and rate limiting in the service."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tq.protocol.events import CloseReceived
 from tq.task import TaskSpec
 
 
-def make(
+def make_service(
     access: Access | None = None, rates: Rates | None = None, depth: int = 100
 ) -> tuple[Service, MemoryBackend]:
     def never(error: BaseException) -> None:
@@ -32,7 +32,7 @@ def make(
     return Service(backend, access or OpenAccess(), admission, Observer(), never, rates), backend
 
 
-def ask(service: Service, caller: Caller, request: Request) -> Reply | TqError:
+def call(service: Service, caller: Caller, request: Request) -> Reply | TqError:
     answers: list[Reply | TqError] = []
     service.handle(caller, request, answers.append)
     (answer,) = answers
@@ -48,80 +48,80 @@ def submit(count: int = 1) -> Submit:
 
 
 def test_a_request_beyond_the_rate_never_reaches_the_backend() -> None:
-    service, backend = make(rates=Rates(ManualClock().monotonic_ms))
+    service, backend = make_service(rates=Rates(ManualClock().monotonic_ms))
     who = caller(2)
 
-    answers = [ask(service, who, submit()) for _ in range(3)]
+    answers = [call(service, who, submit()) for _ in range(3)]
 
     assert [type(each) for each in answers] == [Submitted, Submitted, RateLimited]
     assert len(backend.seen) == 2
 
 
-def test_what_is_not_permitted_is_told_so_and_costs_nothing() -> None:
-    service, _ = make(rates=Rates(ManualClock().monotonic_ms))
+def test_denied_request_uses_no_quota() -> None:
+    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms))
     who = caller(1, Permission.READ_TASKS)
 
     for _ in range(3):
-        assert isinstance(ask(service, who, submit()), PermissionDenied)
+        assert isinstance(call(service, who, submit()), PermissionDenied)
     assert service.quota(who) == Quota(1, 1, 0)
 
 
-def test_a_full_queue_is_no_way_around_the_rate() -> None:
-    service, _ = make(rates=Rates(ManualClock().monotonic_ms), depth=1)
+def test_submits_to_a_full_queue_still_use_quota() -> None:
+    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms), depth=1)
     who = caller(3)
 
-    codes = [answer.code for _ in range(5) if isinstance(answer := ask(service, who, submit()), TqError)]
+    codes = [answer.code for _ in range(5) if isinstance(answer := call(service, who, submit()), TqError)]
 
     assert codes == ["QUEUE_DEPTH_EXCEEDED"] * 2 + ["RATE_LIMIT_EXCEEDED"] * 2
 
 
 def test_a_throttled_worker_keeps_its_leases() -> None:
-    service, _ = make(rates=Rates(ManualClock().monotonic_ms))
+    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms))
     who = caller(1)
-    while not isinstance(ask(service, who, GetTask(new_id())), RateLimited):
+    while not isinstance(call(service, who, GetTask(new_id())), RateLimited):
         pass
 
-    assert ask(service, who, Heartbeat()) == Done()
-    assert ask(service, who, Ping()) == Done()
+    assert call(service, who, Heartbeat()) == Done()
+    assert call(service, who, Ping()) == Done()
 
 
-def test_without_keys_an_address_has_the_limit_that_is_set() -> None:
-    service, _ = make(rates=Rates(ManualClock().monotonic_ms, per_address=1))
+def test_rate_limit_applies_per_address_without_keys() -> None:
+    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms, per_address=1))
     one, other = caller(address="10.0.0.1"), caller(address="10.0.0.2")
 
-    assert isinstance(ask(service, one, submit()), Submitted)
-    assert isinstance(ask(service, one, submit()), RateLimited)
-    assert isinstance(ask(service, other, submit()), Submitted)
+    assert isinstance(call(service, one, submit()), Submitted)
+    assert isinstance(call(service, one, submit()), RateLimited)
+    assert isinstance(call(service, other, submit()), Submitted)
     assert service.quota(one) == Quota(1, 0, 1000)
 
 
 def test_without_limits_there_is_no_quota() -> None:
-    assert make()[0].quota(caller(5)) is None
+    assert make_service()[0].quota(caller(5)) is None
 
 
-def test_a_caller_whose_key_was_withdrawn_is_refused_from_then_on() -> None:
+def test_revoked_key_is_refused() -> None:
     async def scenario() -> None:
         kept = key("kept", "one")
         access = keyring(kept, key("gone", "two"))
-        service, backend = make(access)
+        service, backend = make_service(access)
         callers = []
         for token in ("one", "two"):
             found = await verdict_of(access, token)
             assert isinstance(found, Principal)
             callers.append(Caller(Silent(), found))
-        assert [type(ask(service, who, submit())) for who in callers] == [Submitted, Submitted]
+        assert [type(call(service, who, submit())) for who in callers] == [Submitted, Submitted]
 
         access.replace([kept])
 
         assert [service.knows(who) for who in callers] == [True, False]
-        answers = [ask(service, who, submit()) for who in callers]
+        answers = [call(service, who, submit()) for who in callers]
         assert [type(each) for each in answers] == [Submitted, AuthenticationFailed]
         assert len(backend.tasks) == 3
 
     run(scenario())
 
 
-def test_a_connection_whose_key_is_not_looked_at_in_time_may_try_again() -> None:
+def test_authentication_timeout_is_retryable() -> None:
     class Busy(OpenAccess):
         is_open = False
 
@@ -144,24 +144,24 @@ def test_a_connection_whose_key_is_not_looked_at_in_time_may_try_again() -> None
     run(scenario())
 
 
-def test_health_is_answered_to_those_without_a_key_and_nothing_else() -> None:
+def test_health_probe_may_ping_but_not_read_tasks() -> None:
     async def scenario() -> None:
-        service, _ = make(keyring(key("ops", "one")))
+        service, _ = make_service(keyring(key("ops", "one")))
         probe = Caller(Silent(), prober())
 
-        assert ask(service, probe, Ping()) == Done()
-        assert isinstance(ask(service, probe, GetTask(new_id())), PermissionDenied)
+        assert call(service, probe, Ping()) == Done()
+        assert isinstance(call(service, probe, GetTask(new_id())), PermissionDenied)
 
     run(scenario())
 
 
-def test_a_broker_with_keys_stops_like_any_other() -> None:
+def test_draining_with_keys_allows_ping_and_refuses_submits() -> None:
     async def scenario() -> None:
-        service, _ = make(keyring(key("ops", "one")))
+        service, _ = make_service(keyring(key("ops", "one")))
         await asyncio.sleep(0)
         service.drain()
 
-        assert isinstance(ask(service, Caller(Silent(), prober()), Ping()), Done)
-        assert isinstance(ask(service, caller(), submit()), BrokerUnavailable)
+        assert isinstance(call(service, Caller(Silent(), prober()), Ping()), Done)
+        assert isinstance(call(service, caller(), submit()), BrokerUnavailable)
 
     run(scenario())

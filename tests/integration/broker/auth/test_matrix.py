@@ -1,4 +1,4 @@
-"""Who may do what, at every door: each verb, with no key, a wrong one, each permission alone, and all of them."""
+"""Every request on every API, with no key, an invalid key and each permission."""
 
 from __future__ import annotations
 
@@ -7,7 +7,15 @@ from typing import get_args
 import pytest
 
 from tests.integration.broker.api.serving import run
-from tests.integration.broker.auth.api_clients import CALLS, DOORS, UNARY, WORK_PARTS, Recorder, Verb, behind
+from tests.integration.broker.auth.api_clients import (
+    APIS,
+    CALLS,
+    UNARY,
+    WORK_PARTS,
+    Recorder,
+    RequestType,
+    behind,
+)
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.integration.broker.auth.samples import SAMPLES
 from tq.broker.auth.permissions import PERMISSION_OF, Permission
@@ -50,9 +58,9 @@ from tq.messages import (
     Watch,
 )
 
-VERBS: frozenset[Verb] = frozenset(get_args(Request))
+REQUEST_TYPES: frozenset[RequestType] = frozenset(get_args(Request))
 
-RULES: dict[str, frozenset[Verb]] = {
+RULES: dict[str, frozenset[RequestType]] = {
     "submit_tasks": frozenset({Submit, UpdateTask, Retry, RetryMany}),
     "read_tasks": frozenset(
         {
@@ -86,10 +94,10 @@ RULES: dict[str, frozenset[Verb]] = {
     ),
     "": frozenset({Ping, GetHealth}),
 }
-"""permission -> what it alone opens; empty = what any key may. Written down here a second time on purpose."""
+"""Requests allowed by each permission ("" means any key). Deliberately independent of the broker's table."""
 
 WITHOUT_A_KEY = {"rest": frozenset({Ping, GetHealth})}
-"""door -> what it answers to those who give no key or a wrong one: load balancers have none"""
+"""Requests that an API serves without a valid key, for load balancers."""
 
 NO_KEY, WRONG_KEY = None, "not-a-key"
 HOLDERS: dict[str, str | None] = {
@@ -98,51 +106,53 @@ HOLDERS: dict[str, str | None] = {
     **{str(permission): f"token-of-{permission}" for permission in Permission},
 }
 CASES = [
-    pytest.param(name, verb, id=f"{name}-{verb.__name__}")
-    for name, door in DOORS.items()
-    for verb in sorted(VERBS - door.lacks, key=lambda verb: verb.__name__)
+    pytest.param(name, request_type, id=f"{name}-{request_type.__name__}")
+    for name, api in APIS.items()
+    for request_type in sorted(REQUEST_TYPES - api.lacks, key=lambda request_type: request_type.__name__)
 ]
 
 
-def test_every_verb_has_one_rule_here_and_the_same_in_the_broker() -> None:
-    assert sum(len(verbs) for verbs in RULES.values()) == len(VERBS)
-    assert {verb: word or None for word, verbs in RULES.items() for verb in verbs} == PERMISSION_OF
+def test_rules_match_the_brokers_permission_table() -> None:
+    assert sum(len(allowed) for allowed in RULES.values()) == len(REQUEST_TYPES)
+    assert {
+        request_type: permission or None for permission, allowed in RULES.items() for request_type in allowed
+    } == PERMISSION_OF
 
 
-def test_every_verb_has_a_sample() -> None:
-    assert SAMPLES.keys() == VERBS
+def test_every_request_has_a_sample() -> None:
+    assert SAMPLES.keys() == REQUEST_TYPES
 
 
-@pytest.mark.parametrize("name", DOORS)
-def test_every_verb_is_sent_through_the_door_or_said_to_be_absent(name: str) -> None:
+@pytest.mark.parametrize("name", APIS)
+def test_every_request_is_tested_or_listed_as_absent(name: str) -> None:
     sent = {
-        "tcp": VERBS,
+        "tcp": REQUEST_TYPES,
         "rest": frozenset(CALLS) | {Ping, Watch},
         "grpc": frozenset(UNARY) | frozenset(WORK_PARTS),
     }
 
-    assert sent[name] == VERBS - DOORS[name].lacks
+    assert sent[name] == REQUEST_TYPES - APIS[name].lacks
 
 
-@pytest.mark.parametrize(("name", "verb"), CASES)
-def test_a_verb_passes_with_its_permission_and_with_no_other(name: str, verb: Verb) -> None:
+@pytest.mark.parametrize(("name", "request_type"), CASES)
+def test_request_requires_exactly_its_permission(name: str, request_type: RequestType) -> None:
     async def scenario() -> None:
         keys = [key(permission, f"token-of-{permission}", [permission]) for permission in Permission]
         recorder, found = Recorder(), dict[str, str]()
-        async with DOORS[name].open(behind(keyring(*keys), recorder)) as opened:
+        async with APIS[name].open(behind(keyring(*keys), recorder)) as client:
             for holder, token in HOLDERS.items():
                 recorder.seen.clear()
-                code = await opened.send(verb, token)
+                code = await client.send(request_type, token)
                 is_refused = code in ("AUTHENTICATION_FAILED", "PERMISSION_DENIED")
                 assert not (is_refused and recorder.seen), f"{holder} was refused, and got through"
                 found[holder] = code if is_refused else "passes"
 
-        assert found == {holder: expected(name, verb, holder) for holder in HOLDERS}
+        assert found == {holder: expected(name, request_type, holder) for holder in HOLDERS}
 
     run(scenario())
 
 
-def expected(name: str, verb: Verb, holder: str) -> str:
+def expected(name: str, request_type: RequestType, holder: str) -> str:
     if holder in ("no key", "a wrong key"):
-        return "passes" if verb in WITHOUT_A_KEY.get(name, ()) else "AUTHENTICATION_FAILED"
-    return "passes" if verb in RULES[""] | RULES[holder] or holder == "admin" else "PERMISSION_DENIED"
+        return "passes" if request_type in WITHOUT_A_KEY.get(name, ()) else "AUTHENTICATION_FAILED"
+    return "passes" if request_type in RULES[""] | RULES[holder] or holder == "admin" else "PERMISSION_DENIED"

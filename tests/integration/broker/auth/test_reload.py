@@ -1,4 +1,4 @@
-"""SIGHUP: what a reload of keys and certificates changes, and what it leaves as it was."""
+"""Reloading API keys and certificates with SIGHUP."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls"), "ours")
 
 
-def test_a_reload_brings_keys_and_certificates_and_takes_them_away_while_others_go_on(
+def test_reload_replaces_keys_and_certificates_and_keeps_unaffected_connections(
     tmp_path: Path, authority: Authority
 ) -> None:
     files, renewed = authority.broker("replaced"), Authority(tmp_path, "renewed")
     config = write_config(tmp_path, TOKENS, files)
     old, new = client_context(authority.path), client_context(renewed.path)
     with running(tmp_path, config) as (broker, address):
-        # A link that is lost stays lost: one that still answers is the same connection.
+        # ClientConnection never reconnects, so a reply proves that the connection survived.
         kept = ClientConnection.open(address, token="ops-token-1", tls=old)
         gone = ClientConnection.open(address, token="ci-token-2", tls=old)
         gone.call(GetStats(), monotonic() + 60)
@@ -62,15 +62,13 @@ def test_a_reload_brings_keys_and_certificates_and_takes_them_away_while_others_
         gone.close()
 
 
-def test_a_reload_of_a_bad_file_tells_every_problem_and_changes_nothing(
-    tmp_path: Path, authority: Authority
-) -> None:
+def test_invalid_file_logs_every_problem_and_changes_nothing(tmp_path: Path, authority: Authority) -> None:
     files = authority.broker("own")
     config = write_config(tmp_path, TOKENS, files)
     with running(tmp_path, config) as (broker, address):
         good, tls = config.read_text(), client_context(authority.path)
         config.write_text(good.replace("name: ci", "nmae: ci").replace("[admin]", "[amdin]"))
-        reload(broker)  # which sees the first of them, a line each
+        reload(broker)  # returns at the first problem; each has its own log line
         wrong = {"auth.api_keys[1].nmae", "auth.api_keys[1].name", "auth.api_keys[0].permissions[0]"}
         wait_until(
             lambda: wrong <= {line.get("path") for line in broker.events()},
@@ -88,7 +86,7 @@ def test_a_reload_of_a_bad_file_tells_every_problem_and_changes_nothing(
                 client.ping()
 
 
-def test_what_a_reload_cannot_change_is_named(tmp_path: Path) -> None:
+def test_settings_that_need_a_restart_are_logged(tmp_path: Path) -> None:
     config = write_config(tmp_path, TOKENS)
     with running(tmp_path, config) as (broker, _):
         config.write_text("broker: {max_connections: 7}\n" + config.read_text())
@@ -98,9 +96,7 @@ def test_what_a_reload_cannot_change_is_named(tmp_path: Path) -> None:
         assert restart["settings"] == ["broker.max_connections"]
 
 
-def test_whether_clients_show_certificates_at_all_stays_as_it_was_until_a_restart(
-    tmp_path: Path, authority: Authority
-) -> None:
+def test_enabling_mutual_tls_needs_a_restart(tmp_path: Path, authority: Authority) -> None:
     files = authority.broker("asking")
     config = write_config(tmp_path, TOKENS, files)
     with running(tmp_path, config) as (broker, address):

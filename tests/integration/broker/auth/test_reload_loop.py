@@ -1,4 +1,4 @@
-"""The loop that reloads: what it survives, and that no request for a reload is lost."""
+"""The reload loop survives errors and loses no reload request."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from io import StringIO
 import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, run
+from tests.support.waiting import async_wait_until
 from tq.broker.reload import reload_when_asked
 from tq.config import BrokerConfig, ConfigProblems, Problem
 from tq.telemetry import logs
@@ -24,9 +25,9 @@ from tq.telemetry import logs
         (RuntimeError("a defect"), "reload_failed"),
     ],
 )
-def test_a_reload_that_fails_is_told_and_the_next_one_is_heard(error: Exception, event: str) -> None:
+def test_failed_reload_is_logged_and_the_next_one_runs(error: Exception, event: str) -> None:
     async def scenario() -> None:
-        asked, used = asyncio.Event(), list[BrokerConfig]()
+        requested, used = asyncio.Event(), list[BrokerConfig]()
         errors = [error]
 
         def load() -> BrokerConfig:
@@ -34,11 +35,11 @@ def test_a_reload_that_fails_is_told_and_the_next_one_is_heard(error: Exception,
                 raise errors.pop()
             return BrokerConfig()
 
-        async with reloading(asked, load, used.append):
-            asked.set()
-            await until(lambda: event in out.getvalue())
-            asked.set()
-            await until(lambda: len(used) == 1)
+        async with reloading(requested, load, used.append):
+            requested.set()
+            await async_wait_until(lambda: event in out.getvalue())
+            requested.set()
+            await async_wait_until(lambda: len(used) == 1)
 
     out = StringIO()
     logs.configure("info", "json", out)
@@ -46,24 +47,24 @@ def test_a_reload_that_fails_is_told_and_the_next_one_is_heard(error: Exception,
     assert [json.loads(line)["event"] for line in out.getvalue().splitlines()] == [event, "reloaded"]
 
 
-def test_a_reload_that_is_asked_for_while_one_runs_follows_it() -> None:
+def test_reload_requested_during_a_reload_runs_afterwards() -> None:
     async def scenario() -> None:
-        asked, used, go_on = asyncio.Event(), list[BrokerConfig](), threading.Event()
+        requested, used, proceed = asyncio.Event(), list[BrokerConfig](), threading.Event()
         begun: list[None] = []
 
         def load() -> BrokerConfig:
             begun.append(None)
-            assert go_on.wait(WAIT_S)
+            assert proceed.wait(WAIT_S)
             return BrokerConfig()
 
-        async with reloading(asked, load, used.append):
-            asked.set()
-            await until(lambda: len(begun) == 1)
+        async with reloading(requested, load, used.append):
+            requested.set()
+            await async_wait_until(lambda: len(begun) == 1)
             for _ in range(3):
-                asked.set()
-            go_on.set()
-            await until(lambda: len(used) == 2)
-            assert not asked.is_set()
+                requested.set()
+            proceed.set()
+            await async_wait_until(lambda: len(used) == 2)
+            assert not requested.is_set()
 
     logs.configure("critical", "json", StringIO())
     run(scenario())
@@ -71,22 +72,16 @@ def test_a_reload_that_is_asked_for_while_one_runs_follows_it() -> None:
 
 @asynccontextmanager
 async def reloading(
-    asked: asyncio.Event, load: Callable[[], BrokerConfig], used: Callable[[BrokerConfig], None]
+    requested: asyncio.Event, load: Callable[[], BrokerConfig], used: Callable[[BrokerConfig], None]
 ) -> AsyncIterator[None]:
-    """The loop runs while the block does."""
+    """Run the reload loop for the duration of the block."""
 
     async def use(config: BrokerConfig) -> None:
         used(config)
 
-    task = asyncio.ensure_future(reload_when_asked(asked, BrokerConfig(), load, use))
+    task = asyncio.ensure_future(reload_when_asked(requested, BrokerConfig(), load, use))
     try:
         yield
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110  it turns in a thread
-            await asyncio.sleep(0.002)

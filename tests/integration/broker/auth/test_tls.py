@@ -1,4 +1,4 @@
-"""The certificate the doors show, whom they let in, and a reload of both while connections live."""
+"""Server certificates, client verification and reloading with open connections."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls"), "theirs")
 
 
-def made(files: TlsFiles, clock: ManualClock | None = None) -> TlsContext:
+def make_tls(files: TlsFiles, clock: ManualClock | None = None) -> TlsContext:
     return TlsContext(files, (clock or ManualClock()).monotonic_ms)
 
 
@@ -46,7 +46,7 @@ def events(out: StringIO) -> list[str]:
     return [json.loads(line)["message"] for line in out.getvalue().splitlines()]
 
 
-async def is_let_in(here: Serving, trust: ssl.SSLContext) -> bool:
+async def is_accepted(here: Serving, trust: ssl.SSLContext) -> bool:
     """With TLS 1.3 a client whose certificate is refused learns it only when it reads."""
     try:
         peer = await here.dial(tls=trust)
@@ -55,9 +55,9 @@ async def is_let_in(here: Serving, trust: ssl.SSLContext) -> bool:
     return await peer.ask(Ping()) == Done()
 
 
-def test_an_older_protocol_than_1_2_is_not_spoken(ours: Authority) -> None:
+def test_tls_older_than_1_2_is_refused(ours: Authority) -> None:
     async def scenario() -> None:
-        context = made(ours.broker()).context
+        context = make_tls(ours.broker()).context
         assert context.minimum_version is ssl.TLSVersion.TLSv1_2
         async with serving(tls=context) as here:
             old = ours.trusting()
@@ -65,24 +65,28 @@ def test_an_older_protocol_than_1_2_is_not_spoken(ours: Authority) -> None:
             with pytest.warns(DeprecationWarning):
                 old.minimum_version = ssl.TLSVersion.TLSv1_1
                 old.maximum_version = ssl.TLSVersion.TLSv1_1
-            assert not await is_let_in(here, old)
-            assert await is_let_in(here, ours.trusting())
+            assert not await is_accepted(here, old)
+            assert await is_accepted(here, ours.trusting())
 
     logged("critical")
     run(scenario())
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_client_is_asked_for_a_certificate_of_the_named_authority(
+def test_client_certificate_must_come_from_the_configured_ca(
     ours: Authority, theirs: Authority, version: ssl.TLSVersion
 ) -> None:
     async def scenario() -> None:
-        async with serving(tls=made(ours.broker(clients=ours)).context) as here:
-            shown = [ours.trusting(ours.issue("client")), ours.trusting(), ours.trusting(theirs.issue("c"))]
-            for context in shown:
+        async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
+            contexts = [
+                ours.trusting(ours.issue("client")),
+                ours.trusting(),
+                ours.trusting(theirs.issue("c")),
+            ]
+            for context in contexts:
                 context.maximum_version = version
 
-            assert [await is_let_in(here, context) for context in shown] == [True, False, False]
+            assert [await is_accepted(here, context) for context in contexts] == [True, False, False]
 
     out = logged()
     run(scenario())
@@ -90,9 +94,9 @@ def test_a_client_is_asked_for_a_certificate_of_the_named_authority(
     assert "certificate verify failed" in events(out)[1]
 
 
-def test_a_client_without_a_certificate_reads_why_it_is_turned_away(ours: Authority) -> None:
+def test_client_without_a_certificate_gets_a_tls_alert(ours: Authority) -> None:
     async def scenario() -> None:
-        async with serving(tls=made(ours.broker(clients=ours)).context) as here:
+        async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
             with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
                 await here.dial(tls=ours.trusting())
 
@@ -104,17 +108,17 @@ def test_a_reload_reaches_new_connections_and_leaves_open_ones_alone(
     ours: Authority, theirs: Authority
 ) -> None:
     async def scenario() -> None:
-        tls = made(ours.broker())
+        tls = make_tls(ours.broker())
         async with serving(tls=tls.context) as here:
             before = await here.dial(tls=ours.trusting())
 
             tls.use(tls.load(theirs.broker()))
 
             assert await before.ask(Ping()) == Done()
-            assert await is_let_in(here, theirs.trusting())
-            assert not await is_let_in(here, ours.trusting())
+            assert await is_accepted(here, theirs.trusting())
+            assert not await is_accepted(here, ours.trusting())
             tls.use(tls.load(ours.broker("renewed")))
-            assert await is_let_in(here, ours.trusting())
+            assert await is_accepted(here, ours.trusting())
             assert await before.ask(Ping()) == Done()
 
     logged("critical")
@@ -122,12 +126,12 @@ def test_a_reload_reaches_new_connections_and_leaves_open_ones_alone(
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_client_authority_that_was_taken_out_counts_no_more_not_even_for_a_session_taken_up_again(
+def test_removed_client_ca_is_rejected_even_on_session_resumption(
     ours: Authority, theirs: Authority, version: ssl.TLSVersion
 ) -> None:
     async def scenario() -> None:
         files = ours.broker(clients=ours)
-        tls = made(files)
+        tls = make_tls(files)
         async with serving(tls=tls.context) as here:
             trust = ours.trusting(ours.issue("client"))
             trust.maximum_version = version
@@ -137,14 +141,14 @@ def test_a_client_authority_that_was_taken_out_counts_no_more_not_even_for_a_ses
             tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
 
             assert await asyncio.to_thread(handshake, here.port, trust, first) is None
-            assert await is_let_in(here, ours.trusting(theirs.issue("client")))
+            assert await is_accepted(here, ours.trusting(theirs.issue("client")))
 
     logged("critical")
     run(scenario())
 
 
 def handshake(port: int, trust: ssl.SSLContext, session: ssl.SSLSession | None) -> ssl.SSLSession | None:
-    """One connection that says hello; its session, or None when it was not let in."""
+    """Connect and send a hello. Return the TLS session, or None if the server refused."""
     import socket
 
     core = Connection(Role.PEER)
@@ -160,9 +164,9 @@ def handshake(port: int, trust: ssl.SSLContext, session: ssl.SSLSession | None) 
         return None
 
 
-def test_the_bytes_of_the_files_are_there_for_other_libraries_and_follow_a_reload(ours: Authority) -> None:
+def test_pem_contents_follow_a_reload(ours: Authority) -> None:
     files = ours.broker(clients=ours)
-    tls = made(files)
+    tls = make_tls(files)
     assert tls.pems.certificate == Path(files.cert_path).read_bytes()
     assert tls.pems.key == Path(files.key_path).read_bytes()
     assert tls.pems.client_ca == Path(ours.path).read_bytes()
@@ -189,7 +193,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("field", "what", "setting", "words"), BAD.values(), ids=BAD)
-def test_files_that_cannot_serve_are_named_with_the_reason_and_a_reload_of_them_changes_nothing(
+def test_unusable_file_is_reported_and_its_reload_changes_nothing(
     ours: Authority, tmp_path: Path, field: str, what: str, setting: str, words: str
 ) -> None:
     good = ours.broker()
@@ -216,11 +220,11 @@ def test_files_that_cannot_serve_are_named_with_the_reason_and_a_reload_of_them_
         "broken": str(broken),
     }
     path = paths.get(what, what)
-    tls = made(good)
+    tls = make_tls(good)
     before = tls.pems
 
     with pytest.raises(TlsUnusable) as caught:
-        made(good._replace(**{field: path}))
+        make_tls(good._replace(**{field: path}))
     with pytest.raises(TlsUnusable):
         tls.load(good._replace(**{field: path}))
 
@@ -231,9 +235,9 @@ def test_files_that_cannot_serve_are_named_with_the_reason_and_a_reload_of_them_
     assert tls.pems is before
 
 
-def test_a_plain_client_is_told_that_tls_is_on_and_so_is_the_log(ours: Authority) -> None:
+def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> None:
     async def scenario() -> None:
-        async with serving(tls=made(ours.broker()).context) as here:
+        async with serving(tls=make_tls(ours.broker()).context) as here:
             reader, writer = await here.stranger()
             core = Connection(Role.PEER)
             core.start_hello("client")
@@ -244,7 +248,7 @@ def test_a_plain_client_is_told_that_tls_is_on_and_so_is_the_log(ours: Authority
             assert isinstance(failed, Failed)
             assert "switch TLS on" in failed.error.text
             writer.close()
-            assert await is_let_in(here, ours.trusting())
+            assert await is_accepted(here, ours.trusting())
 
     out = logged()
     run(scenario())
@@ -253,7 +257,7 @@ def test_a_plain_client_is_told_that_tls_is_on_and_so_is_the_log(ours: Authority
 
 def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None:
     async def scenario() -> None:
-        async with serving(tls=made(ours.broker()).context) as here:
+        async with serving(tls=make_tls(ours.broker()).context) as here:
             reader, writer = await here.stranger()
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
@@ -261,7 +265,7 @@ def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None
             (length,) = (line for line in head if line.startswith(b"Content-Length: "))
             body = await reader.readexactly(int(length.partition(b" ")[2]))
 
-            # The connection is still open: only the length tells the client that this is all.
+            # The connection stays open, so the client relies on Content-Length.
             assert head[0] == b"HTTP/1.1 400 Bad Request"
             assert body == b"TLS is on at this port; use https or, for tq, --tls\n"
             writer.close()
@@ -270,9 +274,9 @@ def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None
     run(scenario())
 
 
-def test_failed_handshakes_fill_neither_the_log_nor_the_door(ours: Authority) -> None:
+def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(ours: Authority) -> None:
     async def scenario() -> None:
-        async with serving(tls=made(ours.broker(), clock).context) as here:
+        async with serving(tls=make_tls(ours.broker(), clock).context) as here:
             for _ in range(COMPLAINTS_MAX + 5):
                 reader, writer = await here.stranger()
                 writer.write(b"\0\0\0\x10 this is no handshake")
@@ -291,7 +295,7 @@ def test_failed_handshakes_fill_neither_the_log_nor_the_door(ours: Authority) ->
     assert len(events(out)) == COMPLAINTS_MAX + 2
 
 
-def test_a_key_beside_its_certificate_in_one_file_serves(ours: Authority, tmp_path: Path) -> None:
+def test_key_and_certificate_may_share_a_file(ours: Authority, tmp_path: Path) -> None:
     files = ours.broker()
     both = tmp_path / "both.pem"
     with both.open("wb") as out:
@@ -299,4 +303,4 @@ def test_a_key_beside_its_certificate_in_one_file_serves(ours: Authority, tmp_pa
             with open(path, "rb") as part:
                 shutil.copyfileobj(part, out)
 
-    assert made(TlsFiles(str(both), str(both))).pems.key == both.read_bytes()
+    assert make_tls(TlsFiles(str(both), str(both))).pems.key == both.read_bytes()

@@ -1,4 +1,4 @@
-"""One TLS context for all doors: whom each lets in, and what a reload does to it."""
+"""Every API server uses the same reloadable TLS context."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import NamedTuple
 import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, run
-from tests.integration.broker.auth.api_clients import DOORS, Recorder, behind
+from tests.integration.broker.auth.api_clients import APIS, Recorder, behind
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import key, keyring
-from tests.integration.broker.auth.test_tls import logged, made
+from tests.integration.broker.auth.test_tls import logged, make_tls
 from tq.protocol.connection import Connection, Role
 
 
-class Talk(NamedTuple):
-    """Bytes that a door answers, at first and again later. alpn: what a client of it must offer."""
+class Probe(NamedTuple):
+    """Two messages that a server replies to, and the ALPN protocols that it requires."""
 
     first: bytes
     again: bytes
@@ -32,17 +32,17 @@ def tcp_hello() -> bytes:
 
 
 GET = b"GET /livez HTTP/1.1\r\nHost: broker\r\n\r\n"
-TALKS = {
-    # A second hello is against the rules, and is answered with a goodbye: the connection was there to say it.
-    "tcp": Talk(tcp_hello(), tcp_hello()),
-    "rest": Talk(GET, GET),
-    "grpc": Talk(
+PROBES = {
+    # A second hello is a protocol error. The close frame in reply proves that the connection was open.
+    "tcp": Probe(tcp_hello(), tcp_hello()),
+    "rest": Probe(GET, GET),
+    "grpc": Probe(
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)),
         bytes((0, 0, 8, 6, 0, 0, 0, 0, 0)) + b"ping" * 2,
         ("h2",),
     ),
 }
-"""gRPC's are HTTP/2: the preface with empty settings, and a ping"""
+"""For gRPC: the HTTP/2 preface with empty settings, then a ping."""
 
 
 @pytest.fixture(scope="module")
@@ -55,9 +55,7 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls"), "theirs")
 
 
-class Line:
-    """One connection."""
-
+class TlsStream:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
@@ -70,83 +68,81 @@ class Line:
         except OSError:
             return False
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         self._writer.transport.abort()
 
 
-async def call(address: tuple[str, int], talk: Talk, trust: ssl.SSLContext) -> Line | None:
-    """A connection that the door let in, or None. With TLS 1.3 a client learns only by reading that it was not."""
-    if talk.alpn:
-        trust.set_alpn_protocols(talk.alpn)
+async def connect(address: tuple[str, int], probe: Probe, trust: ssl.SSLContext) -> TlsStream | None:
+    """Connect, or return None if refused. With TLS 1.3 a refusal only shows on the first read."""
+    if probe.alpn:
+        trust.set_alpn_protocols(probe.alpn)
     try:
-        line = Line(*await asyncio.open_connection(*address, ssl=trust))
+        stream = TlsStream(*await asyncio.open_connection(*address, ssl=trust))
     except OSError:
         return None
-    if await line.is_answered(talk.first):
-        return line
-    line.cut()
+    if await stream.is_answered(probe.first):
+        return stream
+    stream.abort()
     return None
 
 
-@pytest.mark.parametrize("name", DOORS)
-def test_every_door_shows_the_newest_certificate_and_leaves_open_connections_alone(
+@pytest.mark.parametrize("name", APIS)
+def test_reloaded_certificate_applies_only_to_new_connections(
     name: str, ours: Authority, theirs: Authority
 ) -> None:
     async def scenario() -> None:
-        tls, talk = made(ours.broker()), TALKS[name]
-        async with DOORS[name].open(behind(keyring(key("ops", "token")), Recorder(), tls)) as opened:
-            before = await call(opened.address, talk, ours.trusting())
+        tls, probe = make_tls(ours.broker()), PROBES[name]
+        async with APIS[name].open(behind(keyring(key("ops", "token")), Recorder(), tls)) as server:
+            before = await connect(server.address, probe, ours.trusting())
             assert before is not None
-            assert await call(opened.address, talk, theirs.trusting()) is None
+            assert await connect(server.address, probe, theirs.trusting()) is None
 
             tls.use(tls.load(theirs.broker()))
 
-            after = await call(opened.address, talk, theirs.trusting())
+            after = await connect(server.address, probe, theirs.trusting())
             assert after is not None
-            assert await call(opened.address, talk, ours.trusting()) is None
-            assert await before.is_answered(talk.again)
-            before.cut()
-            after.cut()
+            assert await connect(server.address, probe, ours.trusting()) is None
+            assert await before.is_answered(probe.again)
+            before.abort()
+            after.abort()
 
     logged("critical")
     run(scenario())
 
 
-@pytest.mark.parametrize("name", DOORS)
-def test_every_door_asks_for_the_certificate_that_the_newest_authorities_signed(
-    name: str, ours: Authority, theirs: Authority
-) -> None:
+@pytest.mark.parametrize("name", APIS)
+def test_reloaded_client_ca_is_enforced(name: str, ours: Authority, theirs: Authority) -> None:
     async def scenario() -> None:
-        files, talk = ours.broker(clients=ours), TALKS[name]
-        tls = made(files)
-        async with DOORS[name].open(behind(keyring(key("ops", "token")), Recorder(), tls)) as opened:
+        files, probe = ours.broker(clients=ours), PROBES[name]
+        tls = make_tls(files)
+        async with APIS[name].open(behind(keyring(key("ops", "token")), Recorder(), tls)) as server:
 
-            async def let_in() -> list[bool]:
-                shown = [ours.issue("client"), theirs.issue("client"), None]
-                lines = [await call(opened.address, talk, ours.trusting(each)) for each in shown]
-                for line in lines:
-                    if line is not None:
-                        line.cut()
-                return [line is not None for line in lines]
+            async def accepted() -> list[bool]:
+                presented = [ours.issue("client"), theirs.issue("client"), None]
+                streams = [await connect(server.address, probe, ours.trusting(each)) for each in presented]
+                for stream in streams:
+                    if stream is not None:
+                        stream.abort()
+                return [stream is not None for stream in streams]
 
-            assert await let_in() == [True, False, False]
+            assert await accepted() == [True, False, False]
             tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
-            assert await let_in() == [False, True, False]
+            assert await accepted() == [False, True, False]
 
     logged("critical")
     run(scenario())
 
 
-def test_the_sample_with_everything_on_starts_a_broker(
+def test_secure_sample_config_starts_a_broker(
     ours: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from lab.processes import broker_address, start_broker
     from tests.integration.broker.auth.keyring import hash_of
-    from tests.static.sources import ROOT
+    from tests.support.paths import ROOT
     from tq import Client
     from tq.client.tls import client_context
 
-    files, shown = ours.broker(clients=ours), ours.issue("client")
+    files, presented = ours.broker(clients=ours), ours.issue("client")
     variables = {
         "TLS_CERT_PATH": files.cert_path,
         "TLS_KEY_PATH": files.key_path,
@@ -157,6 +153,6 @@ def test_the_sample_with_everything_on_starts_a_broker(
         monkeypatch.setenv(name, value)
 
     with start_broker(tmp_path, "--config", str(ROOT / "config" / "secure.yaml")) as broker:
-        tls = client_context(ours.path, cert=shown.cert, key=shown.key)
+        tls = client_context(ours.path, cert=presented.cert, key=presented.key)
         with Client(broker_address(broker), api_key="operator", tls=tls) as client:
             assert client.stats().pending_count == 0

@@ -1,4 +1,4 @@
-"""Keys and TLS of a broker that runs: what its clients, workers and tq-admin meet, and what SIGHUP changes."""
+"""Clients, workers and tq-admin against a broker process with API keys and TLS."""
 
 from __future__ import annotations
 
@@ -31,14 +31,13 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def shown(authority: Authority) -> Pair:
-    """A certificate of a client."""
+def client_cert(authority: Authority) -> Pair:
     return authority.issue("client")
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[tuple[Process, str]]:
-    """A broker with keys and TLS that asks for client certificates."""
+def secured(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[tuple[Process, str]]:
+    """A broker with API keys and mutual TLS."""
     directory = tmp_path_factory.mktemp("broker")
     metrics = "monitoring: {prometheus_port: 0}"
     config = write_config(directory, TOKENS, authority.broker(clients=authority), metrics)
@@ -47,71 +46,71 @@ def guarded(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> I
 
 
 def test_a_client_with_a_key_and_a_certificate_does_what_its_key_permits(
-    guarded: tuple[Process, str], authority: Authority, shown: Pair
+    secured: tuple[Process, str], authority: Authority, client_cert: Pair
 ) -> None:
-    tls = client_context(authority.path, cert=shown.cert, key=shown.key)
-    with Client(guarded[1], api_key="ci-token-2", tls=tls) as client:
+    tls = client_context(authority.path, cert=client_cert.cert, key=client_cert.key)
+    with Client(secured[1], api_key="ci-token-2", tls=tls) as client:
         assert client.get_task(client.submit_task("t")).task_type == "t"
         with pytest.raises(PermissionDenied, match="cancel_tasks"):
             client.cancel_task(client.submit_task("t"))
 
 
 @pytest.mark.parametrize("token", ["", "wrong"])
-def test_a_client_with_a_wrong_key_or_none_is_told_so_at_once(
-    guarded: tuple[Process, str], authority: Authority, shown: Pair, token: str
+def test_wrong_or_missing_key_fails_authentication(
+    secured: tuple[Process, str], authority: Authority, client_cert: Pair, token: str
 ) -> None:
-    tls = client_context(authority.path, cert=shown.cert, key=shown.key)
-    with Client(guarded[1], api_key=token, tls=tls) as client, pytest.raises(AuthenticationFailed):
+    tls = client_context(authority.path, cert=client_cert.cert, key=client_cert.key)
+    with Client(secured[1], api_key=token, tls=tls) as client, pytest.raises(AuthenticationFailed):
         client.submit_task("t")
 
 
-def test_a_client_that_shows_no_certificate_is_told_to_give_one(
-    guarded: tuple[Process, str], authority: Authority
+def test_missing_client_certificate_error_names_the_flag(
+    secured: tuple[Process, str], authority: Authority
 ) -> None:
     with (
-        Client(guarded[1], api_key="ci-token-2", tls=client_context(authority.path)) as client,
+        Client(secured[1], api_key="ci-token-2", tls=client_context(authority.path)) as client,
         pytest.raises(AuthenticationFailed, match="--tls-cert"),
     ):
         client.ping()
 
 
-def test_a_client_that_does_not_know_the_authority_does_not_send_its_key(
-    guarded: tuple[Process, str],
+def test_client_rejects_an_untrusted_server_certificate(
+    secured: tuple[Process, str],
 ) -> None:
     with (
-        Client(guarded[1], api_key="ci-token-2", tls=True) as client,
+        Client(secured[1], api_key="ci-token-2", tls=True) as client,
         pytest.raises(AuthenticationFailed, match="not trusted"),
     ):
         client.ping()
 
 
-def test_a_client_without_tls_is_told_that_it_is_on_there(guarded: tuple[Process, str]) -> None:
+def test_plaintext_client_gets_a_hint_and_is_logged(secured: tuple[Process, str]) -> None:
     with (
-        Client(guarded[1], api_key="ci-token-2") as client,
+        Client(secured[1], api_key="ci-token-2") as client,
         pytest.raises(ProtocolError, match="switch TLS on"),
     ):
         client.ping()
-    told = "a client without TLS connected to a port where TLS is on"
+    message = "a client without TLS connected to a port where TLS is on"
     wait_until(
-        lambda: any(line["message"] == told for line in guarded[0].events()),
+        lambda: any(line["message"] == message for line in secured[0].events()),
         60,
-        what=lambda: guarded[0].log_tail(),
+        what=lambda: secured[0].log_tail(),
     )
 
 
 def test_tq_admin_takes_key_and_certificates_from_flags_or_the_environment(
-    guarded: tuple[Process, str], authority: Authority, shown: Pair
+    secured: tuple[Process, str], authority: Authority, client_cert: Pair
 ) -> None:
-    admin = Admin(guarded[1])
-    tls = ("--tls-ca", authority.path, "--tls-cert", shown.cert, "--tls-key", shown.key)
+    admin = Admin(secured[1])
+    tls = ("--tls-ca", authority.path, "--tls-cert", client_cert.cert, "--tls-key", client_cert.key)
 
     assert admin.run("stats", "--api-key", "ops-token-1", *tls).exit_code == 0
     done = admin.run(
         "stats",
         TQ_API_KEY="ops-token-1",
         TQ_TLS_CA=authority.path,
-        TQ_TLS_CERT=shown.cert,
-        TQ_TLS_KEY=shown.key,
+        TQ_TLS_CERT=client_cert.cert,
+        TQ_TLS_KEY=client_cert.key,
     )
     assert done.exit_code == 0
     refused = admin.run("stats", *tls, "--api-key", "worker-token-3")
@@ -121,18 +120,20 @@ def test_tq_admin_takes_key_and_certificates_from_flags_or_the_environment(
     assert "--tls-cert" in admin.run("stats", *tls[:2], "--api-key", "ops-token-1").errors
 
 
-def test_what_tq_admin_does_not_check_it_warns_of(guarded: tuple[Process, str], shown: Pair) -> None:
+def test_tq_admin_warns_when_verification_is_disabled(
+    secured: tuple[Process, str], client_cert: Pair
+) -> None:
     arguments = [
         "--tls-insecure",
         "--tls-cert",
-        shown.cert,
+        client_cert.cert,
         "--tls-key",
-        shown.key,
+        client_cert.key,
         "--api-key",
         "ops-token-1",
     ]
     done = subprocess.run(
-        [program("tq-admin"), "--broker-addr", guarded[1], *arguments, "stats"],
+        [program("tq-admin"), "--broker-addr", secured[1], *arguments, "stats"],
         capture_output=True,
         text=True,
         timeout=60,
@@ -142,27 +143,27 @@ def test_what_tq_admin_does_not_check_it_warns_of(guarded: tuple[Process, str], 
 
 
 def test_a_worker_with_a_key_and_a_certificate_runs_tasks(
-    guarded: tuple[Process, str], authority: Authority, shown: Pair, tmp_path: Path
+    secured: tuple[Process, str], authority: Authority, client_cert: Pair, tmp_path: Path
 ) -> None:
-    tls = client_context(authority.path, cert=shown.cert, key=shown.key)
-    arguments = ("--tls-ca", authority.path, "--tls-cert", shown.cert, "--tls-key", shown.key)
+    tls = client_context(authority.path, cert=client_cert.cert, key=client_cert.key)
+    arguments = ("--tls-ca", authority.path, "--tls-cert", client_cert.cert, "--tls-key", client_cert.key)
     with (
-        start_worker(tmp_path, guarded[1], *arguments, "--api-key", "worker-token-3") as worker,
-        Client(guarded[1], api_key="ci-token-2", tls=tls) as client,
+        start_worker(tmp_path, secured[1], *arguments, "--api-key", "worker-token-3") as worker,
+        Client(secured[1], api_key="ci-token-2", tls=tls) as client,
     ):
         task_id = client.submit_task("echo", b"through all of it")
         assert client.wait_for_result(task_id, timeout=30) == b"through all of it"
         assert worker.is_running
 
 
-def test_the_metrics_port_takes_the_keys_and_certificates_of_the_other_doors(
-    guarded: tuple[Process, str], authority: Authority, shown: Pair
+def test_metrics_port_uses_the_same_keys_and_certificates(
+    secured: tuple[Process, str], authority: Authority, client_cert: Pair
 ) -> None:
-    address = guarded[0].wait_for_event("ready")["addresses"]["metrics"]  # type: ignore[index]
+    address = secured[0].wait_for_event("ready")["addresses"]["metrics"]  # type: ignore[index]
     url = f"https://{address}/metrics"
 
     def scrape(token: str) -> httpx.Response:
-        with httpx.Client(verify=authority.trusting(shown), trust_env=False) as client:
+        with httpx.Client(verify=authority.trusting(client_cert), trust_env=False) as client:
             return client.get(url, headers={"authorization": f"Bearer {token}"} if token else {})
 
     page = scrape("ci-token-2")
@@ -178,17 +179,15 @@ def test_the_metrics_port_takes_the_keys_and_certificates_of_the_other_doors(
     before = page.text.count('tq_rejections_total{code="PERMISSION_DENIED"}')
     assert before <= scrape("ci-token-2").text.count('tq_rejections_total{code="PERMISSION_DENIED"}') == 1
     with (
-        httpx.Client(verify=authority.trusting(), trust_env=False) as stranger,
+        httpx.Client(verify=authority.trusting(), trust_env=False) as anonymous,
         pytest.raises(httpx.HTTPError),
     ):
-        stranger.get(url)
+        anonymous.get(url)
     with httpx.Client(trust_env=False) as plain:
         assert plain.get(url.replace("https", "http")).status_code == 400
 
 
-def test_the_environment_that_a_worker_has_serves_its_apps_clients_too(
-    authority: Authority, shown: Pair
-) -> None:
+def test_client_tls_context_is_read_from_the_environment(authority: Authority, client_cert: Pair) -> None:
     assert context_of_environment({}) is None
     assert context_of_environment({"TQ_TLS": "off", "TQ_TLS_CA": ""}) is None
     assert context_of_environment({"TQ_TLS": "ture"}) is not None, "a typing error must not mean no TLS"
@@ -196,7 +195,7 @@ def test_the_environment_that_a_worker_has_serves_its_apps_clients_too(
     assert found is not None
     assert found.check_hostname
     with pytest.raises(BadRequest, match="TQ_TLS_CERT|--tls-cert"):
-        context_of_environment({"TQ_TLS_KEY": shown.key})
+        context_of_environment({"TQ_TLS_KEY": client_cert.key})
 
 
 @pytest.mark.parametrize(
@@ -206,9 +205,10 @@ def test_the_environment_that_a_worker_has_serves_its_apps_clients_too(
         (["--tls-cert", "/no/such.pem", "--tls-key", "/no/such.pem"], "/no/such.pem"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_a_mistake_on_the_command_line(
-    arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
+def test_unusable_tls_file_is_a_usage_error(
+    secured: tuple[Process, str], arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    arguments = ["--broker-addr", secured[1], *arguments]
     done = Admin().run("stats", *arguments)
     assert done.exit_code == 2
     assert words in done.errors
@@ -216,7 +216,7 @@ def test_a_file_that_cannot_be_used_is_a_mistake_on_the_command_line(
     assert words in capsys.readouterr().err
 
 
-def test_a_tls_client_on_a_plain_port_is_told_so_and_so_is_the_log(
+def test_tls_client_on_a_plaintext_port_gets_a_hint_and_is_logged(
     tmp_path: Path, authority: Authority
 ) -> None:
     with running(tmp_path, write_config(tmp_path, TOKENS)) as (broker, address):
@@ -225,17 +225,15 @@ def test_a_tls_client_on_a_plain_port_is_told_so_and_so_is_the_log(
             pytest.raises(ProtocolError, match="does not speak TLS"),
         ):
             client.ping()
-        told = "a TLS client connected to this port, where TLS is off"
+        message = "a TLS client connected to this port, where TLS is off"
         wait_until(
-            lambda: any(line["message"] == told for line in broker.events()),
+            lambda: any(line["message"] == message for line in broker.events()),
             60,
             what=lambda: broker.log_tail(),
         )
 
 
-def test_a_certificate_that_cannot_serve_ends_the_start_with_2_and_a_reason(
-    tmp_path: Path, authority: Authority
-) -> None:
+def test_unusable_certificate_exits_with_2_and_a_reason(tmp_path: Path, authority: Authority) -> None:
     files = authority.broker()
     wrong = files._replace(key_path=authority.issue("other").key)
     with start_broker(tmp_path, "--config", str(write_config(tmp_path, TOKENS, wrong))) as broker:
@@ -244,7 +242,7 @@ def test_a_certificate_that_cannot_serve_ends_the_start_with_2_and_a_reason(
         assert "does not belong to" in broker.log_tail()
 
 
-def test_a_batch_beyond_the_rate_is_sent_again_by_the_client_when_it_may_be(tmp_path: Path) -> None:
+def test_client_retries_a_rate_limited_batch(tmp_path: Path) -> None:
     config = write_config(tmp_path, TOKENS)
     config.write_text(config.read_text().replace("rate_limit_per_second: null", "rate_limit_per_second: 40"))
     with running(tmp_path, config) as (_, address), Client(address, api_key="ci-token-2") as client:
@@ -254,14 +252,14 @@ def test_a_batch_beyond_the_rate_is_sent_again_by_the_client_when_it_may_be(tmp_
         assert client.stats().pending_count == 120
 
 
-def test_nothing_that_a_broker_wrote_or_answered_holds_a_key_or_a_hash(tmp_path: Path) -> None:
+def test_keys_and_hashes_never_appear_in_files_or_responses(tmp_path: Path) -> None:
     config = write_config(tmp_path, TOKENS)
     wrong = "a-wrong-token-that-nobody-has"
     secrets = [*(token for token, _ in TOKENS.values()), wrong]
     answers: list[str] = []
     with running(tmp_path, config, "--log-level", "debug") as (broker, address):
-        doors = broker.wait_for_event("ready")["addresses"]
-        assert isinstance(doors, dict)
+        addresses = broker.wait_for_event("ready")["addresses"]
+        assert isinstance(addresses, dict)
         for token in (*secrets, "x" * 73, "not a key"):
             with Client(address, api_key=token) as client:
                 try:
@@ -269,9 +267,9 @@ def test_nothing_that_a_broker_wrote_or_answered_holds_a_key_or_a_hash(tmp_path:
                 except (AuthenticationFailed, PermissionDenied) as error:
                     answers.append(error.text)
             for path in ("/api/v1/stats", f"/api/v1/tasks?queue={token}&token={token}", "/metrics"):
-                answers.append(_got(f"http://{doors['rest']}{path}", token))
-            answers.append(_called(doors["grpc"], token))
-        metrics = _got(f"http://{doors['rest']}/metrics", "ops-token-1")
+                answers.append(_http_get(f"http://{addresses['rest']}{path}", token))
+            answers.append(_grpc_stats(addresses["grpc"], token))
+        metrics = _http_get(f"http://{addresses['rest']}/metrics", "ops-token-1")
         assert "tq_rejections_total" in metrics
         answers.append(metrics)
         reload(broker)
@@ -294,11 +292,11 @@ def test_nothing_that_a_broker_wrote_or_answered_holds_a_key_or_a_hash(tmp_path:
     ] == []
 
 
-def _got(address: str, token: str) -> str:
+def _http_get(address: str, token: str) -> str:
     return httpx.get(address, headers={"Authorization": f"Bearer {token}"}, trust_env=False).text
 
 
-def _called(address: str, token: str) -> str:
+def _grpc_stats(address: str, token: str) -> str:
     with grpc.insecure_channel(address) as channel:
         stub: Any = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
         try:
@@ -307,8 +305,8 @@ def _called(address: str, token: str) -> str:
             return f"{error}"
 
 
-def test_failed_handshakes_at_the_grpc_port_do_not_fill_the_log(guarded: tuple[Process, str]) -> None:
-    broker = guarded[0]
+def test_failed_handshakes_at_the_grpc_port_do_not_fill_the_log(secured: tuple[Process, str]) -> None:
+    broker = secured[0]
     addresses: Any = broker.wait_for_event("ready")["addresses"]
     port = int(addresses["grpc"].rpartition(":")[2])
 

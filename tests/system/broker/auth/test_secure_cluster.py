@@ -1,4 +1,4 @@
-"""The sample of a cluster with keys and TLS, as docs/production.md uses it."""
+"""The sample configuration for a cluster with API keys and TLS, used by docs/production.md."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lab.ports import ReservedPort
 from lab.processes import broker_address, start_broker
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import hash_of
-from tests.static.sources import ROOT
+from tests.support.paths import ROOT
 from tq import Client
 from tq.client.tls import client_context
 
@@ -24,8 +24,10 @@ NODES = ("node1", "node2", "node3")
 KEYS = ("shop", "workers", "prometheus", "operator")
 
 
-def test_three_brokers_with_the_sample_are_one_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On one machine: every node has its own port where the sample has its own host."""
+def test_sample_forms_a_cluster_and_reloads_peer_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sample's three hosts are replaced by three loopback ports."""
     authority = Authority(tmp_path, "nodes")
     pair = authority.issue("broker")
     for name, path in {"CA_PATH": authority.path, "CERT_PATH": pair.cert, "KEY_PATH": pair.key}.items():
@@ -35,15 +37,15 @@ def test_three_brokers_with_the_sample_are_one_queue(tmp_path: Path, monkeypatch
         monkeypatch.setenv(f"KEY_HASH_{name.upper()}", hash_of(name))
 
     with ExitStack() as stack:
-        seats = [f"127.0.0.1:{stack.enter_context(ReservedPort()).number}" for _ in NODES]
+        raft_addresses = [f"127.0.0.1:{stack.enter_context(ReservedPort()).number}" for _ in NODES]
         sample = (ROOT / "config" / "cluster-secure.yaml").read_text().replace("0.0.0.0:7379", "${ADVERTISE}")
-        for number, seat in enumerate(seats, 1):
-            sample = sample.replace(f"host{number}:7379", seat)
+        for number, raft_address in enumerate(raft_addresses, 1):
+            sample = sample.replace(f"host{number}:7379", raft_address)
         (tmp_path / "cluster.yaml").write_text(sample)
         brokers = []
-        for node, seat in zip(NODES, seats, strict=True):
+        for node, raft_address in zip(NODES, raft_addresses, strict=True):
             monkeypatch.setenv("TQ_NODE_ID", node)
-            monkeypatch.setenv("ADVERTISE", seat)
+            monkeypatch.setenv("ADVERTISE", raft_address)
             home = tmp_path / node
             home.mkdir()
             brokers.append(
@@ -56,27 +58,27 @@ def test_three_brokers_with_the_sample_are_one_queue(tmp_path: Path, monkeypatch
             assert client.get_task(task_id).task_type == "t"
             assert {member.node_id for member in client.cluster().members} == set(NODES)
 
-        before = shown_at(seats[0])
+        before = peer_certificate(raft_addresses[0])
         renewed = authority.issue("broker")
         broken = re.sub(r"tls_key_path: .*", f"tls_key_path: {authority.issue('other').key}", sample)
         (tmp_path / "cluster.yaml").write_text(broken)
         os.kill(brokers[0].pid, signal.SIGHUP)
         brokers[0].wait_for_event("reload_refused")
-        assert shown_at(seats[0]) == before
+        assert peer_certificate(raft_addresses[0]) == before
 
         (tmp_path / "cluster.yaml").write_text(sample)
-        for broker, seat in zip(brokers, seats, strict=True):
+        for broker, raft_address in zip(brokers, raft_addresses, strict=True):
             os.kill(broker.pid, signal.SIGHUP)
             broker.wait_for_event("reloaded")
-            assert shown_at(seat) == ssl.PEM_cert_to_DER_cert(Path(renewed.cert).read_text())
+            assert peer_certificate(raft_address) == ssl.PEM_cert_to_DER_cert(Path(renewed.cert).read_text())
 
 
-def shown_at(seat: str) -> bytes:
-    """The certificate with which a node meets its peers."""
+def peer_certificate(raft_address: str) -> bytes:
+    """Return the certificate that a node presents to its peers."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    host, _, port = seat.partition(":")
+    host, _, port = raft_address.partition(":")
     with socket.create_connection((host, int(port))) as connection, context.wrap_socket(connection) as tls:
-        shown = tls.getpeercert(binary_form=True)
-        assert shown is not None
-        return shown
+        certificate = tls.getpeercert(binary_form=True)
+        assert certificate is not None
+        return certificate

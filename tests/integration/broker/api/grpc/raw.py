@@ -1,7 +1,7 @@
-"""A gRPC client over a bare socket: it sends what no library would, and stops in the middle.
+"""A blocking gRPC client on a plain socket, for incomplete and malformed calls.
 
-It blocks. `settled` returns once the server's own threads have taken in all that was sent, without a turn of the event
-loop: what the loop then finds came all at once.
+`settled` waits for the server's I/O threads without running the event loop, so the loop then sees everything
+that was sent in a single iteration.
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 READ_S = 30.0
-"""Far longer than anything here takes, on any machine."""
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 TABLE_SETTING, WINDOW_SETTING = 1, 4
 CANCEL = 8
 WINDOW_BYTES, FRAME_BYTES = 65_535, 16_384
-"""What HTTP/2 begins with."""
+"""HTTP/2's initial window and frame sizes."""
 
 
 class Frame(NamedTuple):
@@ -31,7 +30,7 @@ class Frame(NamedTuple):
 
 
 class RawClient:
-    """One connection. window: how many bytes of each answer may be sent before the client has read; 0 = none."""
+    """One HTTP/2 connection. `window` is the receive window per stream; 0 blocks every response body."""
 
     def __init__(self, address: str, *, window: int = 65_535) -> None:
         host, _, port = address.rpartition(":")
@@ -41,14 +40,14 @@ class RawClient:
         self._pings = 0
         self._ends: dict[int, bytes] = {}
         self._window = WINDOW_BYTES
-        self._opened: Counter[int] = Counter()
-        self._poured: Counter[int] = Counter()
-        # Without a table of headers the server writes each out.
+        self._granted: Counter[int] = Counter()
+        self._sent: Counter[int] = Counter()
+        # Disable the HPACK table so that the server sends headers literally.
         settings = struct.pack(">HIHI", TABLE_SETTING, 0, WINDOW_SETTING, window)
         self._socket.sendall(PREFACE + _frame(SETTINGS, 0, 0, settings))
 
     def begin(self, path: str, *headers: tuple[bytes, bytes]) -> int:
-        """Open a call and say nothing more; its stream."""
+        """Send only a call's headers. Return its stream id."""
         stream, self._streams = 2 * self._streams + 1, self._streams + 1
         named = [
             (b":method", b"POST"),
@@ -65,7 +64,7 @@ class RawClient:
         return stream
 
     def say(self, stream: int, message: bytes) -> None:
-        """The request of a call, which is all that it will say."""
+        """Send the request message and half-close the stream."""
         body = struct.pack(">BI", 0, len(message)) + message
         self._socket.sendall(_frame(DATA, END_STREAM, stream, body))
 
@@ -75,26 +74,26 @@ class RawClient:
         return stream
 
     def pour(self, stream: int, size: int) -> int:
-        """Send a message of so many bytes, but no more than the server has room for; how much that was."""
+        """Send as much of a `size`-byte message as flow control allows. Return the bytes sent."""
         left = struct.pack(">BI", 0, size) + bytes(size)
         while left:
-            room = min(self._room(0), self._room(stream), FRAME_BYTES, len(left))
-            if room:
-                self._socket.sendall(_frame(DATA, 0, stream, left[:room]))
-                left = left[room:]
-                self._poured[0] += room
-                self._poured[stream] += room
+            allowed = min(self._send_window(0), self._send_window(stream), FRAME_BYTES, len(left))
+            if allowed:
+                self._socket.sendall(_frame(DATA, 0, stream, left[:allowed]))
+                left = left[allowed:]
+                self._sent[0] += allowed
+                self._sent[stream] += allowed
                 continue
-            # What has come since is seen, and there may be room for more.
-            before = self._opened.total(), self._window
+            # Read pending frames, which may enlarge the window.
+            before = self._granted.total(), self._window
             self.settled()
-            if before == (self._opened.total(), self._window):
+            if before == (self._granted.total(), self._window):
                 break
-        return self._poured[stream]
+        return self._sent[stream]
 
-    def _room(self, stream: int) -> int:
+    def _send_window(self, stream: int) -> int:
         window = self._window if stream else WINDOW_BYTES
-        return window + self._opened[stream] - self._poured[stream]
+        return window + self._granted[stream] - self._sent[stream]
 
     def cancel(self, stream: int) -> None:
         self._socket.sendall(_frame(RESET, 0, stream, struct.pack(">I", CANCEL)))
@@ -109,7 +108,7 @@ class RawClient:
                 return
 
     def end_of(self, stream: int) -> bytes:
-        """What the call ends with: the bytes of its last headers, or of its reset. Names and values are plain in them."""
+        """Wait for the call to end. Return its uncompressed trailers or the body of its reset frame."""
         frames = self._frames()
         while stream not in self._ends:
             frame = next(frames, None)
@@ -128,7 +127,7 @@ class RawClient:
                     self._window = _settings(frame.body).get(WINDOW_SETTING, self._window)
                     self._socket.sendall(_frame(SETTINGS, ACK, 0, b""))
                 if frame.kind == WINDOW_UPDATE:
-                    self._opened[frame.stream] += int.from_bytes(frame.body)
+                    self._granted[frame.stream] += int.from_bytes(frame.body)
                 if frame.kind == RESET or (frame.kind == HEADERS and frame.flags & END_STREAM):
                     self._ends.setdefault(frame.stream, frame.body)
                 yield frame
@@ -156,7 +155,7 @@ def _settings(body: bytes) -> dict[int, int]:
 
 
 def _literal(name: bytes, value: bytes) -> bytes:
-    """One header, written out: neither indexed nor compressed."""
+    """Encode a header without indexing or compression."""
     return b"\0" + _length(name) + name + _length(value) + value
 
 

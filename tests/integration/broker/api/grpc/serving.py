@@ -1,4 +1,4 @@
-"""A gRPC door over a whole native backend in memory, and clients that know the .proto files and nothing else."""
+"""A gRPC server on an in-memory native backend, and clients built only from the .proto files."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from tests.integration.broker.api.grpc.raw import RawClient
 from tests.integration.broker.engine.harness import Engine
+from tests.support.waiting import async_wait_until
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.grpc.server import GrpcDoor
 from tq.broker.auth.permissions import Access, OpenAccess
@@ -37,7 +38,7 @@ from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 
 WAIT_S = 30.0
-"""Far longer than anything here takes, on any machine; a test that reaches it has failed."""
+"""Timeout for any wait. Only a failing test reaches it."""
 GRACE_MS = 50
 TASK_QUEUE, STACKDUCK = "taskqueue.v1.TaskQueue", "stackduck.StackDuckService"
 
@@ -45,9 +46,9 @@ M = TypeVar("M", bound=Message)
 
 
 def run(scenario: Coroutine[Any, Any, None], seconds: float = 3 * WAIT_S) -> None:
-    """Run one scenario, for at most so long, on a loop that all scenarios of this process share.
+    """Run a scenario with a timeout on an event loop shared by the whole process.
 
-    grpc's queue of events is one a process too: what an ended call still has to say would find its loop closed.
+    grpc has one completion queue per process, so late events of finished calls need the loop to stay open.
     """
 
     async def bounded() -> None:
@@ -80,14 +81,14 @@ def methods() -> list[tuple[str, str]]:
 
 @dataclass
 class Client:
-    """Calls by name, with messages whose classes the .proto files give. key: sent as a bearer key. headers: more metadata."""
+    """Calls methods by name. `key` is sent as a bearer token and `headers` as extra metadata."""
 
     channel: grpc.aio.Channel
     key: str = ""
     headers: tuple[tuple[str, str], ...] = ()
 
     async def ask(self, request: Message, service: str = TASK_QUEUE, timeout: float = WAIT_S) -> Any:
-        """The unary call that takes this kind of request. Raises AioRpcError."""
+        """Call the unary method for this request type. Raises AioRpcError."""
         method = request.DESCRIPTOR.name.removesuffix("Request")
         file = pb if service == TASK_QUEUE else duck
         reply = (
@@ -106,7 +107,7 @@ class Client:
         return await self.ask(request, STACKDUCK)
 
     async def raw(self, service: str, method: str, data: bytes) -> bytes:
-        """Any bytes to any method as if it were unary."""
+        """Send arbitrary bytes to a method as a unary call."""
         return cast(
             bytes,
             await self.channel.unary_unary(f"/{service}/{method}")(
@@ -129,7 +130,7 @@ class Client:
         )(duck.ConsumeJobsRequest(worker_id=worker_id, job_types=job_types), metadata=self.metadata)
 
     def work(self) -> Worker:
-        """A Work stream that has said nothing yet."""
+        """Open a Work stream without registering."""
         call = self.channel.stream_stream(
             f"/{TASK_QUEUE}/Work",
             request_serializer=lambda message: message.SerializeToString(),
@@ -138,7 +139,7 @@ class Client:
         return Worker(call(metadata=self.metadata))
 
     async def worker(self, *task_types: str, capacity: int = 1, **fields: Any) -> Worker:
-        """A Work stream that has registered."""
+        """Open a Work stream and register."""
         worker = self.work()
         await worker.register(*task_types, capacity=capacity, **fields)
         return worker
@@ -156,7 +157,7 @@ class Client:
 
 
 class Worker:
-    """One Work stream. What arrives is kept by kind until it is asked for."""
+    """A Work stream that buffers incoming messages by kind."""
 
     def __init__(self, call: Any) -> None:
         self.call = call
@@ -169,7 +170,7 @@ class Worker:
         self._request_id = 0
 
     async def send(self, **fields: Any) -> pb.WorkAnswer:
-        """One request and its answer."""
+        """Send a request and wait for its reply."""
         self._request_id += 1
         request_id = self._request_id
         await self.call.write(pb.WorkRequest(request_id=request_id, **fields))
@@ -220,7 +221,7 @@ class Worker:
 
 @dataclass
 class Serving:
-    """What a scenario may look at. client: without a key."""
+    """The running server and its dependencies. `client` has no API key."""
 
     door: GrpcDoor
     engine: Engine
@@ -234,7 +235,7 @@ class Serving:
     def connect(
         self, key: str = "", *, options: Sequence[tuple[str, Any]] = (), ca: bytes | None = None
     ) -> Client:
-        """A client on a connection of its own. ca: trust it, and speak TLS."""
+        """Open a client on a new connection. With `ca`, use TLS and trust that CA."""
         own = [("grpc.use_local_subchannel_pool", 1), *options]
         if ca is None:
             channel = grpc.aio.insecure_channel(self.address, options=own)
@@ -244,22 +245,18 @@ class Serving:
         return Client(channel, key)
 
     def raw(self, *, window: int = 65_535) -> RawClient:
-        """A client without a library. window: see there."""
         self.raws.append(RawClient(self.address, window=window))
         return self.raws[-1]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Let the loop turn until the condition holds. Raises TimeoutError after WAIT_S."""
-        async with asyncio.timeout(WAIT_S):
-            while not condition():  # noqa: ASYNC110  conditions of the door have no event of their own
-                await asyncio.sleep(0.002)
+        await async_wait_until(condition, WAIT_S)
 
     async def until_due(self, task_id: str) -> None:
-        """Until a task whose time has come is ready to be handed out."""
+        """Wait until a scheduled task becomes pending."""
         await self._until_status(task_id, {pb.TASK_STATUS_PENDING})
 
     async def until_settled(self, task_id: str) -> None:
-        """Until nobody holds the task any more."""
+        """Wait until the task is no longer leased."""
         await self._until_status(task_id, set(pb.TaskStatus.values()) - {pb.TASK_STATUS_IN_PROGRESS})
 
     async def _until_status(self, task_id: str, wanted: Collection[int]) -> None:
@@ -268,7 +265,7 @@ class Serving:
                 await self.engine.call(PauseQueue("unused"))
 
     async def pass_time(self, ms: int) -> None:
-        """Move the broker's clock; what falls due does so at its next entry."""
+        """Advance the broker's clock and append a log entry so that due timers fire."""
         self.engine.clock.advance(ms)
         await self.engine.call(PauseQueue("unused"))
 
@@ -292,21 +289,21 @@ async def serving(
     idle_s: float = WAIT_S,
     ahead_ms: int = 0,
 ) -> AsyncIterator[Serving]:
-    """A door on a free port. backend: instead of the native one. idle_s: of StackDuck's sessions for dequeues.
+    """Run a server on a free port. Fails on exit if any exception went unhandled.
 
-    ahead_ms: by so much the door's clock is ahead of its callers', and their deadlines nearer than they think.
-
-    Fails when anything raised where nothing may: a caller must not be able to cause that.
+    backend: replaces the native backend.
+    idle_s: idle timeout of StackDuck's dequeue sessions.
+    ahead_ms: how far the server's clock runs ahead of its clients, which shortens their deadlines.
     """
     engine = Engine(
         MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(grace_ms=GRACE_MS, settle_by_id_queue=QUEUE)
     )
     await engine.backend.start()
     admission, observer = Admission(limits or Limits()), Observer()
-    defects: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
+    unhandled: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     service = Service(
-        backend or engine.backend, access or OpenAccess(), admission, observer, defects.append, rates
+        backend or engine.backend, access or OpenAccess(), admission, observer, unhandled.append, rates
     )
     additions = (partial(StackDuck, idle_s=idle_s),)
     door = GrpcDoor(
@@ -325,17 +322,17 @@ async def serving(
         door.stop_accepting()
         await door.close(0)
         await engine.stop()
-    assert defects == [], defects
+    assert unhandled == [], unhandled
     assert engine.fatal == []
 
 
 async def refused(call: Any) -> grpc.aio.AioRpcError:
-    """The error a call must end with."""
+    """Await a call that must fail and return its error."""
     try:
         await call
     except grpc.aio.AioRpcError as error:
         return error
-    raise AssertionError("it was answered")
+    raise AssertionError("the call succeeded")
 
 
 def trailing(error: grpc.aio.AioRpcError) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""How calls are accepted and ended, whatever they are about."""
+"""How the gRPC server accepts and finishes calls."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tests.integration.broker.api.grpc.serving import TASK_QUEUE, WAIT_S, refused, run, serving, trailing
-from tq.broker.api.grpc import server as grpc_door
+from tq.broker.api.grpc import server
 from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
 from tq.broker.auth.permissions import OpenAccess, Verdict
 from tq.errors import AuthenticationFailed, RateLimited, Unsupported
@@ -22,7 +22,7 @@ TASK = pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))
 
 
 class NoVerdict(OpenAccess):
-    """Keys whose check never ends."""
+    """Authentication that never completes."""
 
     is_open = False
 
@@ -30,8 +30,8 @@ class NoVerdict(OpenAccess):
         return
 
 
-class Strangers(OpenAccess):
-    """Knows nobody."""
+class RejectAll(OpenAccess):
+    """Authentication that rejects every key."""
 
     is_open = False
 
@@ -39,31 +39,30 @@ class Strangers(OpenAccess):
         verdict(AuthenticationFailed())
 
 
-def test_submits_that_come_together_share_entries_of_the_log() -> None:
+def test_concurrent_submits_share_log_entries() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.submit()
             before = here.engine.log.last_index
             here.engine.log.holds = True
-            asked = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(100)]
+            calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(100)]
             await here.until(lambda: here.observer.requests[Submit] == 101)
             here.engine.log.holds = False
             here.engine.log.commit_held()
-            await asyncio.gather(*asked)
+            await asyncio.gather(*calls)
 
             assert here.engine.log.last_index - before < 50
 
     run(scenario())
 
 
-def test_a_caller_that_leaves_while_its_submit_is_under_way_leaves_no_call_behind() -> None:
+def test_submit_abandoned_in_flight_leaks_no_call() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.submit()
             here.engine.log.holds = True
-            while (
-                here.observer.requests[Submit] < 2
-            ):  # on a busy machine a call may be over before it has arrived
+            # On a busy machine the deadline may pass before the call arrives.
+            while here.observer.requests[Submit] < 2:
                 left = await refused(here.client.ask(TASK, timeout=0.2))
                 assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
@@ -75,22 +74,22 @@ def test_a_caller_that_leaves_while_its_submit_is_under_way_leaves_no_call_behin
     run(scenario())
 
 
-def test_calls_that_wait_for_long_keep_no_others_out() -> None:
+def test_slow_calls_do_not_block_new_ones() -> None:
     async def scenario() -> None:
         async with serving() as here:
             here.engine.log.holds = True
             count = 3 * ACCEPT_SLOTS
-            asked = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
+            calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
             await here.until(lambda: here.observer.requests[Submit] == count)
             here.engine.log.holds = False
             here.engine.log.commit_held()
 
-            assert len(await asyncio.gather(*asked)) == count
+            assert len(await asyncio.gather(*calls)) == count
 
     run(scenario())
 
 
-def test_a_door_closes_while_a_key_is_being_checked() -> None:
+def test_server_closes_while_a_key_is_being_checked() -> None:
     async def scenario() -> None:
         async with serving(access=NoVerdict()) as here:
             waiting = asyncio.ensure_future(refused(here.client.ask(TASK)))
@@ -103,8 +102,8 @@ def test_a_door_closes_while_a_key_is_being_checked() -> None:
     run(scenario())
 
 
-def test_one_call_more_than_the_most_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_door, "CALLS_MAX", 2)
+def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CALLS_MAX", 2)
 
     async def scenario() -> None:
         async with serving() as here:
@@ -128,7 +127,7 @@ def test_one_call_more_than_the_most_is_told_so(monkeypatch: pytest.MonkeyPatch)
     ["/no.Such/Method", f"/{TASK_QUEUE}/NoSuch", "/grpc.health.v1.Health/List"],
     ids=["service", "method", "a method that generated code leaves to be written"],
 )
-def test_a_method_that_nobody_serves_is_unimplemented(path: str) -> None:
+def test_unknown_method_is_unimplemented(path: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             error = await refused(here.client.channel.unary_unary(path)(b"", timeout=WAIT_S))
@@ -142,7 +141,7 @@ def test_a_method_that_nobody_serves_is_unimplemented(path: str) -> None:
 
 
 @pytest.mark.parametrize("method", ["SubmitTask", "GetTaskStatus", "StreamTaskUpdates"])
-def test_a_call_without_its_request_is_told_so(method: str) -> None:
+def test_call_without_a_request_is_an_invalid_argument(method: str) -> None:
     async def nothing() -> AsyncIterator[bytes]:
         for message in ():
             yield message
@@ -160,11 +159,11 @@ def test_a_call_without_its_request_is_told_so(method: str) -> None:
     run(scenario())
 
 
-def test_a_refused_worker_that_writes_on_is_told_why() -> None:
-    """grpcio's client shows a write into an ended stream as an error of its own core."""
+def test_unauthenticated_worker_that_keeps_writing_gets_the_real_status() -> None:
+    """grpcio's client reports a write to a closed stream as an internal error."""
 
     async def scenario() -> None:
-        async with serving(access=Strangers()) as here:
+        async with serving(access=RejectAll()) as here:
             for _ in range(5):
                 call = here.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=WAIT_S)
                 await call.write(pb.WorkRequest(request_id=1, deregister=True).SerializeToString())

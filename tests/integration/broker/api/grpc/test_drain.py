@@ -1,4 +1,4 @@
-"""A worker in another language is drained: its stream says so, and brings nothing more."""
+"""Draining a worker that uses the gRPC Work stream."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq.proto import taskqueue_pb2 as pb
 pytestmark = pytest.mark.usefixtures("runtime")
 
 
-def test_a_drained_worker_is_told_and_brought_nothing_more() -> None:
+def test_drained_worker_is_notified_and_gets_no_more_tasks() -> None:
     async def scenario() -> None:
         async with serving() as here:
             worker = await here.client.worker("echo", capacity=2)

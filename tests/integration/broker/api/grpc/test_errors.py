@@ -1,4 +1,4 @@
-"""What goes wrong: every error of tq as a status with what a client can act on, and nothing told of defects."""
+"""How tq errors map to gRPC statuses and trailers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tq.proto import taskqueue_pb2 as pb
 
 
 class Failing(MemoryBackend):
-    """Answers everything with one error."""
+    """Fails every request with the same error."""
 
     def __init__(self, error: TqError) -> None:
         super().__init__()
@@ -42,8 +42,8 @@ class Failing(MemoryBackend):
         answer(self._error)
 
 
-class Talkative(MemoryBackend):
-    """Answers with what no message can hold."""
+class Unencodable(MemoryBackend):
+    """Returns a reply that cannot be encoded."""
 
     def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
         answer(Stats(*("secret",) * 17, ()))  # type: ignore[arg-type]
@@ -55,7 +55,7 @@ def debug_log() -> Iterator[StringIO]:
         yield kept.stream
 
 
-def test_a_refused_call_has_a_line_at_debug_without_payload_or_key(debug_log: StringIO) -> None:
+def test_refused_call_is_logged_at_debug_without_payload_or_key(debug_log: StringIO) -> None:
     async def scenario() -> None:
         async with serving(access=keyring(key("ci", "right"))) as here:
             here.client.key = "secret-key"
@@ -76,7 +76,7 @@ def test_a_refused_call_has_a_line_at_debug_without_payload_or_key(debug_log: St
 
 
 @pytest.mark.parametrize("code", BY_CODE)
-def test_error_is_a_status_with_its_code_outcome_and_advice(code: str) -> None:
+def test_error_maps_to_a_status_with_code_outcome_and_retry_hints(code: str) -> None:
     async def scenario() -> None:
         sent = from_code(code, "what happened, ünd why", retry_after_ms=1234, leader="10.0.0.7:6379")
         async with serving(backend=Failing(sent)) as here:
@@ -96,7 +96,7 @@ def test_error_is_a_status_with_its_code_outcome_and_advice(code: str) -> None:
     run(scenario())
 
 
-def test_advice_that_is_not_there_is_not_given() -> None:
+def test_absent_retry_hints_are_omitted() -> None:
     async def scenario() -> None:
         async with serving(backend=Failing(BY_CODE["BROKER_UNAVAILABLE"]())) as here:
             error = await refused(here.client.ask(pb.GetStatsRequest()))
@@ -106,7 +106,7 @@ def test_advice_that_is_not_there_is_not_given() -> None:
     run(scenario())
 
 
-def test_text_too_long_for_a_header_is_cut_and_arrives() -> None:
+def test_long_error_text_is_truncated_to_fit_a_header() -> None:
     async def scenario() -> None:
         async with serving(backend=Failing(BY_CODE["BAD_REQUEST"]("x" * 100_000))) as here:
             error = await refused(here.client.ask(pb.GetStatsRequest()))
@@ -117,9 +117,9 @@ def test_text_too_long_for_a_header_is_cut_and_arrives() -> None:
     run(scenario())
 
 
-def test_defect_of_the_door_is_internal_and_says_nothing_of_itself() -> None:
+def test_internal_error_reveals_no_details() -> None:
     async def scenario() -> None:
-        async with serving(backend=Talkative()) as here:
+        async with serving(backend=Unencodable()) as here:
             error = await refused(here.client.ask(pb.GetStatsRequest()))
 
             assert error.code() == grpc.StatusCode.INTERNAL
@@ -132,10 +132,10 @@ def test_defect_of_the_door_is_internal_and_says_nothing_of_itself() -> None:
 @pytest.mark.parametrize(
     ("service", "method"), methods(), ids=[f"{service.split('.')[-1]}.{name}" for service, name in methods()]
 )
-def test_bytes_that_are_no_message_are_an_invalid_argument(service: str, method: str) -> None:
+def test_malformed_message_is_an_invalid_argument(service: str, method: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
-            # A field of length 100 in a message of 3 bytes; GetStats and Work have no field 1 of text, and refuse it too.
+            # A 100-byte field in a 3-byte message, which is invalid for every message type.
             error = await refused(here.client.raw(service, method, b"\x0a\x64\x00"))
 
             assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
@@ -175,7 +175,7 @@ def test_method_that_does_not_exist_is_unimplemented() -> None:
     run(scenario())
 
 
-def test_requests_under_way_are_bounded_in_bytes() -> None:
+def test_requests_in_flight_are_bounded_in_bytes() -> None:
     async def scenario() -> None:
         from tq.broker.admission import Limits
 
@@ -190,7 +190,7 @@ def test_requests_under_way_are_bounded_in_bytes() -> None:
     run(scenario())
 
 
-def test_counted_by_verb_like_at_every_door() -> None:
+def test_requests_are_counted_by_type() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.ask(pb.GetStatsRequest())
@@ -211,7 +211,7 @@ def test_counted_by_verb_like_at_every_door() -> None:
     ],
     ids=["tasks", "dependencies"],
 )
-def test_lists_are_counted_before_they_are_looked_at(request_: Message, text: str) -> None:
+def test_list_lengths_are_checked_before_their_items(request_: Message, text: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             assert (await refused(here.client.ask(request_))).details() == text
@@ -223,12 +223,17 @@ def test_lists_are_counted_before_they_are_looked_at(request_: Message, text: st
 def test_submit_of_unknown_outcome_names_its_ids_if_they_fit_a_header(count: int) -> None:
     async def scenario() -> None:
         backend, task = Failing(OutcomeUnknown()), pb.TaskSpec(task_type="t")
-        asked = pb.SubmitTaskRequest(task=task) if count == 1 else pb.SubmitTasksRequest(tasks=[task] * count)
+        request = (
+            pb.SubmitTaskRequest(task=task) if count == 1 else pb.SubmitTasksRequest(tasks=[task] * count)
+        )
         async with serving(backend=backend) as here:
-            told = trailing(await refused(here.client.ask(asked)))
+            trailers = trailing(await refused(here.client.ask(request)))
 
         [submit] = [each for each in backend.seen if isinstance(each, Submit)]
         made = ",".join(to_text(each.task_id) for each in submit.tasks)
-        assert (told["tq-outcome"], told.get("tq-task-ids")) == ("unknown", made if count <= 100 else None)
+        assert (trailers["tq-outcome"], trailers.get("tq-task-ids")) == (
+            "unknown",
+            made if count <= 100 else None,
+        )
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""Anything at all, at every method: the door answers with a status, and goes on serving."""
+"""Arbitrary input to any method returns a status and leaves the server working."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ALLOWED = {
     grpc.StatusCode.CANCELLED,
     grpc.StatusCode.DEADLINE_EXCEEDED,
 }
-"""What a caller's own nonsense may lead to; INTERNAL, UNKNOWN and UNAVAILABLE would be ours."""
+"""Statuses that bad input may cause. INTERNAL, UNKNOWN or UNAVAILABLE would be a server bug."""
 CALL_S = 0.5
 
 
@@ -38,7 +38,7 @@ def varint(number: int) -> bytes:
 
 
 def fields(depth: int) -> st.SearchStrategy[bytes]:
-    """Bytes that are a message of some kind: numbers, texts and messages in fields that often exist."""
+    """Well-formed protobuf messages with random values in low-numbered fields."""
     inside = st.binary(max_size=40) | st.text(max_size=40).map(str.encode)
     if depth:
         inside = inside | fields(depth - 1)
@@ -74,7 +74,7 @@ def test_any_bytes_are_answered_and_break_nothing(service: str, method: str, dat
         async with serving() as here:
             codes = await asyncio.gather(*(status_of(here, service, method, each) for each in data))
 
-            # Streams asked for as single answers are ended by the client's library, which calls that INTERNAL.
+            # The client library reports INTERNAL when a streaming method is called as unary.
             extra = (
                 {grpc.StatusCode.INTERNAL}
                 if method in ("ConsumeJobs", "Work", "StreamTaskUpdates")
@@ -95,7 +95,7 @@ def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> None:
             call = here.client.channel.stream_stream("/taskqueue.v1.TaskQueue/Work")()
             register = pb.Register(session_id=f"{1:032x}", worker_id="w", task_types=["echo"], capacity=1)
             await call.write(pb.WorkRequest(register=register).SerializeToString())
-            # Bytes that are no message end the stream, and whatever is written or read after that raises.
+            # A malformed message ends the stream, so later reads and writes raise.
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 for data in requests:
                     await call.write(data)
@@ -103,13 +103,13 @@ def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> None:
                 while await call.read() is not grpc.aio.EOF:
                     continue
 
-            # A client that writes to a stream that has ended calls that INTERNAL itself; ours is counted below.
+            # The client reports a write to a closed stream as INTERNAL. The server's count is checked below.
             assert await call.code() in ALLOWED | {grpc.StatusCode.INTERNAL}
             assert here.observer.rejections["INTERNAL"] == 0
-            assert (await here.client.ask(duck_of("1"), "stackduck.StackDuckService")).success
+            assert (await here.client.ask(enqueue_request("1"), "stackduck.StackDuckService")).success
 
     run(scenario())
 
 
-def duck_of(payload: str) -> duck.EnqueueJobRequest:
+def enqueue_request(payload: str) -> duck.EnqueueJobRequest:
     return duck.EnqueueJobRequest(job_type="a", payload=payload)

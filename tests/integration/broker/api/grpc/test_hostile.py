@@ -1,4 +1,4 @@
-"""Clients that leave at the worst moment, say half of it, do not read, or send what is no message."""
+"""Clients that cancel early, send incomplete or malformed requests, or do not read."""
 
 from __future__ import annotations
 
@@ -25,10 +25,8 @@ from tests.integration.broker.api.grpc.serving import (
 from tests.integration.broker.api.grpc.test_calls import NoVerdict
 from tests.support.logged import logged
 from tq.broker.admission import Limits
-from tq.broker.api.grpc import acceptor as grpc_server
-from tq.broker.api.grpc import server as grpc_door
-from tq.broker.api.grpc.runtime import completion_queue as grpc_events
-from tq.broker.api.grpc.runtime import response_limit
+from tq.broker.api.grpc import acceptor, server
+from tq.broker.api.grpc.runtime import completion_queue, response_limit
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited
 from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck
@@ -39,9 +37,9 @@ REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 SUBMIT, STATUS, WORK = (f"/{TASK_QUEUE}/{name}" for name in ("SubmitTask", "GetTaskStatus", "Work"))
 TASK = pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t")).SerializeToString()
 ID = "018f0000-0000-7000-8000-000000000001"
-NO_MESSAGE = b"\xff\xff\xff"
-COMING = 100
-"""Calls at once: more than the loop takes in a few turns, fewer than the core hands over unasked."""
+MALFORMED = b"\xff\xff\xff"
+CONCURRENT_CALLS = 100
+"""More than the loop handles in a few iterations, fewer than the server's pending accepts."""
 IDLE_MS = 400
 
 
@@ -55,7 +53,7 @@ def watch(client: Client) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
     return client.channel.unary_stream(WATCH)(b"", timeout=WAIT_S)
 
 
-# ------------------------------------------------------------ leaving
+# Cancellation
 
 
 @pytest.mark.parametrize(
@@ -69,15 +67,13 @@ def watch(client: Client) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
     ],
     ids=["GetTaskStatus", "StreamTaskUpdates", "ConsumeJobs", "SubmitTask", "Watch"],
 )
-def test_caller_that_leaves_with_its_request_leaves_no_call_behind(
-    path: str, message: pb.GetTaskStatusRequest
-) -> None:
+def test_call_cancelled_with_its_request_is_not_leaked(path: str, message: pb.GetTaskStatusRequest) -> None:
     async def scenario() -> None:
         async with serving() as here:
             raw = here.raw()
             stream = raw.begin(path)
             await here.until(lambda: here.door.calls_count == 1)
-            # The request and the cancellation are found by the loop in the same turn.
+            # The loop sees the request and the cancellation in the same iteration.
             raw.say(stream, message.SerializeToString())
             raw.settled()
             raw.cancel(stream)
@@ -89,7 +85,7 @@ def test_caller_that_leaves_with_its_request_leaves_no_call_behind(
     run(scenario())
 
 
-def test_worker_that_leaves_as_it_comes_leaves_no_call_behind() -> None:
+def test_work_stream_cancelled_at_once_is_not_leaked() -> None:
     async def scenario() -> None:
         async with serving() as here:
             raw = here.raw()
@@ -103,10 +99,10 @@ def test_worker_that_leaves_as_it_comes_leaves_no_call_behind() -> None:
     run(scenario())
 
 
-# ------------------------------------------------------------ saying half of it
+# Incomplete requests
 
 
-def test_call_whose_request_does_not_come_is_ended() -> None:
+def test_call_without_a_request_times_out() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(idle_ms=60)) as here:
             raw = here.raw()
@@ -119,7 +115,7 @@ def test_call_whose_request_does_not_come_is_ended() -> None:
     run(scenario())
 
 
-def test_worker_that_has_nothing_to_say_for_long_is_not_ended() -> None:
+def test_idle_work_stream_does_not_time_out() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(idle_ms=60)) as here:
             worker = here.client.work()
@@ -131,14 +127,14 @@ def test_worker_that_has_nothing_to_say_for_long_is_not_ended() -> None:
     run(scenario())
 
 
-def test_a_broker_that_stood_still_ends_no_call_whose_request_came_meanwhile() -> None:
+def test_request_that_arrived_during_a_broker_stall_does_not_time_out() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(idle_ms=IDLE_MS)) as here:
             raw = here.raw()
             stream = raw.begin(SUBMIT)
             await here.until(lambda: here.door.calls_count == 1)
             await here.until(lambda: here.door._acceptors[0]._standing)
-            # It is said while the loop does not turn, and for longer than a call may be without its request.
+            # Send the request while the loop is blocked for longer than the idle timeout.
             raw.say(stream, TASK)
             raw.settled()
             threading.Event().wait(2 * IDLE_MS / 1000)
@@ -148,8 +144,8 @@ def test_a_broker_that_stood_still_ends_no_call_whose_request_came_meanwhile() -
     run(scenario())
 
 
-def test_full_door_lets_those_give_way_who_have_asked_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_door, "CALLS_MAX", 2)
+def test_full_server_evicts_calls_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CALLS_MAX", 2)
 
     async def scenario() -> None:
         async with serving() as here:
@@ -163,38 +159,38 @@ def test_full_door_lets_those_give_way_who_have_asked_nothing(monkeypatch: pytes
     run(scenario())
 
 
-def test_of_a_message_whose_caller_is_still_being_checked_only_a_little_is_taken() -> None:
+def test_little_of_a_message_is_buffered_during_authentication() -> None:
     async def scenario() -> None:
         async with serving(access=NoVerdict()) as here:
             raw = here.raw()
             took = await asyncio.to_thread(lambda: raw.pour(raw.begin(SUBMIT), 10_000_000))
 
-            assert took <= 2 * grpc_door.LOOKAHEAD_BYTES
+            assert took <= 2 * server.LOOKAHEAD_BYTES
 
     run(scenario())
 
 
-def test_too_many_requests_that_are_long_in_coming_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_server, "SLOW_MAX", 1)
+def test_slow_requests_over_the_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acceptor, "SLOW_MAX", 1)
 
     async def scenario() -> None:
         async with serving(limits=Limits(unread_ms=60)) as here:
             raw = here.raw()
-            stranger, first, second = (raw.begin(path) for path in (CHECK, SUBMIT, SUBMIT))
-            ends = await asyncio.to_thread(lambda: [raw.end_of(stream) for stream in (second, stranger)])
+            anonymous, first, second = (raw.begin(path) for path in (CHECK, SUBMIT, SUBMIT))
+            ends = await asyncio.to_thread(lambda: [raw.end_of(stream) for stream in (second, anonymous)])
             assert all(BrokerUnavailable.code.encode() in end for end in ends)
 
-            # Who came first goes on, and those who need no key give way to them.
+            # The oldest call survives. Calls that need no key are evicted first.
             raw.say(first, TASK)
             assert b"grpc-status\x010" in await asyncio.to_thread(raw.end_of, first)
 
     run(scenario())
 
 
-# ------------------------------------------------------------ not reading
+# Clients that do not read
 
 
-def test_watcher_of_health_that_does_not_read_holds_up_nobody() -> None:
+def test_stalled_health_watcher_does_not_block_others() -> None:
     async def scenario() -> None:
         async with serving() as here:
             raw = here.raw(window=0)
@@ -214,16 +210,16 @@ def test_watcher_of_health_that_does_not_read_holds_up_nobody() -> None:
     run(scenario())
 
 
-def test_large_answers_that_are_not_read_are_bounded_on_each_connection() -> None:
+def test_unread_large_responses_are_bounded_per_connection() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(out_max_bytes=3_500_000)) as here:
             task_id = await here.client.submit(payload=b"x" * 1_000_000)
-            asked = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
+            request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
             raw = here.raw(window=0)
             for _ in range(3):
-                raw.call(STATUS, asked)
+                raw.call(STATUS, request)
             await here.until(lambda: here.door.calls_count == 3)
-            end = await asyncio.to_thread(raw.end_of, raw.call(STATUS, asked))
+            end = await asyncio.to_thread(raw.end_of, raw.call(STATUS, request))
 
             assert RateLimited.code.encode() in end
             assert len((await here.client.status(task_id, with_payload=True)).payload) == 1_000_000
@@ -234,13 +230,13 @@ def test_large_answers_that_are_not_read_are_bounded_on_each_connection() -> Non
     run(scenario())
 
 
-def test_answer_that_is_not_read_is_cut_in_time(log: StringIO) -> None:
+def test_unread_response_times_out(log: StringIO) -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(unread_ms=60)) as here:
             task_id = await here.client.submit(payload=b"x" * 1_000_000)
-            asked = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
+            request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
             raw = here.raw(window=0)
-            raw.call(STATUS, asked)
+            raw.call(STATUS, request)
             await here.until(lambda: here.observer.rejections[BrokerUnavailable.code])
 
             await here.until(lambda: here.door.calls_count == 0)
@@ -250,14 +246,14 @@ def test_answer_that_is_not_read_is_cut_in_time(log: StringIO) -> None:
     assert [json.loads(line)["event"] for line in log.getvalue().splitlines()] == ["stream_cut"]
 
 
-# ------------------------------------------------------------ what is no message
+# Malformed messages
 
 
 @pytest.mark.parametrize("path", [CHECK, WATCH, REFLECTION])
-def test_what_is_no_message_is_the_callers_mistake_and_no_defect(path: str, log: StringIO) -> None:
+def test_malformed_message_is_a_client_error_and_logs_no_warning(path: str, log: StringIO) -> None:
     async def scenario() -> None:
         async with serving() as here:
-            error = await refused(here.client.channel.stream_stream(path)(iter([NO_MESSAGE])).read())
+            error = await refused(here.client.channel.stream_stream(path)(iter([MALFORMED])).read())
 
             assert (error.code(), trailing(error)["tq-code"]) == (
                 grpc.StatusCode.INVALID_ARGUMENT,
@@ -268,7 +264,7 @@ def test_what_is_no_message_is_the_callers_mistake_and_no_defect(path: str, log:
     assert log.getvalue() == ""
 
 
-def test_key_that_is_no_text_is_not_in_the_log(log: StringIO) -> None:
+def test_key_with_invalid_utf8_is_not_logged(log: StringIO) -> None:
     async def scenario() -> None:
         async with serving() as here:
             raw = here.raw()
@@ -279,31 +275,31 @@ def test_key_that_is_no_text_is_not_in_the_log(log: StringIO) -> None:
     assert "geheim" not in log.getvalue()
 
 
-# ------------------------------------------------------------ while the door closes
+# Shutdown and anonymous streams
 
 
-def test_call_that_comes_while_the_door_closes_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_events, "EVENTS_PER_TURN_MAX", 4)
+def test_call_during_shutdown_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(completion_queue, "EVENTS_PER_TURN_MAX", 4)
 
     async def scenario() -> None:
         async with serving() as here:
             raw = here.raw()
-            streams = [raw.call(SUBMIT, TASK) for _ in range(COMING)]
+            streams = [raw.call(SUBMIT, TASK) for _ in range(CONCURRENT_CALLS)]
             raw.settled()
-            # The core has them all, and the loop sees some of them, or all, only when it has begun to close.
+            # gRPC core has every call, but the loop sees some only after shutdown has begun.
             reading = asyncio.to_thread(lambda: [raw.end_of(stream) for stream in streams])
             ends, _ = await asyncio.gather(reading, here.door.close(5_000))
 
             late = [end for end in ends if BrokerUnavailable.code.encode() in end]
             assert all(b"grpc-status\x010" in end for end in ends if end not in late)
             assert late
-            assert here.observer.requests[Submit] == COMING - len(late)
+            assert here.observer.requests[Submit] == CONCURRENT_CALLS - len(late)
 
     run(scenario())
 
 
 @pytest.mark.parametrize("path", [WATCH, REFLECTION])
-def test_stream_of_a_stranger_is_ended_and_not_waited_for(path: str) -> None:
+def test_shutdown_does_not_wait_for_anonymous_streams(path: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             call = here.client.channel.stream_stream(path)()
@@ -321,8 +317,8 @@ def test_stream_of_a_stranger_is_ended_and_not_waited_for(path: str) -> None:
     run(scenario())
 
 
-def test_streams_that_need_no_key_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_door, "STRANGERS_MAX", 2)
+def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "STRANGERS_MAX", 2)
 
     async def scenario() -> None:
         async with serving() as here:
@@ -342,8 +338,8 @@ def test_streams_that_need_no_key_leave_room_for_others(monkeypatch: pytest.Monk
     run(scenario())
 
 
-def test_streams_that_ask_for_descriptions_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_door, "DESCRIBED_MAX", 1)
+def test_reflection_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "DESCRIBED_MAX", 1)
 
     async def scenario() -> None:
         async with serving() as here:
@@ -358,7 +354,7 @@ def test_streams_that_ask_for_descriptions_are_few(monkeypatch: pytest.MonkeyPat
     run(scenario())
 
 
-def test_what_counts_as_large_keeps_a_connections_small_answers_within_bounds() -> None:
-    small_bytes = response_limit.LARGE_BYTES * grpc_door.STREAMS_PER_CONNECTION_MAX
+def test_small_responses_cannot_exceed_the_connection_buffer_limit() -> None:
+    small_bytes = response_limit.LARGE_BYTES * server.STREAMS_PER_CONNECTION_MAX
 
     assert small_bytes <= Limits().out_max_bytes

@@ -1,4 +1,4 @@
-"""Keys at the gRPC door: metadata `authorization: Bearer KEY`, on every call and every stream."""
+"""API keys over gRPC: `authorization: Bearer KEY` metadata on every call and stream."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ NEEDED: dict[str, Permission] = {
     "DequeueJob": WORK,
     "DequeueRetriedJob": WORK,
 }
-"""method -> the permission it takes; total over both services (a test checks it)"""
+"""The permission that each method of both services requires."""
 TASK = pb.TaskSpec(task_type="echo")
 REQUESTS: dict[str, Any] = {
     "SubmitTask": pb.SubmitTaskRequest(task=TASK),
@@ -67,7 +67,7 @@ REQUESTS: dict[str, Any] = {
     "EnqueueJob": duck.EnqueueJobRequest(payload="1"),
     "ConsumeJobs": duck.ConsumeJobsRequest(job_types=["a"]),
 }
-"""method -> a request that gets as far as the permission; the others need nothing in theirs"""
+"""Requests valid enough to reach the permission check. Other methods accept an empty one."""
 
 
 async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCode:
@@ -85,7 +85,7 @@ async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCo
         if method == "ConsumeJobs":
             call = client.channel.unary_stream(path)(request, metadata=client.metadata, timeout=WAIT_S)
             await call.read()
-            call.cancel()  # a job came; by itself it never ends
+            call.cancel()  # This stream never ends on its own.
         else:
             await client.raw(service, method, request)
     except grpc.aio.AioRpcError as error:
@@ -106,9 +106,7 @@ async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCo
     ],
     ids=lambda value: value if isinstance(value, str) and "." not in value else None,
 )
-def test_a_stranger_does_not_learn_what_is_wrong_with_a_request(
-    service: str, method: str, request_: Any
-) -> None:
+def test_unauthenticated_client_gets_no_validation_errors(service: str, method: str, request_: Any) -> None:
     async def scenario() -> None:
         async with serving(access=keyring(key("k", READ))) as here:
             error = await refused(here.client.raw(service, method, request_.SerializeToString()))
@@ -121,19 +119,19 @@ def test_a_stranger_does_not_learn_what_is_wrong_with_a_request(
 @pytest.mark.parametrize(
     "method", ["SubmitTask", "SubmitTasks", "GetTaskStatus", "CancelTask", "ListTasks", "StreamTaskUpdates"]
 )
-def test_a_malformed_request_is_told_so_to_those_who_may_ask_and_costs_as_much_as_a_good_one(
+def test_malformed_request_is_authorized_and_rate_limited_before_validation(
     method: str,
 ) -> None:
     async def scenario() -> None:
         access = keyring(key("ci", "secret", (NEEDED[method],), rate=2), key("w", "worker", (WORK,)))
         async with serving(access=access, rates=Rates(ManualClock().monotonic_ms)) as here:
             codes = []
-            for word in ("", "worker", "secret", "secret", "secret"):
-                error = await refused(here.connect(word).raw(TASK_QUEUE, method, b"\xff"))
+            for token in ("", "worker", "secret", "secret", "secret"):
+                error = await refused(here.connect(token).raw(TASK_QUEUE, method, b"\xff"))
                 codes.append(error.code().name)
 
-        asked = ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
-        assert codes == [*asked, "RESOURCE_EXHAUSTED"]
+        expected = ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
+        assert codes == [*expected, "RESOURCE_EXHAUSTED"]
 
     run(scenario())
 
@@ -143,15 +141,15 @@ def test_every_method_has_its_permission() -> None:
 
 
 @pytest.mark.parametrize(("service", "method"), methods(), ids=[name for _, name in methods()])
-def test_method_takes_its_permission_and_no_other(service: str, method: str) -> None:
+def test_method_requires_exactly_its_permission(service: str, method: str) -> None:
     async def scenario() -> None:
-        words = {permission: f"{permission}-key" for permission in (SUBMIT, READ, CANCEL, WORK)}
-        access = keyring(*(key(word, word, (permission,)) for permission, word in words.items()))
+        tokens = {permission: f"{permission}-key" for permission in (SUBMIT, READ, CANCEL, WORK)}
+        access = keyring(*(key(token, token, (permission,)) for permission, token in tokens.items()))
         async with serving(access=access) as here:
             await here.engine.call(Submit((TaskSpec(new_id(), "a", b"[1]", queue="stackduck"),)))
             allowed = []
-            for permission, word in words.items():
-                code = await outcome_of(here.connect(word), service, method)
+            for permission, token in tokens.items():
+                code = await outcome_of(here.connect(token), service, method)
                 if code != grpc.StatusCode.PERMISSION_DENIED:
                     allowed.append(permission)
 
@@ -166,8 +164,8 @@ def test_method_takes_its_permission_and_no_other(service: str, method: str) -> 
 @pytest.mark.parametrize(
     ("service", "method"), [each for each in methods() if each[1] != "Work"], ids=lambda name: str(name)
 )
-def test_who_has_no_key_is_refused_before_their_request_has_come(service: str, method: str) -> None:
-    """The core keeps what has come of a message that it was asked for, and messages are large."""
+def test_unauthenticated_call_is_refused_before_its_request_arrives(service: str, method: str) -> None:
+    """Once a read starts, gRPC core buffers the whole message, which can be large."""
 
     async def scenario() -> None:
         async with serving(access=keyring(key("ci", "secret")), limits=Limits(idle_ms=400)) as here:
@@ -179,7 +177,7 @@ def test_who_has_no_key_is_refused_before_their_request_has_come(service: str, m
     run(scenario())
 
 
-def test_a_large_request_with_a_wrong_key_is_told_so() -> None:
+def test_large_request_with_a_wrong_key_is_unauthenticated() -> None:
     async def scenario() -> None:
         async with serving(access=keyring(key("ci", "secret"))) as here:
             error = await refused(here.connect("wrong").submit(payload=b"x" * 5_000_000))
@@ -190,7 +188,7 @@ def test_a_large_request_with_a_wrong_key_is_told_so() -> None:
     run(scenario())
 
 
-def test_health_and_reflection_take_no_key() -> None:
+def test_health_check_needs_no_key() -> None:
     async def scenario() -> None:
         async with serving(access=keyring()) as here:
             assert await here.client.raw("grpc.health.v1.Health", "Check", b"") == b"\x08\x01"
@@ -198,7 +196,7 @@ def test_health_and_reflection_take_no_key() -> None:
     run(scenario())
 
 
-def test_other_schemes_than_bearer_are_no_key() -> None:
+def test_only_the_bearer_scheme_is_accepted() -> None:
     async def scenario() -> None:
         async with serving(access=keyring(key("ci", "secret"))) as here:
             client = here.connect()
@@ -215,7 +213,7 @@ def test_other_schemes_than_bearer_are_no_key() -> None:
     run(scenario())
 
 
-def test_streams_end_when_their_key_is_withdrawn() -> None:
+def test_streams_end_when_their_key_is_revoked() -> None:
     async def scenario() -> None:
         access = keyring(key("ci", "secret"))
         async with serving(access=access) as here:
@@ -231,7 +229,7 @@ def test_streams_end_when_their_key_is_withdrawn() -> None:
     run(scenario())
 
 
-def test_too_many_calls_of_a_key_are_told_when_to_come_back() -> None:
+def test_rate_limited_call_gets_a_retry_delay() -> None:
     async def scenario() -> None:
         clock = ManualClock()
         access = keyring(key("ci", "secret", rate=2.0), clock=clock)
@@ -240,18 +238,18 @@ def test_too_many_calls_of_a_key_are_told_when_to_come_back() -> None:
             await client.submit()
             await client.submit()
             error = await refused(client.submit())
-            told = trailing(error)
+            trailers = trailing(error)
 
             assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert told["tq-code"] == "RATE_LIMIT_EXCEEDED"
-            assert 0 < int(told["tq-retry-after-ms"]) <= 1_000
+            assert trailers["tq-code"] == "RATE_LIMIT_EXCEEDED"
+            assert 0 < int(trailers["tq-retry-after-ms"]) <= 1_000
             clock.advance(1_000)
             assert await client.submit()
 
     run(scenario())
 
 
-def test_limited_enqueue_of_stackduck_is_no_success_and_no_status() -> None:
+def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
     async def scenario() -> None:
         clock = ManualClock()
         access = keyring(key("ci", "secret", rate=1.0), clock=clock)
@@ -264,7 +262,7 @@ def test_limited_enqueue_of_stackduck_is_no_success_and_no_status() -> None:
     run(scenario())
 
 
-def test_a_wait_and_a_stream_of_updates_cost_one_each_however_often_they_look() -> None:
+def test_wait_and_update_stream_each_count_as_one_request() -> None:
     async def scenario() -> None:
         access = keyring(key("ci", "secret", rate=2.0), key("ops", "other", rate=100.0))
         async with serving(access=access, rates=Rates(ManualClock().monotonic_ms)) as here:

@@ -1,4 +1,4 @@
-"""SubmitTasks with as many tasks as it may have."""
+"""SubmitTasks at the maximum batch size."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq.limits import BATCH_ITEMS_MAX
 from tq.proto import taskqueue_pb2 as pb
 
 
-def test_a_large_batch_is_read_while_others_have_their_turn() -> None:
+def test_decoding_a_large_batch_yields_to_the_event_loop() -> None:
     async def scenario() -> None:
         async with serving() as here:
             tasks = [pb.TaskSpec(task_id=to_text(new_id()), task_type="t") for _ in range(BATCH_ITEMS_MAX)]

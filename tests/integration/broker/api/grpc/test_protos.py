@@ -1,4 +1,4 @@
-"""The .proto files and what is made of them, and the ports they are served at."""
+"""StackDuck's message definitions and its dedicated port."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STACKDUCK_FIELDS = {
     "GrpcJob": "id job_type payload status priority retry_count max_retries error_message delay "
     "scheduled_at started_at completed_at created_at updated_at",
 }
-"""StackDuck's messages: their fields in the order of their numbers, which begin at 1 and leave none out."""
+"""The fields of each message, numbered consecutively from 1."""
 
 
 def test_stackducks_messages_have_their_fields_and_numbers() -> None:

@@ -1,4 +1,4 @@
-"""The door itself: what stands beside the services, TLS, ports and its end."""
+"""The gRPC server's health and reflection services, TLS, ports and shutdown."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_health_is_serving_until_the_broker_is_asked_to_stop(service: str) -> No
     run(scenario())
 
 
-def test_calls_under_way_are_answered_while_the_door_closes() -> None:
+def test_calls_in_flight_complete_during_shutdown() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.ask(pb.GetStatsRequest())
@@ -100,7 +100,7 @@ def test_calls_under_way_are_answered_while_the_door_closes() -> None:
     run(scenario())
 
 
-def test_closing_twice_or_without_having_opened_is_allowed() -> None:
+def test_close_is_idempotent() -> None:
     async def scenario() -> None:
         async with serving() as here:
             here.door.stop_accepting()
@@ -123,7 +123,7 @@ def test_every_service_is_on_a_second_port_too() -> None:
     run(scenario())
 
 
-def test_port_that_is_taken_is_an_os_error_that_says_so() -> None:
+def test_port_in_use_raises_os_error() -> None:
     async def scenario() -> None:
         async with serving() as here:
             port = int(here.address.rpartition(":")[2])
@@ -147,7 +147,7 @@ def test_tls_is_served_and_a_plain_client_is_not(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_reloaded_certificate_is_shown_to_new_connections_and_old_ones_stay(tmp_path: Path) -> None:
+def test_reloaded_certificate_applies_only_to_new_connections(tmp_path: Path) -> None:
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
 
     async def scenario() -> None:
@@ -167,26 +167,26 @@ def test_reloaded_certificate_is_shown_to_new_connections_and_old_ones_stay(tmp_
     run(scenario())
 
 
-def test_client_without_the_certificate_that_is_asked_for_is_not_let_in(tmp_path: Path) -> None:
+def test_mutual_tls_rejects_a_client_without_a_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "one")
-    shown = authority.issue("client", host="client")
+    client_cert = authority.issue("client", host="client")
 
     async def scenario() -> None:
         files: TlsFiles = authority.broker(clients=authority)
         async with serving(tls=TlsContext(files, SystemClock().monotonic_ms)) as here:
             ca = read(authority.path)
-            nobody = here.connect(ca=ca)
-            pair = (read(shown.key), read(shown.cert))
+            anonymous = here.connect(ca=ca)
+            pair = (read(client_cert.key), read(client_cert.cert))
             channel = grpc.aio.secure_channel(here.address, grpc.ssl_channel_credentials(ca, *pair))
             here.channels.append(channel)
 
             assert await Client(channel).submit()
-            assert (await refused(nobody.submit())).code() == grpc.StatusCode.UNAVAILABLE
+            assert (await refused(anonymous.submit())).code() == grpc.StatusCode.UNAVAILABLE
 
     run(scenario())
 
 
-def test_who_does_not_begin_http2_is_hung_up_on_long_before_the_time_of_a_tls_handshake() -> None:
+def test_incomplete_http2_preface_uses_the_preface_timeout() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(preface_ms=300, handshake_ms=600_000)) as here:
             host, _, port = here.address.rpartition(":")
@@ -194,13 +194,13 @@ def test_who_does_not_begin_http2_is_hung_up_on_long_before_the_time_of_a_tls_ha
             writer.write(b"PRI * HTTP/2.0\r\n")
             async with asyncio.timeout(WAIT_S):
                 with suppress(ConnectionError):
-                    await reader.read()  # the door's own settings, and the end
+                    await reader.read()  # the server's SETTINGS frame, then EOF
             writer.close()
 
     run(scenario())
 
 
-def test_a_tls_handshake_has_the_time_of_one(tmp_path: Path) -> None:
+def test_tls_handshake_is_exempt_from_the_preface_timeout(tmp_path: Path) -> None:
     async def scenario() -> None:
         authority = Authority(tmp_path, "one")
         tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
@@ -210,13 +210,13 @@ def test_a_tls_handshake_has_the_time_of_one(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_connections_are_bounded_and_those_that_say_nothing_make_room_in_time() -> None:
+def test_idle_connections_time_out_and_free_their_slots() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(connections_max=3, handshake_ms=300)) as here:
             await here.client.ask(pb.GetStatsRequest())
             host, _, port = here.address.rpartition(":")
             silent = [await asyncio.open_connection(host, int(port)) for _ in range(6)]
-            # Those that are one too many end at once, the others when their time for the handshake is over.
+            # Connections over the limit close at once, the rest at the handshake timeout.
             async with asyncio.timeout(WAIT_S):
                 for reader, _ in silent:
                     with suppress(ConnectionError):

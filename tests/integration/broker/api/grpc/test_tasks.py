@@ -1,4 +1,4 @@
-"""The calls of clients: what is sent comes back as it was meant, in the words of the .proto file."""
+"""The unary TaskQueue methods."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.proto import taskqueue_pb2 as pb
 ID = "018f0000-0000-7000-8000-000000000001"
 
 
-def test_every_field_of_a_task_comes_back_as_it_was_sent() -> None:
+def test_every_task_field_round_trips() -> None:
     async def scenario() -> None:
         async with serving() as here:
             first = await here.client.submit(task_id=ID)
@@ -59,7 +59,7 @@ def test_every_field_of_a_task_comes_back_as_it_was_sent() -> None:
     run(scenario())
 
 
-def test_what_is_left_out_has_the_defaults_of_the_proto_file() -> None:
+def test_omitted_fields_get_the_documented_defaults() -> None:
     async def scenario() -> None:
         async with serving() as here:
             found = await here.client.status(await here.client.submit())
@@ -83,7 +83,7 @@ def test_what_is_left_out_has_the_defaults_of_the_proto_file() -> None:
     run(scenario())
 
 
-def test_priority_and_retries_of_zero_are_meant() -> None:
+def test_zero_priority_and_retries_are_not_replaced_by_defaults() -> None:
     async def scenario() -> None:
         async with serving() as here:
             found = await here.client.status(await here.client.submit(priority=0, max_retries=0))
@@ -93,7 +93,7 @@ def test_priority_and_retries_of_zero_are_meant() -> None:
     run(scenario())
 
 
-def test_an_id_that_exists_gives_the_task_that_exists() -> None:
+def test_duplicate_id_returns_the_existing_task() -> None:
     async def scenario() -> None:
         async with serving() as here:
             first = await here.client.ask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_id=ID, task_type="a")))
@@ -110,7 +110,7 @@ def test_an_id_that_exists_gives_the_task_that_exists() -> None:
     run(scenario())
 
 
-def test_batch_is_answered_in_order_and_taken_whole_or_not_at_all() -> None:
+def test_batch_is_atomic_and_replies_in_order() -> None:
     async def scenario() -> None:
         async with serving() as here:
             tasks = [pb.TaskSpec(task_type=f"t{number}") for number in range(5)]
@@ -182,7 +182,7 @@ def test_every_wrong_field_is_named() -> None:
             many = await refused(here.client.ask(pb.SubmitTasksRequest(tasks=[fine, bad, fine])))
             listing = pb.ListTasksRequest(limit=2_000, offset=200_000, cursor="x", queue="q" * 256)
             page = await refused(here.client.ask(listing))
-            look = await refused(here.client.ask(pb.GetTaskStatusRequest(task_id="x", wait_seconds=-1)))
+            lookup = await refused(here.client.ask(pb.GetTaskStatusRequest(task_id="x", wait_seconds=-1)))
 
         fields = [
             "task_id",
@@ -193,15 +193,15 @@ def test_every_wrong_field_is_named() -> None:
             "task_type",
             "priority",
         ]
-        assert set(named(one)) == {f"task.{field}" for field in fields}
-        assert set(named(many)) == {f"tasks[1].{field}" for field in fields}
-        assert set(named(page)) == {"cursor", "limit", "offset", "queue"}
-        assert set(named(look)) == {"task_id", "wait_seconds"}
+        assert set(invalid_fields(one)) == {f"task.{field}" for field in fields}
+        assert set(invalid_fields(many)) == {f"tasks[1].{field}" for field in fields}
+        assert set(invalid_fields(page)) == {"cursor", "limit", "offset", "queue"}
+        assert set(invalid_fields(lookup)) == {"task_id", "wait_seconds"}
 
     run(scenario())
 
 
-def named(error: grpc.aio.AioRpcError) -> list[str]:
+def invalid_fields(error: grpc.aio.AioRpcError) -> list[str]:
     """The fields that an error names."""
     assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
     return [text.partition(": ")[0] for text in str(error.details()).split("; ") if ": " in text]
@@ -237,7 +237,7 @@ def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
 
 def test_waiting_ends_in_time_for_the_callers_deadline() -> None:
     async def scenario() -> None:
-        # By its own clock the door has a second left, and the caller has all the time that an answer may take.
+        # The server sees a deadline one second away, while the client allows the full timeout.
         async with serving(ahead_ms=int(WAIT_S * 1000) - 1_000) as here:
             request = pb.GetTaskStatusRequest(task_id=await here.client.submit(), wait_seconds=60)
             found = await here.client.ask(request, timeout=WAIT_S)
@@ -247,7 +247,7 @@ def test_waiting_ends_in_time_for_the_callers_deadline() -> None:
     run(scenario())
 
 
-def test_waiting_for_a_task_that_has_ended_or_never_was_does_not_wait() -> None:
+def test_wait_returns_at_once_for_a_finished_or_unknown_task() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
@@ -261,7 +261,7 @@ def test_waiting_for_a_task_that_has_ended_or_never_was_does_not_wait() -> None:
     run(scenario())
 
 
-def test_caller_that_stops_waiting_leaves_nothing_behind() -> None:
+def test_cancelled_wait_is_not_leaked() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
@@ -283,19 +283,19 @@ def test_cancelling_follows_the_state_of_the_task() -> None:
             running = await here.client.submit()
             worker = await here.client.worker("echo")
             await worker.delivery()
-            politely = await refused(here.client.ask(pb.CancelTaskRequest(task_id=running)))
+            unforced = await refused(here.client.ask(pb.CancelTaskRequest(task_id=running)))
             await here.client.ask(pb.CancelTaskRequest(task_id=running, force=True))
             abort = await worker.abort()
 
             assert cancelled.status == pb.TASK_STATUS_CANCELLED
-            assert again.code() == politely.code() == grpc.StatusCode.FAILED_PRECONDITION
-            assert trailing(politely)["tq-code"] == "INVALID_STATUS"
+            assert again.code() == unforced.code() == grpc.StatusCode.FAILED_PRECONDITION
+            assert trailing(unforced)["tq-code"] == "INVALID_STATUS"
             assert abort.task_id == running
 
     run(scenario())
 
 
-def test_pages_follow_each_other_by_cursor() -> None:
+def test_cursor_pagination() -> None:
     async def scenario() -> None:
         async with serving() as here:
             ids = [await here.client.submit(queue="q") for _ in range(5)]
@@ -320,7 +320,7 @@ def test_lists_are_filtered_by_status_and_type() -> None:
             found = await here.client.ask(wanted)
 
             assert [task.task_id for task in found.tasks] == [later]
-            assert not found.tasks[0].HasField("payload_bytes"), "a length nobody looked at"
+            assert not found.tasks[0].HasField("payload_bytes"), "listing does not read payloads"
 
     run(scenario())
 
@@ -340,7 +340,7 @@ def test_lists_are_filtered_by_status_and_type() -> None:
     ],
     ids=lambda value: None if isinstance(value, str) else str(value).strip()[:30],
 )
-def test_wrong_question_is_named(request_: pb.ListTasksRequest, words: str) -> None:
+def test_invalid_query_field_is_named(request_: pb.ListTasksRequest, words: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             error = await refused(here.client.ask(request_))
@@ -369,7 +369,7 @@ def test_statistics_count_by_state_queue_and_tier() -> None:
     run(scenario())
 
 
-def test_a_queue_that_is_full_says_when_to_try_again() -> None:
+def test_full_queue_returns_a_retry_delay() -> None:
     async def scenario() -> None:
         async with serving(limits=Limits(queue_depth_max=1)) as here:
             await here.client.submit()

@@ -1,4 +1,4 @@
-"""StreamTaskUpdates: every change of one task, and an end with its end."""
+"""StreamTaskUpdates sends each change of a task and closes when the task finishes."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ ID = "018f0000-0000-7000-8000-000000000001"
 
 
 async def statuses(call: Any) -> list[str]:
-    """The words of the rest of a stream."""
+    """Read the rest of the stream and return the status names."""
     return [pb.TaskStatus.Name(task.status).removeprefix("TASK_STATUS_").lower() async for task in call]
 
 
-def test_stream_tells_each_status_and_ends_with_the_result() -> None:
+def test_stream_sends_each_status_and_ends_with_the_result() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit(max_retries=1, retry=pb.RetryPolicy(base_seconds=0, jitter=0))
@@ -47,7 +47,7 @@ def test_stream_tells_each_status_and_ends_with_the_result() -> None:
     run(scenario())
 
 
-def test_stream_of_a_task_that_has_ended_is_its_end() -> None:
+def test_stream_of_a_finished_task_sends_only_its_final_state() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
@@ -68,7 +68,7 @@ def test_stream_of_an_unknown_task_is_not_found() -> None:
     run(scenario())
 
 
-def test_listener_that_leaves_is_forgotten() -> None:
+def test_cancelled_stream_unsubscribes() -> None:
     async def scenario() -> None:
         async with serving() as here:
             call = here.client.updates(await here.client.submit())
@@ -82,13 +82,13 @@ def test_listener_that_leaves_is_forgotten() -> None:
     run(scenario())
 
 
-def test_stream_goes_on_after_it_fell_behind_the_feed() -> None:
+def test_stream_recovers_after_missing_events() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
             call = here.client.updates(task_id)
             first = await call.read()
-            # More events of this task at once than the feed keeps, before the stream can look at any.
+            # Overflow the event buffer before the stream can read from it.
             too_many = ({"task_id": task_id} for _ in range(FEED_EVENTS + 1))
             here.engine.feed.publish(0, "task_update", too_many)
             await here.client.ask(pb.CancelTaskRequest(task_id=task_id))
@@ -100,7 +100,7 @@ def test_stream_goes_on_after_it_fell_behind_the_feed() -> None:
     run(scenario())
 
 
-def test_stream_ends_when_the_door_closes() -> None:
+def test_stream_ends_when_the_server_closes() -> None:
     async def scenario() -> None:
         async with serving() as here:
             call = here.client.updates(await here.client.submit())

@@ -1,4 +1,4 @@
-"""The Work stream: a worker in any language needs nothing else."""
+"""The Work stream, the complete worker protocol for other languages."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> None:
         (pb.Settlement.CANCELLED, pb.TASK_STATUS_CANCELLED, 0),
     ],
 )
-def test_cause_decides_what_becomes_of_the_task(
+def test_cause_determines_the_next_status(
     cause: pb.Settlement.Cause, status: pb.TaskStatus, retries: int
 ) -> None:
     async def scenario() -> None:
@@ -120,14 +120,14 @@ def test_cause_decides_what_becomes_of_the_task(
     run(scenario())
 
 
-def test_numbers_of_causes_and_states_are_those_of_the_vocabulary() -> None:
+def test_proto_enums_match_the_python_enums() -> None:
     assert dict(pb.Settlement.Cause.items()) == {cause.name: cause.value for cause in Cause}
     outside = {name.removeprefix("TASK_STATUS_"): number for name, number in pb.TaskStatus.items() if number}
-    # The word outside for RETRYING is `failed`, as at every door.
+    # Every API reports RETRYING as `failed`.
     assert outside == {state.name.replace("RETRYING", "FAILED"): state.value for state in State}
 
 
-def test_worker_that_breaks_off_and_comes_back_keeps_what_it_holds() -> None:
+def test_reconnecting_worker_keeps_its_leases() -> None:
     async def scenario() -> None:
         async with serving() as here:
             kept, lost = await here.client.submit(), await here.client.submit()
@@ -149,7 +149,7 @@ def test_worker_that_breaks_off_and_comes_back_keeps_what_it_holds() -> None:
     run(scenario())
 
 
-def test_worker_that_does_not_come_back_loses_its_tasks_after_the_grace() -> None:
+def test_disconnected_worker_loses_its_leases_after_the_grace_period() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
@@ -167,7 +167,7 @@ def test_worker_that_does_not_come_back_loses_its_tasks_after_the_grace() -> Non
     run(scenario())
 
 
-def test_drained_worker_gets_nothing_new_and_hands_back_uncharged() -> None:
+def test_deregistering_requeues_tasks_without_using_a_retry() -> None:
     async def scenario() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
@@ -187,7 +187,7 @@ def test_drained_worker_gets_nothing_new_and_hands_back_uncharged() -> None:
     run(scenario())
 
 
-def test_what_was_asked_for_is_answered_after_the_worker_closed_its_side() -> None:
+def test_pending_requests_are_answered_after_a_half_close() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.submit()
@@ -209,14 +209,14 @@ def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> Non
             task_id = await here.client.submit()
             worker = await here.client.worker("echo")
             delivery = await worker.delivery()
-            told = pb.TaskProgress(task_id=task_id, fraction=0.25, text="a quarter")
-            beat = await worker.send(heartbeat=pb.Heartbeat(running=1, progress=[told]))
+            report = pb.TaskProgress(task_id=task_id, fraction=0.25, text="a quarter")
+            heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1, progress=[report]))
             longer = pb.Extension(task_id=task_id, token=delivery.token, seconds=3_600)
             stale = pb.Extension(task_id=task_id, token=delivery.token + 1, seconds=3_600)
             extended = await worker.send(extensions=[longer, stale])
             progress = (await here.client.status(task_id)).progress
 
-            assert not beat.HasField("error")
+            assert not heartbeat_reply.HasField("error")
             assert [lease.token for lease in extended.lost] == [delivery.token + 1]
             assert (progress.fraction, progress.text) == (0.25, "a quarter")
 
@@ -260,13 +260,13 @@ def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> Non
         "gone",
     ],
 )
-def test_part_that_fails_is_told_and_the_stream_goes_on(
+def test_failed_request_returns_an_error_and_keeps_the_stream_open(
     request_: pb.WorkRequest, code: str, words: str
 ) -> None:
     async def scenario() -> None:
         async with serving() as here:
             worker = here.client.work()
-            await worker.call.write(request_)  # without an id: errors are told all the same
+            await worker.call.write(request_)  # Errors are reported even without a request id.
             answer = await worker.answer(0)
             await worker.register("echo", capacity=1)
             await here.client.submit()
@@ -279,7 +279,7 @@ def test_part_that_fails_is_told_and_the_stream_goes_on(
     run(scenario())
 
 
-def test_request_without_an_id_is_answered_only_when_there_is_something_to_tell() -> None:
+def test_successful_request_without_an_id_gets_no_reply() -> None:
     async def scenario() -> None:
         async with serving() as here:
             worker = await here.client.worker("echo")
@@ -291,9 +291,9 @@ def test_request_without_an_id_is_answered_only_when_there_is_something_to_tell(
     run(scenario())
 
 
-def test_worker_that_does_not_read_is_cut_and_its_tasks_go_back() -> None:
+def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_requeued() -> None:
     async def scenario() -> None:
-        limits = Limits(unread_ms=2_000)  # the other one, who reads 10 MB, must not be slow enough for it
+        limits = Limits(unread_ms=2_000)  # long enough for the healthy worker to read 10 MB
         async with serving(limits=limits) as here:
             for _ in range(100):
                 await here.client.submit(payload=b"x" * 100_000)
@@ -314,27 +314,27 @@ def test_worker_that_does_not_read_is_cut_and_its_tasks_go_back() -> None:
     run(scenario())
 
 
-def test_results_are_taken_while_answers_that_others_do_not_read_fill_the_door() -> None:
-    """The stream of every worker that said a word ended, and its tasks were run again."""
+def test_results_are_accepted_while_unread_responses_fill_the_memory_budget() -> None:
+    """Refusing them would close the workers' streams and run their tasks again."""
 
     async def scenario() -> None:
         async with serving(limits=Limits(bytes_in_flight_total_max=1_500_000)) as here:
             task_id = await here.client.submit(payload=b"x" * 1_000_000)
             worker = await here.client.worker("echo")
             delivery = await worker.delivery()
-            asked = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
+            request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
             raw = here.raw(window=0)
             for _ in range(2):
-                raw.call(f"/{TASK_QUEUE}/GetTaskStatus", asked)
+                raw.call(f"/{TASK_QUEUE}/GetTaskStatus", request)
             await here.until(lambda: here.door.unread_bytes > 1_500_000)
             refusal = await refused(here.client.status(task_id))
-            beat = await worker.send(heartbeat=pb.Heartbeat(running=1))
+            heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1))
             answer = await worker.settle(delivery, result=b"out")
             raw.close()
             await here.until(lambda: here.door.unread_bytes == 0)
 
             assert refusal.code() == grpc.StatusCode.UNAVAILABLE
-            assert not beat.HasField("error") and not answer.HasField("error")
+            assert not heartbeat_reply.HasField("error") and not answer.HasField("error")
             assert (await here.client.status(task_id)).result == b"out"
 
     run(scenario())
@@ -357,7 +357,7 @@ def test_large_tasks_arrive_in_messages_that_every_client_can_read() -> None:
     run(scenario())
 
 
-def test_worker_is_told_that_the_broker_drains_and_then_let_go() -> None:
+def test_worker_is_notified_of_shutdown_before_its_stream_closes() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.submit()
@@ -379,7 +379,7 @@ def test_worker_is_told_that_the_broker_drains_and_then_let_go() -> None:
     run(scenario())
 
 
-def test_stream_that_begins_while_the_door_closes_is_unavailable() -> None:
+def test_call_to_a_closed_server_is_unavailable() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.ask(pb.GetStatsRequest())

@@ -1,4 +1,4 @@
-"""Workers written from taskqueue.proto alone, in Python and in Node, against a real broker, before and after its restart."""
+"""The example Python and Node gRPC workers against a real broker, across a restart."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ from tq.proto import taskqueue_pb2_grpc as stubs
 WAIT_S = 30.0
 
 
-class Foreign(NamedTuple):
-    """How to start a worker, without its last argument, the address; and what it does: task type -> (input, result)."""
+class ExampleWorker(NamedTuple):
+    """A worker's command line without the address, and a (payload, result) pair per task type."""
 
     command: tuple[str, ...]
     work: dict[str, tuple[bytes, bytes]]
 
 
-def python_worker() -> Foreign:
+def python_worker() -> ExampleWorker:
     command = (sys.executable, "-m", "examples.grpc_worker")
-    return Foreign(command, {"upper": (b"abc", b"ABC"), "sum": (b"[1, 2, 3]", b"6")})
+    return ExampleWorker(command, {"upper": (b"abc", b"ABC"), "sum": (b"[1, 2, 3]", b"6")})
 
 
-def node_worker() -> Foreign:
+def node_worker() -> ExampleWorker:
     node = shutil.which("node") or shutil.which("nodejs")
     assert node, "this test needs Node (Debian: apt install nodejs npm)"
     directory = ROOT / "examples" / "node"
     assert (directory / "node_modules" / "@grpc" / "grpc-js").is_dir(), "run `make node` first"
     command = (node, str(directory / "worker.js"))
-    return Foreign(command, {"reverse": (b"abc", b"cba"), "length": (b"12345", b"5")})
+    return ExampleWorker(command, {"reverse": (b"abc", b"cba"), "length": (b"12345", b"5")})
 
 
 @contextmanager
@@ -52,7 +52,7 @@ def channel_to(broker: Process) -> Iterator[tuple[stubs.TaskQueueStub, str]]:
 
 
 def results(queue: stubs.TaskQueueStub, work: dict[str, tuple[bytes, bytes]], count: int) -> list[bytes]:
-    """Submit count tasks, in turns of every type, and return their results in order."""
+    """Submit `count` tasks, cycling through the types, and return their results in order."""
     kinds = sorted(work)
     tasks = [
         pb.TaskSpec(task_type=kinds[number % len(kinds)], payload=work[kinds[number % len(kinds)]][0])
@@ -73,18 +73,18 @@ def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(
     language: object, tmp_path: Path
 ) -> None:
     assert callable(language)
-    foreign: Foreign = language()
-    kinds = sorted(foreign.work)
-    expected = [foreign.work[kinds[number % len(kinds)]][1] for number in range(50)]
+    example: ExampleWorker = language()
+    kinds = sorted(example.work)
+    expected = [example.work[kinds[number % len(kinds)]][1] for number in range(50)]
 
     with (
         ReservedPort() as port,
         start_broker(tmp_path, "--grpc-port", str(port.number)) as broker,
         channel_to(broker) as (queue, address),
     ):
-        worker = Process([*foreign.command, address], log_path=tmp_path / "worker.log", directory=ROOT)
+        worker = Process([*example.command, address], log_path=tmp_path / "worker.log", directory=ROOT)
         with worker:
-            first = results(queue, foreign.work, 50)
+            first = results(queue, example.work, 50)
             failing = queue.SubmitTask(
                 pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="sum", payload=b"x", max_retries=0))
             )
@@ -95,9 +95,9 @@ def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(
                 ) as again,
                 channel_to(again) as (queue, _),
             ):
-                second = results(queue, foreign.work, 50)
+                second = results(queue, example.work, 50)
                 stats = queue.GetStats(pb.GetStatsRequest())
-                if "sum" in foreign.work:
+                if "sum" in example.work:
                     wait_until(
                         lambda: (
                             queue.GetTaskStatus(pb.GetTaskStatusRequest(task_id=failing.task_id)).status
@@ -109,7 +109,7 @@ def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(
 
             assert first == second == expected
             assert stats.worker_count == 1
-            assert json.dumps(worker.log_tail()) == '""', "it had nothing to complain of"
+            assert json.dumps(worker.log_tail()) == '""', "the worker logged an error"
 
 
 @pytest.mark.parametrize("path", ["grpc_worker.py", "node/worker.js"])
