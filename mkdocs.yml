@@ -16,6 +16,7 @@ nav:
   - How-to:
       - Write tasks: tasks.md
       - Run workers: worker.md
+      - Use FastAPI and SQLAlchemy: fastapi.md
       - Test tasks: testing.md
       - Deploy to production: production.md
       - Operate a cluster: cluster.md

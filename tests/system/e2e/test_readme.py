@@ -18,6 +18,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from lab.ports import ReservedPort
 from lab.processes import Process, broker_address, program
 from tests.support.paths import ROOT
 
@@ -65,6 +66,10 @@ class Newcomer:
             [program(name), *arguments], log_path=log_path, env=self._environment, directory=self.directory
         )
         return self._processes.enter_context(process)
+
+    def reserve_broker_port(self) -> None:
+        port = self._processes.enter_context(ReservedPort()).number
+        self._environment["TQ_BROKER_ADDR"] = f"127.0.0.1:{port}"
 
     def start_broker(self, command: str) -> None:
         broker = self.start(command)
@@ -119,12 +124,12 @@ def test_the_page_has_the_blocks_that_are_run_here() -> None:
 
     assert starts == [
         "python3 -m venv .venv",
+        "from tq import App",
+        "tq-worker mail:app --dev",
+        "from mail import send_email",
         "tq-broker --host 127.0.0.1",
         "tq-worker",
         "tq-admin submit --type echo --payload hi --wait",
-        "from tq import App",
-        "tq-worker mail:app",
-        "from mail import send_email",
         "from tq import Client, Priority, Task",
         "curl -s localhost:8080/api/v1/tasks -H 'content-type: application/json' \\",
     ]
@@ -137,15 +142,22 @@ def test_the_readme_example_is_the_quickstart_example() -> None:
     assert set(examples) <= set(BLOCKS)
 
 
-def test_the_quickstart_works(newcomer: Newcomer) -> None:
-    _, broker, worker, admin, tasks, own_worker, sender, client, rest = (block.text for block in BLOCKS)
+def test_the_first_task_runs_in_development_mode(newcomer: Newcomer) -> None:
+    _, tasks, worker, sender, *_ = (block.text for block in BLOCKS)
+    (newcomer.directory / "mail.py").write_text(tasks)
+
+    newcomer.reserve_broker_port()
+    newcomer.start(worker.strip())
+
+    assert newcomer.python(sender).splitlines() == ["sent 'hi' to a@b.c", "scheduled"]
+
+
+def test_the_separate_broker_and_lower_level_examples_work(newcomer: Newcomer) -> None:
+    _, _, _, _, broker, worker, admin, client, rest = (block.text for block in BLOCKS)
 
     newcomer.start_broker(broker.strip())
     newcomer.start(worker.strip())
     submitted, listed, counted = (newcomer.run(command) for command in admin.splitlines())
-    (newcomer.directory / "mail.py").write_text(tasks)
-    newcomer.start(own_worker.strip())
-    sent = newcomer.python(sender)
     in_bytes = newcomer.python(client)
     submit, wait = rest.replace("\\\n", "").splitlines()
     by_rest = newcomer.curl(wait.replace("PUT-THE-ID-HERE", str(newcomer.curl(submit)["task_id"])))
@@ -154,21 +166,20 @@ def test_the_quickstart_works(newcomer: Newcomer) -> None:
     assert "echo" in listed
     assert "completed" in listed
     assert counted.strip()
-    assert sent.splitlines() == ["sent 'hi' to a@b.c", "scheduled"]
     assert in_bytes.splitlines() == ["b'hello'"]
     assert by_rest["status"] == "completed"
     assert json.loads(b64decode(str(by_rest["result"]))) == {"hello": "there"}
 
 
 def test_the_pages_about_python_begin_with_examples_that_work_after_those_steps(newcomer: Newcomer) -> None:
-    _, broker, worker, _, tasks, own_worker, *_ = (block.text for block in BLOCKS)
+    _, tasks, _, _, broker, worker, *_ = (block.text for block in BLOCKS)
     blocking, awaited, *_ = (block.text for block in blocks_of("docs/client.md"))
     app, sender, *_ = (block.text for block in blocks_of("docs/tasks.md"))
 
     newcomer.start_broker(broker.strip())
     newcomer.start(worker.strip())
     (newcomer.directory / "mail.py").write_text(tasks)
-    newcomer.start(own_worker.strip())
+    newcomer.start("tq-worker mail:app")
 
     assert newcomer.python(blocking).splitlines() == ["b'hello'", "1000"]
     assert newcomer.python(awaited).splitlines() == ["b'hello'"]
