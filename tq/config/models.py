@@ -81,6 +81,11 @@ class BrokerSection:
         Integer(1024 * 1024, 4 * 1024**3),
         "Bytes of in-flight requests and unread replies at which the broker stops reading a connection.",
     )
+    memory_budget_bytes: int = setting(
+        1024**3,
+        Integer(128 * 1024**2, 1024**4),
+        "Bytes of requests and large replies in flight, over all connections and APIs.",
+    )
     max_cluster_version: int = setting(
         0,
         Integer(0, 65_535),
@@ -105,6 +110,11 @@ class PersistenceSection:
         0,
         Duration(Integer(0, 1000), 1),
         "Milliseconds that a commit may wait to share an fsync; 0 syncs as soon as the disk is free.",
+    )
+    disk_reserve_bytes: int | None = setting(
+        None,
+        Optional(Integer(0, 1024**5), "1 GiB, at most a third of the disk"),
+        "Free disk space below which new tasks are rejected; 0 disables the check.",
     )
     completed_task_retention_days: float = setting(
         7.0,
