@@ -52,6 +52,18 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The broker is full and refuses submits.
+      - alert: TqDiskFilling
+        expr: predict_linear(tq_disk_free_bytes[1h], 6 * 3600) < 2 * tq_disk_reserve_bytes
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: The disk of {{ $labels.instance }} will be close to its reserve within six hours.
+      - alert: TqDiskFull
+        expr: tq_disk_free_bytes < tq_disk_reserve_bytes
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is below its reserve. Purge tasks or add space.
       - alert: TqDiskSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(tq_fsync_seconds_bucket[5m]))) > 0.1
         for: 10m

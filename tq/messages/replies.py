@@ -180,6 +180,7 @@ class Health(NamedTuple):
     durability: str
     problems: tuple[LongText, ...] = ()
     takes_tasks: bool = True
+    is_disk_full: bool = False
 
 
 class BackedUp(NamedTuple):

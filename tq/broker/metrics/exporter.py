@@ -29,13 +29,15 @@ class Exporter(Collector):
         *,
         node_id: str,
         stores: Callable[[], StoreMeasures] | None = None,
+        disk: Callable[[], tuple[int, int]] | None = None,
     ) -> None:
-        """`stores` is given for the StackDuck backend."""
+        """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise."""
         self._backend = backend
         self._log = log
         self._observer = observer
         self._node_id = node_id
         self._stores = stores
+        self._disk = disk
         self.registry = CollectorRegistry(auto_describe=False)
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
@@ -58,4 +60,6 @@ class Exporter(Collector):
         yield from families.of_observer(self._observer)
         if self._stores is not None:
             yield from families.of_stores(self._stores())
+        if self._disk is not None:
+            yield from families.of_disk(*self._disk())
         yield families.build(VERSION, self._node_id)

@@ -100,6 +100,11 @@ def of_stores(measures: StoreMeasures) -> Iterator[Metric]:
     )
 
 
+def of_disk(free_bytes: int, reserve_bytes: int) -> Iterator[Metric]:
+    yield _gauge("tq_disk_free_bytes", "Free space on the data directory's file system.", free_bytes)
+    yield _gauge("tq_disk_reserve_bytes", "Free space below which new tasks are rejected.", reserve_bytes)
+
+
 def of_observer(observer: Observer) -> Iterator[Metric]:
     connections = observer.connections_open + observer.http_connections_open
     yield _gauge("tq_connections", "Connections that are open at the TCP and REST ports.", connections)
