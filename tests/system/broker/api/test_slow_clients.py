@@ -9,7 +9,7 @@ import pytest
 import uvloop
 
 from lab.processes import start_broker
-from tests.integration.broker.api.crowd import (
+from tests.system.broker.api.slow_clients import (
     CALLERS,
     REQUEST_S_MAX,
     address_of,

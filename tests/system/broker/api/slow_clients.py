@@ -1,6 +1,6 @@
 """Measure how many idle or slow connections affect other clients and the broker's memory.
 
-    python -m tests.integration.broker.api.crowd [tcp|rest|grpc ...] [--connections 10000]
+    python -m tests.system.broker.api.slow_clients [tcp|rest|grpc ...] [--connections 10000]
 
 Starts a broker for each API and times requests, half of them on new connections, with and without the slow
 clients. The slow clients run in a separate process, so they share CPUs with the measuring client but not its
@@ -119,7 +119,7 @@ def slow_client_process(api: str, address: str, count: int) -> Iterator[None]:
     command = [
         sys.executable,
         "-m",
-        "tests.integration.broker.api.crowd",
+        "tests.system.broker.api.slow_clients",
         api,
         "--at",
         address,
@@ -245,7 +245,7 @@ def measure(api: str, count: int) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="tests.integration.broker.api.crowd", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests.system.broker.api.slow_clients", description=__doc__)
     parser.add_argument("apis", nargs="*", metavar="API", help="tcp, rest or grpc (default: all)")
     parser.add_argument("--connections", type=int, default=10_000)
     parser.add_argument("--at", metavar="ADDRESS", help="run only the slow clients, against this broker")

@@ -1,6 +1,6 @@
 """Measure how a flood of distinct invalid API keys affects a client with a valid key.
 
-    python -m tests.integration.broker.auth.flood [tcp|rest|grpc ...] [--attackers 64]
+    python -m tests.system.broker.auth.flood [tcp|rest|grpc ...] [--attackers 64]
 
 Starts a broker for each API, times valid requests with and without the flood, and reports the rate of invalid
 keys. The flood runs in one separate process that shares CPUs with the broker.
@@ -24,8 +24,8 @@ import grpc
 import uvloop
 
 from lab.processes import start_broker
-from tests.integration.broker.api.crowd import address_of
 from tests.integration.broker.auth.keyring import hash_of
+from tests.system.broker.api.slow_clients import address_of
 from tq import AsyncClient
 from tq.errors import TqError
 
@@ -123,7 +123,7 @@ def flooded(api: str, address: str, attackers: int) -> Iterator[subprocess.Popen
     command = [
         sys.executable,
         "-m",
-        "tests.integration.broker.auth.flood",
+        "tests.system.broker.auth.flood",
         api,
         "--attack",
         address,
@@ -168,7 +168,7 @@ def measure(api: str, attackers: int) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="tests.integration.broker.auth.flood", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests.system.broker.auth.flood", description=__doc__)
     parser.add_argument("apis", nargs="*", metavar="API", help="tcp, rest or grpc (default: all)")
     parser.add_argument("--attackers", type=int, default=64)
     parser.add_argument("--attack", metavar="ADDRESS", help="run only the flood, against this broker")
