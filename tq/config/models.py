@@ -92,6 +92,20 @@ class BrokerSection:
         "Do not raise the cluster version above this, so that an upgrade can be rolled back; 0 is no limit.",
         flag="max-cluster-version N",
     )
+    max_queue_depth: int = setting(
+        0,
+        Integer(0, 100_000_000),
+        "Maximum waiting tasks in any one queue, so that it cannot block the others; 0 is no limit. "
+        "Native backend only.",
+        flag="max-queue-depth TASKS",
+    )
+    max_scheduled_tasks: int = setting(
+        0,
+        Integer(0, 100_000_000),
+        "Separate limit for scheduled tasks, which then do not count towards the other depth limits; "
+        "with 0 they do. Native backend only.",
+        flag="max-scheduled-tasks TASKS",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +137,12 @@ class PersistenceSection:
     )
     dead_letter_retention_days: float = setting(
         30.0, Duration(Number(0, DAYS_MAX), DAY_MS), "Days to keep dead-lettered tasks; 0 keeps them forever."
+    )
+    max_completed_tasks: int = setting(
+        0,
+        Integer(0, 10**12),
+        "Completed tasks to keep; 0 is no limit. Once a minute, the earliest submitted beyond this are "
+        "deleted, even within their retention. Native backend only.",
     )
 
 

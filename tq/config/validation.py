@@ -156,7 +156,7 @@ def _raft_timing(config: BrokerConfig) -> Iterator[Violation]:
     if raft.election_timeout_ms < least:
         yield Violation(
             (("raft", "election_timeout_ms"), ("raft", "heartbeat_interval_ms")),
-            f"{raft.election_timeout_ms} ms is too short for heartbeats every {raft.heartbeat_interval_ms} ms",
+            f"{raft.election_timeout_ms} ms is too short for {raft.heartbeat_interval_ms} ms heartbeats",
             f"use at least {least}, preferably ten heartbeats",
         )
 

@@ -95,7 +95,16 @@ def test_every_flag_has_an_environment_variable(model: type[BrokerConfig | Worke
 def test_the_contracts_flags_are_there() -> None:
     assert set(flags_of(BrokerConfig)) == {
         *("host", "port", "data-dir", "node-id", "rest-port", "grpc-port", "max-connections"),
-        *("queue-depth-threshold", "tls-cert", "tls-key", "log-level", "log-format", "max-cluster-version"),
+        *(
+            "queue-depth-threshold",
+            "tls-cert",
+            "tls-key",
+            "log-level",
+            "log-format",
+            "max-cluster-version",
+            "max-queue-depth",
+            "max-scheduled-tasks",
+        ),
     }
     assert set(flags_of(WorkerConfig)) >= {
         *("broker-addr", "concurrency", "kind", "queues", "worker-id", "heartbeat-interval"),

@@ -243,13 +243,12 @@ def _explain_options(context: typer.Context, start_at: datetime | None) -> None:
     """Say how the two options of `submit` that are easily misread were understood."""
     if start_at is not None:
         print_message(f"tq-admin: scheduling for {start_at.isoformat()}")
-    if _is_given(context.find_root(), "timeout") and not _is_given(context, "timeout_seconds"):
+    sources = (
+        context.find_root().get_parameter_source("timeout"),
+        context.get_parameter_source("timeout_seconds"),
+    )
+    if [source.name for source in sources if source] == ["COMMANDLINE", "DEFAULT"]:
         print_message("tq-admin: --timeout limits this request; --timeout-seconds sets the task's timeout")
-
-
-def _is_given(context: typer.Context, option: str) -> bool:
-    source = context.get_parameter_source(option)
-    return source is not None and source.name == "COMMANDLINE"
 
 
 def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool) -> str:
