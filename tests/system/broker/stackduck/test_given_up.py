@@ -83,7 +83,10 @@ def test_duplicate_settle_waits_for_the_first(servers: Servers, is_written: bool
             try:
                 await holder.execute("SELECT 1 FROM jobs WHERE id = $1 FOR UPDATE", to_text(task.task_id))
                 first = asyncio.ensure_future(worker.settle(task, b"3"))
-                waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
+                waiting = (
+                    "SELECT pid FROM pg_stat_activity"
+                    " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
+                )
                 await until(lambda: here.sql(waiting))
                 again = asyncio.ensure_future(worker.settle(task, b"3"))
                 if not is_written:

@@ -57,7 +57,7 @@ def test_health_promises_no_fallback_when_both_stores_are_down(servers: Servers)
 
                 await until(both)
                 rows, queue = await problems(broker)
-                assert rows.endswith("new tasks are refused, ends as well")
+                assert rows.endswith("new tasks are refused, results as well")
                 assert "Redis is unavailable, for " in queue and "memory" not in queue
             finally:
                 await asyncio.to_thread(servers.postgres.start)

@@ -200,7 +200,10 @@ def test_cancel_waits_for_a_settle_in_flight(
             try:
                 await holder.execute("SELECT 1 FROM jobs WHERE id = $1 FOR UPDATE", job_id)
                 ending = asyncio.ensure_future(broker.complete(job_id))
-                waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
+                waiting = (
+                    "SELECT pid FROM pg_stat_activity"
+                    " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
+                )
                 await until(lambda: here.sql(waiting))
                 cancelling = asyncio.ensure_future(broker.ask(Cancel(from_text(job_id), force=True)))
                 # The connection was lost, so the outcome is unknown and Redis keeps it.

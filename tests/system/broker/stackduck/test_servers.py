@@ -36,4 +36,4 @@ def test_killed_postgres_is_gone_with_all_its_processes_and_starts_again_at_once
 
     with PostgresServer(fsync=False) as server:
         asyncio.run(test(server))
-        wait_until(server._answers, SECONDS_MAX, what=lambda: "it does not answer")
+        wait_until(server._is_ready, SECONDS_MAX, what=lambda: "it does not answer")

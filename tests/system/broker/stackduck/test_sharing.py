@@ -25,6 +25,7 @@ from tq.messages import (
     Submitted,
     TaskPage,
     TaskRef,
+    UpdateTask,
     Workers,
 )
 from tq.task import COMPLETED, TaskSpec, TaskView
@@ -322,6 +323,8 @@ def test_what_has_no_place_in_the_stores_is_unsupported(servers: Servers, change
                 await broker.ask(Submit((spec,)))
             with pytest.raises(Unsupported):
                 await broker.ask(PauseQueue("stackduck"))
+            with pytest.raises(Unsupported, match="UpdateTask"):
+                await broker.ask(UpdateTask(spec.task_id, 200))
             assert not broker.backend.capabilities.dependencies
 
     run(scenario())

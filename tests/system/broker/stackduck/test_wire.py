@@ -42,7 +42,7 @@ def test_queued_script_fails_fast_during_an_outage(servers: Servers) -> None:
         redis = RedisQueue(servers.redis.url, store, broker="one", alive_ms=60_000)
         await redis.probe()
         # Whoever asks now is answered.
-        store.on_gone.append(servers.redis.resume)
+        store.on_down.append(servers.redis.resume)
         servers.redis.pause()
         try:
             asked = [redis.let_go([(new_id(), 1, b"")]) for _ in range(2)]

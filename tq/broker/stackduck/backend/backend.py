@@ -285,6 +285,9 @@ class StackDuckBackend:
             if self._row_store.is_up:
                 problem += f"; new tasks wait in memory ({len(self._context.fallback)}) and in PostgreSQL"
             problems.append(problem)
+        elif self._context.is_spilling:
+            count = len(self._context.fallback)
+            problems.append(f"Redis is at maxmemory; {count} tasks wait in memory and in PostgreSQL")
         stats = self._admin.latest
         return Health(
             status="degraded" if problems or self._is_stopped else "healthy",

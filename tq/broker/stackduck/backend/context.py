@@ -82,6 +82,11 @@ class BackendContext:
     def now_us(self) -> int:
         return self.clock.now_ms() * 1000
 
+    @property
+    def is_spilling(self) -> bool:
+        """Whether jobs are waiting in memory because Redis is full."""
+        return self.redis.is_full and bool(self.fallback)
+
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start a background task. An exception in it stops the broker."""
         task = asyncio.get_running_loop().create_task(work)

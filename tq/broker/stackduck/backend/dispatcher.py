@@ -104,13 +104,15 @@ class JobDispatcher:
                 job_types, limit, now_ms=now_ms, deadline_ms=now_ms + LEASE_MS, now_text=format_time(now_ms)
             )
         except StoreUnavailable:
-            return await self._serve_backlog(job_types, group, limit)
+            return await self._serve_fallback(job_types, group, limit)
         context.counters.set_aside += moved - len(taken)
+        if not taken and context.is_spilling:
+            return await self._serve_fallback(job_types, group, limit)
         if not taken:
             return 0, has_more
         admitted = await self._admitted(job_types, taken)
         self._deliver(admitted, group, now_ms)
-        return len(admitted), has_more
+        return len(admitted), has_more or context.is_spilling
 
     # ------------------------------------------------------------ from Redis
 
@@ -195,7 +197,7 @@ class JobDispatcher:
 
     # ------------------------------------------------------------ from memory
 
-    async def _serve_backlog(
+    async def _serve_fallback(
         self, job_types: tuple[str, ...], group: list[Session], limit: int
     ) -> tuple[int, bool]:
         context = self._context
@@ -217,7 +219,7 @@ class JobDispatcher:
                 admitted.append((job, Taken(self._token, 0, b"")))
         self._deliver(admitted, group, now_ms)
         if context.redis.store.is_up:
-            # Redis recovered during the marking, so its restored leases lack these jobs.
+            # Redis is only full, or recovered during the marking, so it lacks these leases.
             held = [context.sessions.held.get(job.job_id) for job, _ in admitted]
             with suppress(StoreUnavailable):
                 await restore_leases(context, [each for each in held if each is not None])

@@ -118,7 +118,7 @@ class Queries:
         """Build a view, including the worker if this broker holds the lease."""
         held = self._context.sessions.held.get(job.job_id)
         now_us = self._context.now_us
-        if held is None:
+        if held is None or job.has_ended:
             return view_of(job, now_us)
         shown = job._replace(status=RUNNING, started_us=held.started_ms * 1000)
         return view_of(shown, now_us, worker_id=held.session.registration.worker_id, token=held.token)

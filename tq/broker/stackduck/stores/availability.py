@@ -22,6 +22,10 @@ class StoreRefused(StoreUnavailable):
     """A StackDuck store rejected this operation but is otherwise available."""
 
 
+class StoreFull(StoreRefused):
+    """Redis has reached its memory limit."""
+
+
 class StoreInterrupted(StoreUnavailable):
     """The connection to a StackDuck store was lost mid-operation, which may have taken effect."""
 

@@ -31,12 +31,10 @@ COLUMNS = (
 INSERT = f"""
 INSERT INTO jobs ({COLUMNS})
 SELECT u.id, u.job_type, u.payload::jsonb, u.status, u.priority, u.retry_count, u.max_retries,
-  u.error_message, u.delay,
-       u.scheduled_at, u.started_at, u.completed_at, COALESCE(u.created_at, NOW()),
-       COALESCE(u.updated_at, NOW())
+       u.error_message, u.delay, u.scheduled_at, u.started_at, u.completed_at,
+       COALESCE(u.created_at, NOW()), COALESCE(u.updated_at, NOW())
 FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::int[], $6::int[], $7::int[], $8::text[],
             $9::int[], $10::timestamptz[], $11::timestamptz[], $12::timestamptz[], $13::timestamptz[],
-             
             $14::timestamptz[])
   AS u({COLUMNS})
 ON CONFLICT (id) DO NOTHING RETURNING id

@@ -110,14 +110,19 @@ UNAVAILABLE_ERRORS = (
 )
 """Errors unrelated to the statement, which may succeed later."""
 _SET = """
-SELECT name, set_config(name, value, FALSE) FROM unnest($1::text[], $2::text[]) AS given(name, value)
+SELECT name, set_config(name, value, $3) FROM unnest($1::text[], $2::text[]) AS given(name, value)
 WHERE name LIKE '%.%'
   OR lower(name) IN (SELECT lower(name) FROM pg_settings WHERE context IN ('user', 'superuser'))
 """
+_SET_LOCAL = "SELECT set_config(name, value, TRUE) FROM unnest($1::text[], $2::text[]) AS given(name, value)"
 
 
 class PostgresConnection:
-    """Runs statements serially. UUIDs are bytes, timestamps are epoch microseconds and JSON is text."""
+    """Runs statements serially. UUIDs are bytes, timestamps are epoch microseconds and JSON is text.
+
+    A pooler such as PgBouncer may share one server session among clients. Behind one, nothing is kept in the
+    session: each call is a transaction with local settings and unnamed statements.
+    """
 
     def __init__(self, url: str, store: StoreStatus, *, settings: dict[str, str] | None = None) -> None:
         """`settings` are server settings that override the URL's."""
@@ -132,6 +137,7 @@ class PostgresConnection:
         self._connection: asyncpg.Connection | None = None
         self._lock = asyncio.Lock()
         self._lockouts = 0
+        self._is_pooled = False
         # When one connection detects an outage, the others need not wait for their own timeouts.
         store.on_down.append(self._discard)
 
@@ -153,7 +159,8 @@ class PostgresConnection:
             try:
                 connection = await self._connected()
                 was_sent = True
-                return await self._within(REPLY_TIMEOUT_S, connection, use(connection))
+                work = self._in_transaction(connection, use) if self._is_pooled else use(connection)
+                return await self._within(REPLY_TIMEOUT_S, connection, work)
             except (*UNAVAILABLE_ERRORS, asyncpg.PostgresError) as error:
                 is_locked = isinstance(error, asyncpg.LockNotAvailableError)
                 if is_locked and was_sent and not is_probe:
@@ -164,6 +171,11 @@ class PostgresConnection:
                 self._discard()
                 was_sent = was_sent and isinstance(error, INTERRUPTED_ERRORS)
                 raise self._store.mark_down(error, was_sent=was_sent) from error
+
+    async def _in_transaction(self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
+        async with connection.transaction():
+            await connection.execute(_SET_LOCAL, list(self._settings), list(self._settings.values()))
+            return await use(connection)
 
     async def _within(self, seconds: float, connection: Any, work: Awaitable[R]) -> R:
         """Time out by closing the connection. asyncpg's own cancellation hangs on a frozen server."""
@@ -196,14 +208,21 @@ class PostgresConnection:
     async def _connected(self) -> asyncpg.Connection:
         connection = self._connection
         if connection is None or connection.is_closed():
-            connection = await asyncpg.connect(self._url, timeout=CONNECT_S)
-            self._connection = connection
+            options = {"statement_cache_size": 0} if self._is_pooled else {}
+            connection = self._connection = await asyncpg.connect(self._url, timeout=CONNECT_S, **options)
+            if not self._is_pooled and await self._within(
+                REPLY_TIMEOUT_S, connection, _has_pooler(connection)
+            ):
+                self._is_pooled = True
+                await self.close()
+                return await self._connected()
             await self._within(REPLY_TIMEOUT_S, connection, self._prepare(connection))
         return connection
 
     async def _prepare(self, connection: Any) -> None:
-        await _set_codecs(connection)
-        rows = await connection.fetch(_SET, *zip(*self._settings.items(), strict=True))
+        async with connection.transaction():
+            await _set_codecs(connection)
+            rows = await connection.fetch(_SET, *zip(*self._settings.items(), strict=True), self._is_pooled)
         known = {row["name"] for row in rows}
         unknown = sorted(self._settings.keys() - known)
         if unknown and not self._store.is_up:  # only the first connection logs it
@@ -225,6 +244,12 @@ class PostgresConnection:
                 await connection.close(timeout=CONNECT_S)
             except UNAVAILABLE_ERRORS:
                 connection.terminate()
+
+
+async def _has_pooler(connection: Any) -> bool:
+    """A pooler invents the process id in its handshake. This query prepares nothing, so it is always safe."""
+    status: str = await connection.execute(f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid():d}")
+    return status == "SELECT 0"
 
 
 async def _set_codecs(connection: Any) -> None:

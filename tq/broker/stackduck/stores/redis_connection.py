@@ -1,7 +1,7 @@
 """Redis connections and the classification of their errors.
 
 - A server-wide refusal (full disk, missing replica, missing permission) counts as an outage.
-- An error about one key affects only that key.
+- An error about one key affects only that key, and the memory limit only operations that add jobs.
 - Nothing is retried automatically.
 """
 
@@ -21,7 +21,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, ResponseError
 
-from tq.broker.stackduck.stores.availability import StoreRefused, StoreStatus
+from tq.broker.stackduck.stores.availability import StoreFull, StoreRefused, StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES
 from tq.errors import BadRequest
 from tq.telemetry.logs import get_logger
@@ -180,6 +180,8 @@ class RedisClient:
         try:
             return await script_connection.run(script, keys, args, on_sent)
         except (*UNAVAILABLE_ERRORS, exceptions.ResponseError) as error:
+            if isinstance(error, exceptions.OutOfMemoryError) or "OOM command" in str(error):
+                raise StoreFull from error
             raise self._store.mark_down(_clean_error(error)) from error
 
     async def ask(self, command: Awaitable[R], *, is_probe: bool = False) -> R:

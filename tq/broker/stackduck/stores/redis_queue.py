@@ -25,7 +25,7 @@ from tq.broker.stackduck.model.stored import (
     write_job,
 )
 from tq.broker.stackduck.stores import redis_scripts
-from tq.broker.stackduck.stores.availability import StoreStatus
+from tq.broker.stackduck.stores.availability import StoreFull, StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES, batches, weight
 from tq.broker.stackduck.stores.pending_writes import PendingWrites
 from tq.broker.stackduck.stores.redis_cleanup import RedisCleanup
@@ -112,6 +112,8 @@ class RedisQueue:
         """`broker` identifies this process among the brokers that share the stores."""
         self.store = store
         self.broker = broker
+        self.is_full = False
+        """Whether the last push hit Redis's memory limit."""
         self._alive_ms = alive_ms
         self._redis = redis = RedisClient(url, store)
         self.pending_writes = PendingWrites(redis)
@@ -162,7 +164,13 @@ class RedisQueue:
             text = write_job(job)
             keys += (QUEUE_PREFIX + job.job_type, cache_key(job.job_id))
             args += (text, repr(score_of(job, now_us)), text, job.cache_s)
-        return int(await self._redis.run(self._push_connection, PUSH, keys, args, on_sent))
+        try:
+            count = int(await self._redis.run(self._push_connection, PUSH, keys, args, on_sent))
+        except StoreFull:
+            self.is_full = True
+            raise
+        self.is_full = False
+        return count
 
     async def take(
         self, job_types: Iterable[str], limit: int, *, now_ms: int, deadline_ms: int, now_text: str
@@ -386,11 +394,8 @@ class RedisQueue:
 
     async def try_become_reaper(self, ms: int) -> bool:
         """Try to become the one broker that runs the reaper for the next `ms`."""
-        if await self._redis.ask(self._redis.client.set(redis_scripts.SWEEPER, self.broker, nx=True, px=ms)):
-            return True
-        return bool(
-            await self._redis.ask(self._redis.client.get(redis_scripts.SWEEPER)) == self.broker.encode()
-        )
+        command = self._redis.client.eval(redis_scripts.ELECT, 1, redis_scripts.SWEEPER, self.broker, ms)
+        return bool(await self._redis.ask(command) == self.broker.encode())
 
     async def listen(self) -> AsyncIterator[str]:
         """Yield notifications from all brokers, including this one."""

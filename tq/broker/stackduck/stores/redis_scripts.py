@@ -44,13 +44,31 @@ local function set_aside(list, at, from, reason, member)
   redis.call('RPUSH', list, cjson.encode({at = at, from = from, reason = reason, member = text}))
 end
 """
+_EVEN_IF_FULL = """
+local is_full = type(redis.pcall('SET', 'tq:stackduck:unused', '', 'XX')) == 'table'
+redis.call('DEL', 'tq:stackduck:unused')
+"""
+"""Lets a script that drains the queues run above `maxmemory`: Redis checks the limit only until a script's
+first write, and always allows DEL. The key never exists, so neither command changes anything."""
 
-HEARTBEAT = """
+ELECT = (
+    _EVEN_IF_FULL
+    + """
+-- KEYS: the reaper's lock. ARGV: broker, milliseconds. Returns the broker that holds it.
+redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
+return redis.call('GET', KEYS[1])
+"""
+)
+
+HEARTBEAT = (
+    _EVEN_IF_FULL
+    + """
 -- KEYS: this broker's liveness key, then one of each kind that it writes, to detect missing permissions.
 -- ARGV: milliseconds.
 redis.call('SET', KEYS[1], '1', 'PX', ARGV[1])
 return 1
 """
+)
 
 PUSH = (
     _TELL
@@ -212,7 +230,8 @@ return out
 """
 
 FINISH = (
-    _TELL
+    _EVEN_IF_FULL
+    + _TELL
     + _HOLDS
     + _SET_ASIDE
     + """
@@ -245,7 +264,9 @@ for i = 7, #KEYS, 3 do
       redis.call('HSET', KEYS[4], id, ARGV[a + 3])
       if ARGV[a + 10] ~= '' then redis.call('HSET', KEYS[6], id, ARGV[a + 10]) end
     end
-    redis.call('SETEX', KEYS[i + 2], ARGV[a + 4], ARGV[a + 3])
+    -- Above the memory limit, free a finished job's cache entry instead of keeping it until it expires.
+    if is_full and ARGV[a + 5] == '' then redis.call('DEL', KEYS[i + 2])
+    else redis.call('SETEX', KEYS[i + 2], ARGV[a + 4], ARGV[a + 3]) end
     if ARGV[a + 5] ~= '' then
       if holds(KEYS[i], 'zset') then redis.call('ZADD', KEYS[i], ARGV[a + 6], ARGV[a + 5])
       else displace(KEYS[i], ARGV[a + 5]) end
@@ -281,7 +302,9 @@ end
 return 1
 """
 
-HOLD = """
+HOLD = (
+    _EVEN_IF_FULL
+    + """
 -- KEYS: running, leases. ARGV: mode, then for each job: id, lease, running member, score. Mode 1 restores a
 -- lease unless it was superseded or taken over. Mode 0 takes over or extends a lease that is still running.
 local function token(lease) return tonumber(string.match(lease, '^%d+') or '0') end
@@ -300,6 +323,7 @@ for i = 2, #ARGV, 4 do
 end
 return 1
 """
+)
 
 RELEASE = """
 -- KEYS: running, leases. ARGV: id, token and running member of each job that PostgreSQL shows as over.
@@ -327,11 +351,14 @@ end
 return 1
 """
 
-RESCORE = """
+RESCORE = (
+    _EVEN_IF_FULL
+    + """
 -- KEYS: queue. ARGV: score, member, ... Members dequeued meanwhile are not added back.
 for i = 1, #ARGV, 2 do redis.call('ZADD', KEYS[1], 'XX', ARGV[i], ARGV[i + 1]) end
 return 1
 """
+)
 
 DROP = """
 -- KEYS: set, list, leases. ARGV: member, entry, job id of a lease to delete. Returns 0 if the member is gone.

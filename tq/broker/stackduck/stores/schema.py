@@ -106,25 +106,23 @@ async def migrate(connection: asyncpg.Connection) -> list[int]:
     """Migrate to the schema of StackDuck 0.1.3 and return the applied versions."""
     database = await connection.fetchval("SELECT current_database()")
     key = lock_key(database)
-    await connection.execute("SELECT pg_advisory_lock($1)", key)
-    try:
+    async with connection.transaction():
+        # Excludes sqlx's session lock, and cannot be left behind in a pooled session.
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", key)
         await _create(connection, "_sqlx_migrations", _LEDGER)
         applied = {row["version"] for row in await connection.fetch("SELECT version FROM _sqlx_migrations")}
         missing = [each for each in MIGRATIONS if each[0] not in applied]
         for version, description, checksum, statements in missing:
-            async with connection.transaction():
-                await connection.execute(statements)
-                await connection.execute(
-                    "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)"
-                    " VALUES ($1, $2, TRUE, $3, 0)",
-                    version,
-                    description,
-                    bytes.fromhex(checksum),
-                )
+            await connection.execute(statements)
+            await connection.execute(
+                "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)"
+                " VALUES ($1, $2, TRUE, $3, 0)",
+                version,
+                description,
+                bytes.fromhex(checksum),
+            )
         await _create(connection, "tq_results", _RESULTS)
         return [each[0] for each in missing]
-    finally:
-        await connection.execute("SELECT pg_advisory_unlock($1)", key)
 
 
 async def _create(connection: asyncpg.Connection, table: str, statement: str) -> None:

@@ -68,7 +68,7 @@ class Reaper:
             await self.requeue_overdue()
         if redis.store.up_for_ms > self._context.intervals.grace_ms:
             await self.requeue_abandoned(others=is_reaper)
-        if not is_reaper:
+        if not is_reaper or context.is_spilling:  # jobs in memory would look like orphans
             return
         now_ms = context.clock.now_ms()
         if (
