@@ -7,7 +7,7 @@ run first and never quote it.
 from __future__ import annotations
 
 from typing import NamedTuple
-from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit, urlunsplit
+from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit
 
 from tq.errors import BadRequest
 
@@ -45,7 +45,8 @@ def parse_redis_url(url: str) -> RedisUrl:
     given = parse_qsl(parts.query)
     own = urlencode([(name, value) for name, value in given if name in known])
     left_out = tuple(sorted({name for name, _ in given if name not in known}))
-    return RedisUrl(urlunsplit(parts._replace(query=own)), left_out)
+    # Not urlunsplit, which turns unix:///path into unix:/path.
+    return RedisUrl(f"{parts.scheme}://{parts.netloc}{parts.path}?{own}".removesuffix("?"), left_out)
 
 
 def check_url(address: str, setting: str) -> None:

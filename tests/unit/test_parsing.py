@@ -6,6 +6,7 @@ import pytest
 
 from tq import BadRequest, State
 from tq.parsing import duration_ms, parse_address, parse_bool, parse_priority, parse_status, to_epoch_ms
+from tq.urls import parse_redis_url
 
 
 @pytest.mark.parametrize(
@@ -53,3 +54,7 @@ def test_ambiguous_or_invalid_value_names_the_field(parse, value) -> None:
 
 def test_address_may_be_a_url() -> None:
     assert parse_address(" TQ://host:7000/ ") == ("host", 7000)
+
+
+def test_redis_socket_url_keeps_its_slashes() -> None:
+    assert parse_redis_url("unix:///run/redis.sock?db=1&x=2") == ("unix:///run/redis.sock?db=1", ("x",))

@@ -52,7 +52,9 @@ class Cron:
 
     def after(self, ms: int) -> int:
         """Return the first due time after `ms`. Both are milliseconds since the Unix epoch."""
-        return to_epoch_ms(next(CronSim(self._fields, self._local(ms))), "cron")
+        # In a repeated hour, cronsim first yields a time from the earlier pass.
+        due_times = (to_epoch_ms(due, "cron") for due in CronSim(self._fields, self._local(ms)))
+        return next(due_ms for due_ms in due_times if due_ms > ms)
 
     def latest(self, ms: int) -> int:
         """Return the last due time at or before `ms`."""

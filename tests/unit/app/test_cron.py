@@ -10,6 +10,7 @@ import pytest
 from tq.app.app import App
 from tq.app.cron import Cron
 from tq.errors import BadRequest
+from tq.parsing import to_epoch_ms
 
 PARIS = "Europe/Paris"
 
@@ -85,3 +86,9 @@ def test_step_larger_than_its_field_warns(caplog: pytest.LogCaptureFixture) -> N
     Cron("*/90 * * * *")
 
     assert "acts as /60" in caplog.text
+
+
+def test_next_due_time_in_a_repeated_hour_is_in_the_future() -> None:
+    now_ms, due_ms = (to_epoch_ms(text, "time") for text in ("2026-10-25T01:10Z", "2026-10-26T01:30Z"))
+
+    assert Cron("30 2 * * *", "Europe/Paris").after(now_ms) == due_ms
