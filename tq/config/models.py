@@ -125,11 +125,6 @@ class PersistenceSection:
         Duration(Integer(0, 1000), 1),
         "Milliseconds that a commit may wait to share an fsync; 0 syncs as soon as the disk is free.",
     )
-    disk_reserve_bytes: int | None = setting(
-        None,
-        Optional(Integer(0, 1024**5), "1 GiB, at most a third of the disk"),
-        "Free disk space below which new tasks are rejected; 0 disables the check.",
-    )
     completed_task_retention_days: float = setting(
         7.0,
         Duration(Number(0, DAYS_MAX), DAY_MS),
@@ -137,6 +132,11 @@ class PersistenceSection:
     )
     dead_letter_retention_days: float = setting(
         30.0, Duration(Number(0, DAYS_MAX), DAY_MS), "Days to keep dead-lettered tasks; 0 keeps them forever."
+    )
+    disk_reserve_bytes: int | None = setting(
+        None,
+        Optional(Integer(0, 1024**5), "1 GiB, at most a third of the disk"),
+        "Free disk space below which new tasks are rejected; 0 disables the check.",
     )
     max_completed_tasks: int = setting(
         0,
