@@ -113,8 +113,15 @@ async def open_backend(context: BootContext, stack: AsyncExitStack) -> BackendSt
     def on_verified(_family: str, _rows_read: int) -> None:
         yield_cpu(context.pause_s)
 
+    # A store that just came from a snapshot or a backup is verified in full before it is served.
+    on_scrub_error = None if installed is not None or directory.is_new else context.fatal
     with opening(f"the store in {path}"):
-        store = RocksStore.open(directory.store_path, create=directory.is_new, on_verified=on_verified)
+        store = RocksStore.open(
+            directory.store_path,
+            create=directory.is_new,
+            on_verified=on_verified,
+            on_scrub_error=on_scrub_error,
+        )
     stack.callback(store.close)
     with opening(f"the journal in {path}"):
         journal = Journal.open(
@@ -268,5 +275,8 @@ def settings_of(config: BrokerConfig) -> EngineSettings:
         durability=persistence.durability,
         node_id=config.raft.node_id,
         max_cluster_version=config.broker.max_cluster_version,
+        max_queue_depth=config.broker.max_queue_depth,
+        max_scheduled_tasks=config.broker.max_scheduled_tasks,
+        max_completed_tasks=persistence.max_completed_tasks,
         settle_by_id_queue=STACKDUCK_QUEUE,
     )

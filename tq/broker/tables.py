@@ -12,7 +12,7 @@ class Table(Enum):
     __hash__ = object.__hash__
 
     META = "meta"
-    """"machine" -> applied index, log time, sequence and, from version 2, the cluster version"""
+    """name -> `MachineState.record` or, from version 2, a chunk of deferred dependents"""
     LIVE = "live"
     """seq -> unfinished task"""
     ENDED = "ended"

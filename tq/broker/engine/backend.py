@@ -12,6 +12,7 @@ from tq.broker.engine.admin.backups import BackupRunner
 from tq.broker.engine.admin.handlers import AdminHandlers
 from tq.broker.engine.admin.retention import Purger
 from tq.broker.engine.applier import Applier
+from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
 from tq.broker.engine.handler_table import HandlerTable
@@ -65,6 +66,8 @@ class EngineSettings(NamedTuple):
     recovery_pause_s: see `Applier.recover`.
     max_cluster_version: do not raise the cluster version above this; 0 for no limit.
     settle_by_id_queue: the queue whose claimed tasks may be settled without a token; empty for none.
+    max_queue_depth, max_scheduled_tasks: see `DepthLimits`; 0 for no limit.
+    max_completed_tasks: how many completed tasks are kept; 0 for no limit.
     """
 
     grace_ms: int = 5_000
@@ -76,6 +79,9 @@ class EngineSettings(NamedTuple):
     recovery_pause_s: float = 0.0
     max_cluster_version: int = 0
     settle_by_id_queue: str = ""
+    max_queue_depth: int = 0
+    max_scheduled_tasks: int = 0
+    max_completed_tasks: int = 0
 
 
 class NativeBackend:
@@ -132,6 +138,13 @@ class NativeBackend:
         status = cluster or Standalone(settings.node_id)
         self._health_reporter = HealthReporter(
             settings.node_id, log, self._state, status, self._health, self.versions.allowed
+        )
+        self._limits = DepthLimits(
+            self._state,
+            queue_max=settings.max_queue_depth,
+            scheduled_max=settings.max_scheduled_tasks,
+            now_ms=self._now_ms,
+            count_new=self._applier.count_new,
         )
         self.checkpoint = self._applier.checkpoint
         self._build_worker_components(feed)
@@ -190,13 +203,14 @@ class NativeBackend:
             call_later=loop.call_later,
             retention_ms=settings.retention_ms,
             dead_letter_retention_ms=settings.dead_letter_retention_ms,
+            completed_max=settings.max_completed_tasks,
         )
         self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version)
 
     def handlers(self) -> HandlerTable:
         """Merge the request tables of all components."""
         return {
-            **TaskHandlers(self._proposer).handlers(),
+            **TaskHandlers(self._proposer, self._limits).handlers(),
             **self._workers.handlers(),
             **self._reader.handlers(),
             **self._admin.handlers(),
@@ -213,7 +227,7 @@ class NativeBackend:
 
     @property
     def depth(self) -> int:
-        return self._state.waiting + self._proposer.unapplied_tasks
+        return self._state.waiting + self._proposer.unapplied_tasks - self._limits.exempt_tasks
 
     def measures(self) -> Measures:
         """Collect metrics, in time proportional to the number of kinds."""
@@ -309,6 +323,7 @@ class NativeBackend:
             else len(self._state.sessions),
             pending_tasks=self._state.totals[PENDING],
             durability=self._settings.durability,
+            problems=self._limits.problems(),
             takes_tasks=not self._is_stopped,
         )
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from tq.broker.backend import Answer, Peer
+from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
-from tq.errors import BadRequest
+from tq.errors import BadRequest, TqError
 from tq.messages import Cancel, Retry, Submit, UpdateTask
 
 
 class TaskHandlers:
-    def __init__(self, proposer: Proposer) -> None:
+    def __init__(self, proposer: Proposer, limits: DepthLimits) -> None:
+        self._limits = limits
         self._proposer = proposer
 
     def handlers(self) -> HandlerTable:
@@ -19,6 +21,12 @@ class TaskHandlers:
 
     def _submit(self, peer: Peer, request: Submit, answer: Answer) -> None:
         tasks, count = request.tasks, len(request.tasks)
+        if self._limits.is_enabled:
+            admitted = self._limits.admit(tasks, answer)
+            if isinstance(admitted, TqError):
+                answer(admitted)
+                return
+            answer = admitted
         size, touched = 0, count
         for spec in tasks:
             size += len(spec.payload)

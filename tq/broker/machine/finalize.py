@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
-from tq.broker.machine.state import METER_MINUTES, MachineState, MinuteCounts
+from tq.broker.machine.state import (
+    DEPENDENTS_MAX,
+    METER_MINUTES,
+    DeferredDependents,
+    MachineState,
+    MinuteCounts,
+)
 from tq.broker.machine.timers import UNIQUE
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.tables import Table
 from tq.ids import to_text
 from tq.task import (
@@ -21,6 +30,7 @@ from tq.task import (
 )
 
 MINUTE_MS = 60_000
+_seq = attrgetter("seq")
 
 
 def finish_task(
@@ -39,11 +49,40 @@ def finish_task(
         dependents = state.dependents.pop(task.task_id, None)
         if dependents is None:
             continue
-        for dependent in sorted(dependents.values(), key=_seq):
+        ordered = sorted(dependents.values(), key=_seq)
+        if state.version > BASE_VERSION:
+            if len(ordered) > state.dependents_budget:
+                _defer(state, task.task_id, end, ordered)
+                continue
+            state.dependents_budget -= len(ordered)
+        for dependent in ordered:
             if end == COMPLETED:
                 _on_dependency_completed(state, dependent)
             else:
                 stack.append((dependent, DEAD_LETTER, failed_dependency_reason(task.task_id, end), None))
+
+
+def _defer(state: MachineState, dependency: bytes, end: int, dependents: list[LiveTask]) -> None:
+    for start in range(0, len(dependents), DEPENDENTS_MAX):
+        task_ids = tuple([task.task_id for task in dependents[start : start + DEPENDENTS_MAX]])
+        chunk = DeferredDependents(state.next_sequence(), dependency, end, task_ids)
+        state.deferred.append(chunk)
+        state.write(Table.META, chunk.key, chunk)
+
+
+def resolve_deferred(state: MachineState) -> None:
+    """Resolve up to DEPENDENTS_MAX deferred dependents, oldest first."""
+    budget = DEPENDENTS_MAX
+    while state.deferred and len(state.deferred[0].task_ids) <= budget:
+        chunk = state.deferred.popleft()
+        budget -= len(chunk.task_ids)
+        state.write(Table.META, chunk.key, None)
+        reason = failed_dependency_reason(chunk.dependency, chunk.end)
+        for task in chunk.tasks(state.live_tasks):
+            if chunk.end == COMPLETED:
+                _on_dependency_completed(state, task)
+            else:
+                finish_task(state, task, DEAD_LETTER, reason=reason)
 
 
 def failed_dependency_reason(task_id: bytes, end: int) -> str:
@@ -157,7 +196,3 @@ def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: 
 
 def expired_reason() -> str:
     return "it had not started when it expired"
-
-
-def _seq(task: LiveTask) -> int:
-    return task.seq

@@ -60,7 +60,10 @@ def _check_task(state: MachineState, task: LiveTask) -> None:
     if task.state == BLOCKED:
         assert task.extras is not None, f"{name} is blocked by nothing"
         links = [one for one in state.dependents.values() if one.get(task.task_id) is task]
-        assert len(links) == task.extras.missing > 0, f"{name}: missing counts what it waits for"
+        deferred = sum(
+            task.order < chunk.sequence and task.task_id in chunk.task_ids for chunk in state.deferred
+        )
+        assert len(links) + deferred == task.extras.missing > 0, f"{name}: missing counts what it waits for"
 
 
 def _check_ready(kind: ReadyQueue) -> None:

@@ -69,6 +69,8 @@ class Machine:
 
     def next_due_ms(self) -> int | None:
         """Return the log time at which a Tick next has work, or None if there are no timers."""
+        if self.state.deferred:
+            return self.state.clock_ms
         timers, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
         if timers is None or deadlines is None:
             return deadlines if timers is None else timers

@@ -10,7 +10,15 @@ from tq.broker.machine.handlers.sessions import get_or_create_group
 from tq.broker.machine.handlers.submit import link_dependencies
 from tq.broker.machine.records import Lease, LiveTask, decode_retry_policy, extras_from_record
 from tq.broker.machine.sessions import Session
-from tq.broker.machine.state import INDEX_CLASS, MachineState, MinuteCounts, Pause, UniqueKeyOwner
+from tq.broker.machine.state import (
+    DEFERRED_PREFIX,
+    INDEX_CLASS,
+    DeferredDependents,
+    MachineState,
+    MinuteCounts,
+    Pause,
+    UniqueKeyOwner,
+)
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.tables import Table
@@ -32,16 +40,21 @@ RESTORE_ORDER = (
 def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> None:
     if table is Table.LIVE:
         _restore_task(state, key, record)
+    elif table is Table.META and key.startswith(DEFERRED_PREFIX):
+        chunk = DeferredDependents(*record)
+        state.deferred.append(chunk._replace(task_ids=tuple(chunk.task_ids)))
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
         state.index, state.clock_ms, state.sequence = record[:3]
+        # Without this field, any existing task may have been imported.
+        state.imported_seq = record[4] if len(record) > 4 else state.sequence
     elif table is Table.KIND:
         state.add_kind(key, record[0], record[1])
     elif table is Table.QUEUE:
         state.pauses[key] = Pause(*record)
-        for kind in state.kinds.values():
-            kind.paused = kind.paused or kind.queue == key
+        for kind in state.kinds_by_queue.get(key, ()):
+            kind.paused = True
     elif table is Table.UNIQUE:
         state.unique[key] = UniqueKeyOwner(*record)
     elif table is Table.METER:
@@ -97,8 +110,6 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
 
 
 def rebuild_indexes(state: MachineState) -> None:
-    # Imported tasks are not marked, so any existing task may be one.
-    state.imported_seq = state.sequence
     timers: list[Timer] = []
     pending: list[LiveTask] = []
     for task in state.live_tasks.values():
@@ -113,6 +124,8 @@ def rebuild_indexes(state: MachineState) -> None:
             timers.append((extras.expires_at_ms, task.seq, EXPIRY, task))
         if task.state == BLOCKED:
             link_dependencies(state, task, extras)
+    for chunk in state.deferred:
+        _restore_deferred(state, chunk)
     # Rows arrive in seq order, which is nearly ready order, so this sort is almost linear.
     pending.sort(key=_order)
     for task in pending:
@@ -124,6 +137,17 @@ def rebuild_indexes(state: MachineState) -> None:
     state.timers.load(timers)
     for session in state.sessions.values():
         session.update_availability()
+
+
+def _restore_deferred(state: MachineState, chunk: DeferredDependents) -> None:
+    """Make the chunk's tasks wait for the chunk, and not for their dependency if it has been retried."""
+    linked = state.dependents.get(chunk.dependency, {})
+    for task in chunk.tasks(state.live_tasks):
+        assert task.extras is not None, "a dependent has extras"
+        if linked.pop(task.task_id, None) is None:
+            task.extras.missing += 1
+    if not linked:
+        state.dependents.pop(chunk.dependency, None)
 
 
 def _order(task: LiveTask) -> int:
@@ -146,6 +170,7 @@ def _parts(state: MachineState) -> Iterator[object]:
         yield task.record()
     for session in sorted(state.sessions.values(), key=_session_id):
         yield session.session_id, session.record()
+    yield from state.deferred
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())

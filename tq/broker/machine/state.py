@@ -8,7 +8,8 @@ Rules for this package:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -40,6 +41,10 @@ POLICIES_MAX = 10_000
 """Size of the policy cache. It is cleared when full; policies in use are unaffected."""
 KINDS_MAX = 100_000
 """Limit on (queue, task type) pairs. They are never freed, so generated names could exhaust memory."""
+DEPENDENTS_MAX = 1_000
+"""From version 2, the dependents that an entry resolves at once. The rest are deferred to ticks."""
+DEFERRED_PREFIX = "unresolved/"
+"""Prefix of the META keys of deferred dependents. They sort after the row that holds the version."""
 METER_MINUTES = 61
 """One hour of per-minute counts, plus the current minute."""
 
@@ -88,6 +93,26 @@ class Pause(NamedTuple):
     since_ms: int
 
 
+class DeferredDependents(NamedTuple):
+    """Blocked tasks that have yet to be updated for a dependency that finished in state `end`."""
+
+    sequence: int
+    dependency: bytes
+    end: int
+    task_ids: tuple[bytes, ...]
+
+    @property
+    def key(self) -> str:
+        return f"{DEFERRED_PREFIX}{self.sequence:020d}"
+
+    def tasks(self, live_tasks: dict[bytes, LiveTask]) -> Iterator[LiveTask]:
+        """Yield those still waiting. One that was retried or resubmitted since has a later order."""
+        for task_id in self.task_ids:
+            task = live_tasks.get(task_id)
+            if task is not None and task.order < self.sequence:
+                yield task
+
+
 class MachineState:
     def __init__(self, archive: Archive) -> None:
         self.archive = archive
@@ -101,6 +126,7 @@ class MachineState:
         self.live_tasks: dict[bytes, LiveTask] = {}
         self.kinds: dict[tuple[str, str], ReadyQueue] = {}
         self.kinds_by_number: dict[int, ReadyQueue] = {}
+        self.kinds_by_queue: dict[str, list[ReadyQueue]] = {}
         self.sessions: dict[bytes, Session] = {}
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
         self.unique: dict[str, UniqueKeyOwner] = {}
@@ -109,6 +135,7 @@ class MachineState:
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
         # Groups that may have become able to lease since the scheduler last ran.
         self.woken: list[ConsumerGroup] = []
+        self.deferred: deque[DeferredDependents] = deque()
         self.timers = TimerHeap()
         self.deadlines = LeaseDeadlines()
         self.meter: dict[int, MinuteCounts] = {}
@@ -118,9 +145,9 @@ class MachineState:
         self.begin_entry(0, 0)
 
     def record(self) -> tuple[int, ...]:
-        """Return the META row. Version 1 has no version field."""
+        """Return the META row. Version 1 has only the first three fields."""
         row = (self.index, self.clock_ms, self.sequence)
-        return row if self.version == BASE_VERSION else (*row, self.version)
+        return row if self.version == BASE_VERSION else (*row, self.version, self.imported_seq)
 
     # ------------------------------------------------------------ one entry
 
@@ -137,6 +164,7 @@ class MachineState:
         # For the meter: how long each completed task ran, and how many became dead letters.
         self.runs_ms: list[int] = []
         self.failed_count = 0
+        self.dependents_budget = DEPENDENTS_MAX
         self.leased: list[tuple[ReadyQueue, int]] = []
         self.attempts: list[tuple[LiveTask, Attempt]] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
@@ -167,6 +195,7 @@ class MachineState:
         kind.paused = queue in self.pauses
         kind.groups = [group for group in self.groups.values() if group.serves(kind)]
         self.kinds[queue, task_type] = self.kinds_by_number[number] = kind
+        self.kinds_by_queue.setdefault(queue, []).append(kind)
         return kind
 
     def intern_policy(

@@ -53,6 +53,8 @@ def _why_blocked(state: MachineState, task: LiveTask) -> str:
     assert task.extras is not None, "a blocked task has extras"
     dependencies = dict.fromkeys(task.extras.dependencies)
     missing = [one for one in dependencies if task.task_id in state.dependents.get(one, ())]
+    if not missing:
+        return "its dependencies have finished; the broker is still updating their dependents"
     shown = ", ".join(to_text(dependency) for dependency in missing[:DEPENDENCIES_SHOWN_MAX])
     rest = (
         f" and {len(missing) - DEPENDENCIES_SHOWN_MAX} more" if len(missing) > DEPENDENCIES_SHOWN_MAX else ""

@@ -10,13 +10,14 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, spec, with_engine
 from tq.broker.engine.admin import retention
+from tq.broker.engine.admin.retention import RETENTION_CHUNK
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.ids import new_id
 from tq.messages import Cancel, Import, ListTasks, Purge, Purged, Retry, TaskPage
-from tq.task import CANCELLED, COMPLETED, EndedTask
+from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, EndedTask
 
 DAY_MS = 86_400_000
 WEEK = EngineSettings(retention_ms=7 * DAY_MS)
@@ -199,3 +200,30 @@ def test_scan_finds_exactly_the_old_tasks_under_random_changes(
             engine.clock.advance(rng.randint(0, 3))
 
     with_engine(run)
+
+
+def test_restart_does_not_rescan_recent_history() -> None:
+    store, log = CountingStore(), MemoryLog()
+    with_engine(
+        lambda engine: engine.submit(*[spec(expires_at_ms=1) for _ in range(500)]), store=store, log=log
+    )
+
+    assert with_engine(lambda engine: purge(engine, EXPIRED, 60_000), store=store, log=log) == 0
+    assert store.read_rows == 1
+
+
+def test_count_limit_keeps_the_newest_completed_tasks_and_all_dead_letters() -> None:
+    async def run(engine: Engine) -> None:
+        dead = ended(engine, created_days=1, ended_days=1, state=DEAD_LETTER)
+        tasks = [
+            ended(engine, created_days=1, ended_days=1)._replace(queue=f"q{number % 3}")
+            for number in range(RETENTION_CHUNK + 20)
+        ]
+        await import_tasks(engine, dead, *tasks)
+
+        await engine.backend.catch_up()
+
+        await until_kept(engine, {task.task_id for task in tasks[-5:]})
+        assert await kept(engine, DEAD_LETTER) == {dead.task_id}
+
+    with_engine(run, settings=EngineSettings(max_completed_tasks=5))

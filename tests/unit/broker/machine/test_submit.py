@@ -293,7 +293,7 @@ def test_task_that_has_started_does_not_expire(scenario: Scenario) -> None:
     assert scenario.state(1) == IN_PROGRESS
 
 
-# ---------------------------------------------------------------- several commands about one task in one entry
+# -------------------------------------------------------------- several commands for one task in one entry
 
 
 def test_task_submitted_cancelled_retried_and_cancelled_in_one_entry_is_cancelled(scenario: Scenario) -> None:

@@ -26,13 +26,13 @@ from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
-from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, bucket_rows
+from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, bucket_rows, plan_list, read_page
 from tq.broker.machine.commands import CancelTask, DeleteTasks
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import BadRequest, TqError
-from tq.messages import Purge, Purged, Reply
+from tq.messages import ListTasks, Purge, Purged, Reply
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
 
 STEP_ROWS = 200
@@ -197,8 +197,11 @@ class Purger:
         call_later: CallLater,
         retention_ms: int,
         dead_letter_retention_ms: int,
+        completed_max: int,
     ) -> None:
-        """retention_ms: how long ended tasks are kept; 0 = for ever. Dead letters have their own."""
+        """A retention or `completed_max` of 0 means no limit."""
+        self._store = store
+        self._completed_max = completed_max
         self._old_tasks = OldTaskScanner(store, state)
         self._reads = reads
         self._state = state
@@ -231,7 +234,7 @@ class Purger:
 
     def _purge_next_state(self, states: list[int]) -> None:
         if not states:
-            self._is_enforcing = False
+            self._trim_completed(0)
             return
         request = Purge(states[0], self._retention_ms[states[0]], limit=RETENTION_CHUNK)
 
@@ -240,6 +243,32 @@ class Purger:
             self._purge_next_state(states if more else states[1:])
 
         self._advance(self._search(request), purged, pause_s=PAUSE_SECONDS)
+
+    def _trim_completed(self, cursor: int) -> None:
+        """Delete the earliest submitted completed tasks beyond the count limit, ending the pass."""
+        excess = self._state.totals[COMPLETED] - self._completed_max
+        if not self._completed_max or excess <= 0:
+            self._is_enforcing = False
+            return
+        request = ListTasks(COMPLETED, limit=min(excess, RETENTION_CHUNK), cursor=cursor, oldest_first=True)
+        plan = plan_list(self._state, request)
+
+        def on_page(page: tuple[list[tuple[int, bytes]], int] | Exception) -> None:
+            if isinstance(page, Exception):
+                self._is_enforcing = False
+                return
+            rows, next_cursor = page
+
+            def on_deleted(reply: Reply | TqError) -> None:
+                # Stop at a partial chunk: following new completions would keep this pass running for ever.
+                if isinstance(reply, Purged) and reply.more and next_cursor:
+                    self._trim_completed(next_cursor)
+                else:
+                    self._is_enforcing = False
+
+            self._delete(COMPLETED, [task_id for _, task_id in rows], excess > len(rows), on_deleted)
+
+        self._reads.call(lambda: read_page(self._store, self._state, plan, request), on_page)
 
     def _search(self, request: Purge) -> AgeSearch:
         state = request.state

@@ -7,6 +7,7 @@ from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, CommandHandlers, MachineState, Pause, UniqueKeyOwner
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound, TqError
 from tq.ids import to_text
@@ -186,13 +187,15 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
         state.write(Table.QUEUE, command.queue, pause)
     elif state.pauses.pop(command.queue, None) is not None:
         state.write(Table.QUEUE, command.queue, None)
-    for kind in state.kinds.values():
-        if kind.queue == command.queue:
-            kind.set_paused(command.paused)
+    for kind in state.kinds_by_queue.get(command.queue, ()):
+        kind.set_paused(command.paused)
     return Done()
 
 
 def raise_version(state: MachineState, command: RaiseVersion) -> Done:
+    if state.version == BASE_VERSION:
+        # Version 1 does not store this, so restarted nodes disagree on it. Use a common upper bound.
+        state.imported_seq = state.sequence
     state.version = max(state.version, command.version)
     return Done()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
-from tq.broker.machine.finalize import expired_reason, finish_task
+from tq.broker.machine.finalize import expired_reason, finish_task, resolve_deferred
 from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
@@ -30,6 +30,7 @@ def tick(state: MachineState, command: Tick) -> Done:
             state.make_ready(subject)
         else:
             finish_task(state, subject, EXPIRED, reason=expired_reason())
+    resolve_deferred(state)
     return Done()
 
 
