@@ -5,7 +5,7 @@ Payload, frame and batch sizes are checked by the protocol layer.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tq.errors import BadRequest, QueueFull, TooManyConnections
 from tq.limits import HELLO_WAIT_MS, REQUESTS_MAX
@@ -30,8 +30,12 @@ class Limits:
     """Excess connections that may be receiving a rejection at once. Further ones are dropped."""
     bytes_in_flight_max: int = 64 * MIB
     """Unanswered request bytes per connection (four maximal frames) at which reading pauses."""
-    bytes_in_flight_total_max: int = 512 * MIB
-    """The same limit over all connections."""
+    bytes_in_flight_total_max: int = 192 * MIB
+    """The same limit over all connections, for TCP and for gRPC."""
+    body_bytes_total_max: int = 128 * MIB
+    """Bytes of REST request bodies, over all connections."""
+    reply_bytes_total_max: int = 256 * MIB
+    """Buffered output, over all APIs, at which large reads wait."""
     bytes_unfinished_total_max: int = 256 * MIB
     """Bytes of partially received frames, over all connections."""
     requests_in_flight_max: int = REQUESTS_MAX
@@ -58,6 +62,16 @@ class Limits:
     unread_bytes_min: int = 64 * 1024
     linger_ms: int = 2_000
     """How long a peer has to read the final frame and disconnect."""
+
+    def with_memory_budget(self, budget_bytes: int) -> Limits:
+        """Divide a budget into fixed shares, so that one kind of traffic cannot starve another."""
+        return replace(
+            self,
+            bytes_in_flight_total_max=budget_bytes * 3 // 16,
+            bytes_unfinished_total_max=budget_bytes // 4,
+            body_bytes_total_max=budget_bytes // 8,
+            reply_bytes_total_max=budget_bytes // 4,
+        )
 
 
 class Admission:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import resource
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from typing import NamedTuple, Protocol
@@ -23,11 +23,13 @@ from tq.broker.auth.setup import Security
 from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
 from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged
+from tq.broker.disk_reserve import DiskReserve
 from tq.broker.events import EVENTS_MAX, Feed
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import Observer
 from tq.broker.replication.cluster.member import ClusterMember
+from tq.broker.reply_budget import ReplyBudget
 from tq.broker.service import STOPPING_RETRY_MS, Service
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem
@@ -93,6 +95,8 @@ class Node:
         self._services_open: list[Service] = []
         self._member: ClusterMember | None = None
         self._client_address = ""
+        self._disk: DiskReserve | None = None
+        self._output_gauges: list[Callable[[], int]] = []
         self._feed = Feed(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
     async def start(self) -> dict[str, str]:
@@ -116,15 +120,22 @@ class Node:
             native, log = backends.native, backends.log
             admission = Admission(replace(limits_of(self._config), idlers_max=self._raise_file_limit()))
             observer = Observer()
+            disk = self._disk = self._open_disk_reserve()
             node_id = self._config.raft.node_id
             exporter = Exporter(
-                native.measures, log.measures, observer, node_id=node_id, stores=backends.stores
+                native.measures,
+                log.measures,
+                observer,
+                node_id=node_id,
+                stores=backends.stores,
+                disk=None if disk is None else lambda: (disk.free_bytes, disk.reserve_bytes),
             )
             security = self._security
             stack.callback(security.close)
             service, forwarding_service = self._services(backends, admission, observer)
             server = TcpServer(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
             stack.push_async_callback(self._close_tcp, server)
+            self._output_gauges.append(lambda: server.unread_bytes)
             self._listeners = self._create_listeners(forwarding_service, admission, observer, exporter)
             services = [service, forwarding_service, *self._create_peer_service(stack, backends)]
             for listener in self._listeners:
@@ -141,9 +152,30 @@ class Node:
             metrics = MetricsServer(exporter.registry, ScrapeGate(service, observer))
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
+            if disk is not None:
+                self._run_in_background(stack, disk.monitor())
             self._tcp, self._services_open = server, services
             self._stack = stack.pop_all()
         return addresses
+
+    def _open_disk_reserve(self) -> DiskReserve | None:
+        if self._config.backend.kind != "native":
+            return None
+        path, reserve_bytes = self._config.persistence.data_dir, self._config.persistence.disk_reserve_bytes
+        with opening(f"the data directory {path}"):
+            return DiskReserve(path, reserve_bytes, self._clock.monotonic_ms, self._member)
+
+    def _run_in_background(self, stack: AsyncExitStack, job: Coroutine[None, None, None]) -> None:
+        """Run `job` until `stack` closes. An exception in it is fatal."""
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()):
+                self._fatal(error)
+
+        task = asyncio.create_task(job)
+        task.add_done_callback(on_done)
+        stack.push_async_callback(asyncio.wait, [task])
+        stack.callback(task.cancel)
 
     @property
     def facts(self) -> dict[str, object]:
@@ -218,9 +250,21 @@ class Node:
     ) -> tuple[Service, Service]:
         """Return the service that redirects to the leader (TCP) and the one that forwards (REST, gRPC)."""
         security = self._security
+        replies = ReplyBudget(
+            admission.limits.reply_bytes_total_max, lambda: sum(gauge() for gauge in self._output_gauges)
+        )
 
         def over(backend: Backend) -> Service:
-            return Service(backend, security.access, admission, observer, self._fatal, security.rates)
+            return Service(
+                backend,
+                security.access,
+                admission,
+                observer,
+                self._fatal,
+                security.rates,
+                disk=self._disk,
+                replies=replies,
+            )
 
         service = over(backends.backend)
         is_one = backends.forwarding is backends.backend
@@ -235,7 +279,7 @@ class Node:
         # All of a peer's clients share this connection, so a lowered per-client limit must not apply.
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
         admission, observer = Admission(limits), Observer()
-        service = Service(backends.backend, OpenAccess(), admission, observer, self._fatal)
+        service = Service(backends.backend, OpenAccess(), admission, observer, self._fatal, disk=self._disk)
         server = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_tcp, server)
         member.transport.on_tunnel = lambda peer: server.create_protocol()
@@ -271,13 +315,26 @@ class Node:
         api, listeners = self._config.api, list[Listener]()
         if api.rest_port is not None:
             from tq.broker.api.rest.app import RestContext
+            from tq.broker.api.rest.bodies import BodyReader
             from tq.broker.api.rest.server import RestServer
 
             node_id = self._config.raft.node_id
             rest_context = RestContext(
-                service, observer, self._feed, self._clock, new_id, exporter.render_for, node_id=node_id
+                service,
+                observer,
+                self._feed,
+                self._clock,
+                new_id,
+                exporter.render_for,
+                node_id=node_id,
+                bodies=BodyReader(total_bytes_max=admission.limits.body_bytes_total_max),
             )
-            listeners.append(Listener("rest", RestServer(rest_context, admission), api.rest_port))
+            rest_server = RestServer(rest_context, admission)
+            connections = rest_server.state.connections
+            self._output_gauges.append(
+                lambda: sum(each.transport.get_write_buffer_size() for each in connections)
+            )
+            listeners.append(Listener("rest", rest_server, api.rest_port))
         if api.grpc_port is not None or api.stackduck_port is not None:
             from tq.broker.api.grpc.server import GrpcDoor
             from tq.broker.stackduck.grpc.servicer import StackDuck
@@ -286,6 +343,7 @@ class Node:
             grpc_server = GrpcDoor(
                 service, admission, observer, self._feed, additions=(StackDuck,), clock=self._clock
             )
+            self._output_gauges.append(lambda: grpc_server.unread_bytes)
             ports = (("grpc", api.grpc_port), ("stackduck", api.stackduck_port))
             listeners += [Listener(name, grpc_server, port) for name, port in ports if port is not None]
         return listeners
@@ -344,7 +402,7 @@ def limits_of(config: BrokerConfig) -> Limits:
         idle_ms=int(broker.idle_timeout_seconds * 1000),
         bytes_in_flight_max=broker.bytes_in_flight_per_connection,
         out_max_bytes=broker.bytes_in_flight_per_connection,
-    )
+    ).with_memory_budget(broker.memory_budget_bytes)
 
 
 def _overdue() -> TimeoutError:

@@ -15,9 +15,16 @@ from tq.broker.auth.permissions import PERMISSION_OF, Access, Principal, Verdict
 from tq.broker.auth.rate_limit import Quota, Rates
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Answer, Backend, Capabilities, Peer
+from tq.broker.disk_reserve import DiskReserve
 from tq.broker.metrics.request_counters import Observer
+from tq.broker.reply_budget import ReplyBudget
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
 from tq.messages import (
+    GetHealth,
+    GetTask,
+    Health,
+    Import,
+    ListTasks,
     Push,
     Reply,
     Request,
@@ -29,6 +36,7 @@ STOPPING_RETRY_MS = 2_000
 """Roughly the duration of a restart."""
 
 _WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
+_RESOURCE_CHECKED = frozenset({GetTask, ListTasks, GetHealth, Import})
 
 
 class Caller(NamedTuple):
@@ -73,6 +81,9 @@ class Service:
         observer: Observer,
         on_fatal: Callable[[BaseException], None],
         rates: Rates | None = None,
+        *,
+        disk: DiskReserve | None = None,
+        replies: ReplyBudget | None = None,
     ) -> None:
         """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited."""
         self._backend = backend
@@ -81,6 +92,8 @@ class Service:
         self._observer = observer
         self._on_fatal = on_fatal
         self._rates = rates
+        self._disk = disk
+        self._replies = replies
         self._stage = _Stage.OPEN
         self._is_stopping = False
         self._is_guarded = not access.is_open or rates is not None
@@ -136,12 +149,40 @@ class Service:
             ):
                 answer(rejection)
                 return
-            self._backend.handle(caller.peer, request, answer)
+            if request_type in _RESOURCE_CHECKED:
+                self._handle_checked(caller.peer, request, answer)
+            else:
+                self._backend.handle(caller.peer, request, answer)
         except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
             self._on_fatal(error)
 
+    def _handle_checked(self, peer: Peer, request: Request, answer: Answer) -> None:
+        """Start a request that the reply budget or the disk reserve affects."""
+        if isinstance(request, (GetTask, ListTasks)):
+            if self._replies is not None:
+                answer = partial(
+                    self._replies.deliver, peer, partial(self._repeat_read, peer, request), answer
+                )
+        elif self._disk is not None:
+            if isinstance(request, GetHealth):
+                answer = partial(_report_disk, self._disk, answer)
+            elif rejection := self._disk.refuse_tasks():
+                answer(rejection)
+                return
+        self._backend.handle(peer, request, answer)
+
+    def _repeat_read(self, peer: Peer, request: GetTask | ListTasks, answer: Answer) -> None:
+        if self._stage is _Stage.CLOSED:
+            answer(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
+        elif isinstance(request, GetTask):
+            self._backend.handle(peer, request._replace(wait_ms=0), answer)
+        else:
+            self._backend.handle(peer, request, answer)
+
     def _check_submit(self, request: Submit) -> TqError | None:
         tasks, depth = request.tasks, self._backend.depth
+        if self._disk is not None and (no_space := self._disk.refuse_tasks()):
+            return no_space if self._backend.new_among(tasks) else None
         rejection = self._admission.refuse_submit(len(tasks), depth)
         if rejection is None:
             return None
@@ -154,6 +195,8 @@ class Service:
 
     def disconnected(self, peer: Peer) -> None:
         """Report a closed connection, once."""
+        if self._replies is not None:
+            self._replies.drop(peer)
         if self._stage is not _Stage.CLOSED:
             self._backend.disconnected(peer)
 
@@ -194,3 +237,7 @@ class Service:
 
     def _accepts_while_stopping(self, request_type: type[Request]) -> bool:
         return self._stage is _Stage.DRAINING and request_type in _WHILE_DRAINING
+
+
+def _report_disk(disk: DiskReserve, answer: Answer, reply: Reply | TqError) -> None:
+    answer(disk.add_to_health(reply) if isinstance(reply, Health) else reply)

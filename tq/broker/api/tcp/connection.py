@@ -311,6 +311,10 @@ class TcpConnection(asyncio.Protocol):
         return self._received_bytes if self._stage < _LINGERING else 0
 
     @property
+    def unread_bytes(self) -> int:
+        return self._transport.get_write_buffer_size()
+
+    @property
     def moving_bytes(self) -> int:
         """See `tq.broker.backend.moving_bytes`."""
         return self.unfinished_bytes + (self._sent_bytes() if self.is_behind else 0)

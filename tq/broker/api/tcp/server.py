@@ -183,6 +183,11 @@ class TcpServer:
         """Bytes buffered in partial frames."""
         return sum(connection.unfinished_bytes for connection in self._connections)
 
+    @property
+    def unread_bytes(self) -> int:
+        """Output that peers have not read."""
+        return sum(connection.unread_bytes for connection in self._connections)
+
     def flush_soon(self, connection: TcpConnection) -> None:
         """Flush the connection at the end of this loop iteration."""
         if not self._unflushed:

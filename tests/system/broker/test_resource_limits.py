@@ -1,0 +1,95 @@
+"""The disk reserve and the memory budget, on real broker processes."""
+
+from __future__ import annotations
+
+import resource
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from urllib.request import urlopen
+
+import psutil
+import pytest
+
+from lab.cluster import Brokers
+from lab.network import Direct
+from lab.processes import Process, broker_address, start_broker, start_worker
+from tests.support.waiting import wait_until
+from tq import Client
+from tq.errors import BrokerUnavailable
+
+MIB = 1024 * 1024
+LARGER_THAN_ANY_DISK = 1024**5
+
+
+def start_with(directory: Path, config: str) -> Process:
+    (directory / "tq.yaml").write_text(config)
+    return start_broker(directory, "--config", str(directory / "tq.yaml"))
+
+
+def test_below_the_reserve_a_broker_starts_runs_tasks_and_purges(tmp_path: Path) -> None:
+    with start_broker(tmp_path) as broker, Client(broker_address(broker)) as client:
+        task_id = client.submit_task("echo", b"kept")
+    with (
+        start_with(tmp_path, f"persistence: {{disk_reserve_bytes: {LARGER_THAN_ANY_DISK}}}") as broker,
+        Client(broker_address(broker)) as client,
+        start_worker(tmp_path, broker_address(broker)),
+    ):
+        broker.wait_for_event("disk_reserve_reached")
+        assert client.wait_for_result(task_id, 60) == b"kept"
+        with pytest.raises(BrokerUnavailable, match="disk space is low"):
+            client.submit_task("echo", call_timeout=2)
+        assert client.purge("completed") == 1
+
+
+def test_leader_rejects_tasks_only_when_the_quorum_needs_a_full_follower(tmp_path: Path) -> None:
+    names = ("n1", "n2", "n3")
+    reserves = {"n1": 0, "n2": 0, "n3": LARGER_THAN_ANY_DISK}
+    with closing(Direct(names)) as network, closing(Brokers(tmp_path, network, names)) as brokers:
+        for name in names:
+            config = brokers.home(name) / "tq.yaml"
+            config.write_text(
+                config.read_text().replace(
+                    '"data_dir"', f'"disk_reserve_bytes": {reserves[name]}, "data_dir"'
+                )
+            )
+            brokers.start(name)
+        brokers.wait_for_leader()
+        with Client(brokers.addresses) as client:
+            client.transfer_leadership("n3")
+            # A full leader hands over to a node that has space.
+            client.submit_task("echo", call_timeout=60)
+            leader = brokers.wait_for_leader()
+            assert leader != "n3"
+
+            other = "n1" if leader == "n2" else "n2"
+            brokers.kill(other)
+            wait_until(lambda: "below the reserve on n3" in " ".join(client.health().problems))
+            with pytest.raises(BrokerUnavailable, match="n3"):
+                client.submit_task("echo", call_timeout=2)
+
+            brokers.start(other)
+            client.submit_task("echo", call_timeout=60)
+
+
+def test_large_requests_and_replies_complete_under_a_memory_cap(tmp_path: Path) -> None:
+    payload = bytes(10 * MIB)
+    with (
+        start_with(tmp_path, f"broker: {{memory_budget_bytes: {256 * MIB}}}") as broker,
+        ThreadPoolExecutor(60) as pool,
+    ):
+        addresses = broker.wait_for_event("ready")["addresses"]
+        cap = psutil.Process(broker.pid).memory_info().data + 512 * MIB
+        resource.prlimit(broker.pid, resource.RLIMIT_DATA, (cap, cap))
+
+        def submit(_: int) -> str:
+            with Client(addresses["tcp"], timeout=90) as client:
+                return client.submit_task("large", payload)
+
+        def read(task_id: str) -> int:
+            url = f"http://{addresses['rest']}/api/v1/tasks/{task_id}?with_payload=true"
+            with urlopen(url, timeout=60) as response:
+                return sum(map(len, iter(lambda: response.read(MIB), b"")))
+
+        task_ids = list(pool.map(submit, range(60)))
+        assert min(pool.map(read, task_ids)) > len(payload)
