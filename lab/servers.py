@@ -283,7 +283,7 @@ def unprivileged() -> tuple[str, ...]:
 
 def binary(name: str) -> str:
     """Find a server binary. Debian keeps some off PATH, behind wrappers for the system instance."""
-    for pattern in ("usr/lib/postgresql/*/bin", "usr/lib/rabbitmq/bin"):
+    for pattern in ("usr/lib/postgresql/*/bin", "usr/lib/rabbitmq/bin", "usr/sbin"):
         found = sorted(Path("/").glob(f"{pattern}/{name}"))
         if found:
             return str(found[-1])

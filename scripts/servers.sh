@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs Redis, RabbitMQ and PostgreSQL from Debian where they are missing, and starts none of them: tests run
+# Installs Redis, RabbitMQ, PostgreSQL and PgBouncer from Debian where they are missing, and starts none of them: tests run
 # private instances. Needs root, or sudo that asks nothing.
 set -eu
 
@@ -7,6 +7,7 @@ missing=
 command -v redis-server >/dev/null || missing="$missing redis-server"
 ls /usr/lib/rabbitmq/bin/rabbitmq-server >/dev/null 2>&1 || missing="$missing rabbitmq-server"
 ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || missing="$missing postgresql"
+test -x /usr/sbin/pgbouncer || missing="$missing pgbouncer"
 test -n "$missing" || exit 0
 
 as_root=

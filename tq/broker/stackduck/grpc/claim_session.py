@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Answer
 from tq.broker.service import Caller, Service
+from tq.broker.stackduck.grpc.window import JobWindow
 from tq.broker.stackduck.model.enqueue import LEASE_MS
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import Outcome, RateLimited, TqError
@@ -68,6 +69,7 @@ class ClaimSession:
         self.preparing: dict[bytes, int] = {}
         self.tokens: dict[bytes, int] = {}
         self.changed = asyncio.Event()
+        self.window = JobWindow(asyncio.get_running_loop().time)
         self.grace_ms = 0
         self.is_claiming = False
         self.claimed: int | None = None
@@ -79,6 +81,14 @@ class ClaimSession:
         self._reregistration: asyncio.Task[None] | None = None
         self._is_stopped = False
         self._is_closed = False
+
+    @property
+    def worker_id(self) -> str:
+        return self._registration.worker_id
+
+    def free_slots(self) -> int:
+        """How many more jobs fit in the window; negative after it shrinks. Only streams observe it."""
+        return self.window.size() - len(self.tokens) - len(self.preparing) - len(self.buffered)
 
     # ------------------------------------------------------------ called by the backend
 
@@ -156,7 +166,7 @@ class ClaimSession:
                     return
                 await asyncio.sleep(REREGISTER_DELAY_S)
 
-    def claim(self, limit: int, wait_ms: int) -> None:
+    def claim(self, limit: int, wait_ms: int, *, is_rate_limited: bool) -> None:
         """Request up to `limit` jobs. The result appears in `buffered` or `error`."""
         self.is_claiming = True
         self.task_types = self._registration.task_types
@@ -178,7 +188,8 @@ class ClaimSession:
             self.claimed, self.claimed_bytes = len(reply.tasks), _payload_size(reply.tasks)
             self.accept(reply.tasks)
 
-        self._service.handle(self.caller, Claim(limit, wait_ms), claimed)
+        caller = self.caller if is_rate_limited else self.caller._replace(has_paid=True)
+        self._service.handle(caller, Claim(limit, wait_ms), claimed)
 
     def pop_next(self) -> Delivery:
         """Move the first buffered job to `preparing` and return it."""
@@ -232,15 +243,19 @@ class ClaimSession:
         self.preparing.clear()
         self._release(waiting)
 
-    def abandon(self) -> None:
-        """Close the session after the client is gone, counting a lost lease for each of its jobs."""
-        text = "its consumer left without completing or failing it"
-        lease = [
-            SettleItem(task_id, token, Cause.LEASE_LOST, b"", text) for task_id, token in self.tokens.items()
-        ]
-        for each in lease:
-            self._on_lost(each.task_id, each.token)
-        self._settle(lease)
+    def on_lease_ended(self, task_id: bytes) -> None:
+        """Free the job's place in the window."""
+        self.tokens.pop(task_id, None)
+        self.window.record_finished()
+        if not self.is_claiming:
+            self.changed.set()
+
+    def abandon(self, suspect_id: bytes) -> None:
+        """Close the session after the client is gone. Only `suspect_id` counts as a lost lease."""
+        token = self.tokens.get(suspect_id)
+        if token is not None:
+            text = "its consumer left without completing or failing it"
+            self._settle([SettleItem(suspect_id, token, Cause.LEASE_LOST, b"", text)])
         self.deregister()
 
     def deregister(self) -> None:

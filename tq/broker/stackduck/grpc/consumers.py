@@ -23,6 +23,9 @@ from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, Permi
 from tq.limits import NAMES_MAX
 from tq.messages import Delivery
 from tq.proto import stackduck_pb2 as pb
+from tq.telemetry.logs import get_logger
+
+_log = get_logger("grpc")
 
 CLAIM_JOBS = 200
 """Maximum jobs per claim: enough to amortize a commit, few enough to release when a consumer leaves."""
@@ -31,6 +34,8 @@ CLAIM_JOBS_FIRST = 4
 CLAIM_AGAIN_AT = 50
 """Claim again at this many buffered jobs, so that the commit overlaps with sending."""
 CLAIM_WAIT_MS = 30_000
+POLL_S_MIN, POLL_S_MAX = 0.1, 2.0
+"""Backoff for checking whether the jobs of a full window were finished at another server."""
 
 
 class Consumers:
@@ -59,7 +64,8 @@ class Consumers:
         if not request.job_types:
             raise BadRequest("job_types cannot be empty")
         bounded(request.job_types, "job_types", NAMES_MAX)
-        consumer = Consumer(session, caller, self._leases, self._views)
+        is_shared = self._calls.service.capabilities.ends_by_id
+        consumer = Consumer(session, caller, self._leases, self._views, is_store_shared=is_shared)
         try:
             await self._register(session, caller, request)
             self._open.add(consumer)
@@ -85,6 +91,7 @@ class Consumers:
         """Extend the leases of all open streams. Call every few minutes."""
         for consumer in self._open:
             consumer.session.renew()
+            consumer.warn_if_stalled()
 
     def stop(self) -> None:
         """End all streams for shutdown, requeuing their jobs without counting a failure."""
@@ -103,9 +110,13 @@ class Consumers:
             session.deregister()
             return
 
+        # Any job but the oldest may have sat unread in the client's buffer. Counting a lost lease for the
+        # oldest still dead-letters a job that keeps crashing its consumers.
+        oldest_id = next(iter(session.tokens))
+
         def abandon() -> None:
             del self._leaving[session]
-            session.abandon()
+            session.abandon(oldest_id)
 
         timer = asyncio.get_running_loop().call_later(session.grace_ms / 1000, abandon)
         self._leaving[session] = timer
@@ -123,7 +134,13 @@ class Consumer:
     """One stream."""
 
     def __init__(
-        self, session: ClaimSession, caller: Caller, leases: Holdings, views: JobViewBuilder
+        self,
+        session: ClaimSession,
+        caller: Caller,
+        leases: Holdings,
+        views: JobViewBuilder,
+        *,
+        is_store_shared: bool,
     ) -> None:
         self.session = session
         self._caller = caller
@@ -133,8 +150,24 @@ class Consumer:
         self._backlog_left = 0
         self._claim_jobs = CLAIM_JOBS_FIRST
         self._next: _PreparedJob | None = None
+        self._poll_s = POLL_S_MIN if is_store_shared else None
+        self._is_starting = True
+        self._unfinished_at_last_check: dict[bytes, int] = {}
+
+    def warn_if_stalled(self) -> None:
+        """Log a warning if the window is full and no job has finished since the previous call."""
+        session = self.session
+        if session.free_slots() <= 0 and session.tokens == self._unfinished_at_last_check:
+            _log.warning(
+                "consumer_stalled",
+                "a StackDuck consumer receives no more jobs until it completes, fails or retries one",
+                worker=session.worker_id,
+                unfinished=len(session.tokens),
+            )
+        self._unfinished_at_last_check = dict(session.tokens)
 
     def end(self, error: TqError) -> None:
+        self._is_starting = False
         self.session.error = error
         self.session.changed.set()
 
@@ -142,11 +175,14 @@ class Consumer:
         """Claim and send jobs concurrently, until an error ends the stream."""
         session = self.session
         try:
+            # Claim first, so that a job enqueued after the headers is not part of the initial backlog.
+            self._claim()
+            # Some clients, such as tonic, do not return from the call until the headers arrive.
+            await context.send_headers()
             while True:
                 if session.error is not None:
                     raise self._stream_error(session.error)
-                if not (session.is_claiming or session.is_detached):
-                    self._claim()
+                self._claim()
                 if self._next is not None and (
                     not session.buffered or _is_slow_to_prepare(session.buffered[0])
                 ):
@@ -157,6 +193,8 @@ class Consumer:
                     session.changed.clear()
                     if session.is_claiming or session.is_detached:
                         await session.changed.wait()
+                    elif session.free_slots() <= 0:
+                        await self._wait_for_slot()
         finally:
             if self._next is not None:
                 session.buffered.appendleft(self._next.task)
@@ -164,14 +202,42 @@ class Consumer:
     def _claim(self) -> None:
         """Claim more jobs if the buffer is low. Claims do not block until the initial backlog is drained."""
         session = self.session
+        if session.is_claiming or session.is_detached:
+            return
         if self._is_backlog and session.claimed == 0:
             # The initial backlog is drained, except for the jobs still buffered.
             self._is_backlog, self._backlog_left = False, len(session.buffered)
-        if len(session.buffered) <= CLAIM_AGAIN_AT and not session.is_behind:
+            self._is_starting = False
+        if len(session.buffered) > CLAIM_AGAIN_AT:
+            return
+        free_slots = session.free_slots()
+        if free_slots <= 0:
+            self._is_starting = False
+        elif not session.is_behind:
             if session.claimed:
                 fitting = BUFFER_BYTES_MAX * session.claimed // max(session.claimed_bytes, 1)
                 self._claim_jobs = min(2 * self._claim_jobs, max(fitting, 1), CLAIM_JOBS)
-            session.claim(self._claim_jobs, 0 if self._is_backlog else CLAIM_WAIT_MS)
+            # The window splits claims into small ones, which must not use up the caller's rate limit.
+            session.claim(
+                min(self._claim_jobs, free_slots),
+                0 if self._is_backlog else CLAIM_WAIT_MS,
+                is_rate_limited=free_slots >= self._claim_jobs,
+            )
+
+    async def _wait_for_slot(self) -> None:
+        """Wait for a change. Poll a shared store, which reports jobs finished elsewhere only slowly."""
+        try:
+            async with asyncio.timeout(self._poll_s):
+                await self.session.changed.wait()
+        except TimeoutError:
+            assert self._poll_s is not None
+            self._poll_s = min(2 * self._poll_s, POLL_S_MAX)
+            for job_id in list(self.session.tokens):
+                lease = self._leases.find(job_id)
+                if lease is None or not await self._views.is_attempt_over(self._caller, job_id, lease):
+                    return
+                self._leases.drop(job_id, lease.token)
+                self._poll_s = POLL_S_MIN
 
     async def _prepare(self, context: Context, task: Delivery) -> None:
         """Serialize a job and send the previous one, so that consecutive jobs share network writes."""
@@ -202,7 +268,8 @@ class Consumer:
         self._leases.add(ready.task.task_id, ready.lease)
 
     def _stream_error(self, error: TqError) -> TqError:
-        if self._is_backlog and not isinstance(error, (AuthenticationFailed, PermissionDenied)):
+        """StackDuck has a fixed message for failures while it sends a new consumer's first jobs."""
+        if self._is_starting and not isinstance(error, (AuthenticationFailed, PermissionDenied)):
             return TqError(UNCHECKED)
         return error
 

@@ -58,6 +58,15 @@ class JobViewBuilder:
         assert isinstance(view, TaskView)
         return JobView(retried(job, view), was_tried(view))
 
+    async def is_attempt_over(self, caller: Caller, job_id: bytes, lease: JobLease) -> bool:
+        """Whether the job has finished or failed since it was leased. False if the lookup fails."""
+        try:
+            view = await self._service.call(caller._replace(also=_LOOKUP, has_paid=True), GetTask(job_id))
+        except TqError:
+            return False
+        assert isinstance(view, TaskView)
+        return view.has_ended or view.retry_count > lease.retry_count
+
 
 def lease_of(session: ClaimSession, task: Delivery, job: Job) -> JobLease:
     return JobLease(session, task.token, job.retry_count, task.max_retries, delay_of(task))

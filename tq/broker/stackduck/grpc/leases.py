@@ -27,7 +27,7 @@ class Holdings:
         """Record a lease, replacing any earlier one for the job."""
         before = self._by_id.get(job_id)
         if before is not None:
-            before.session.tokens.pop(job_id, None)
+            before.session.on_lease_ended(job_id)
         self._by_id[job_id] = lease
         lease.session.preparing.pop(job_id, None)
         lease.session.tokens[job_id] = lease.token
@@ -40,13 +40,13 @@ class Holdings:
         lease = self._by_id.get(job_id)
         if lease is not None and lease.token == token:
             del self._by_id[job_id]
-            lease.session.tokens.pop(job_id, None)
+            lease.session.on_lease_ended(job_id)
 
     def forget(self, job_id: bytes) -> None:
         """Remove the job's lease, whatever its token."""
         lease = self._by_id.pop(job_id, None)
         if lease is not None:
-            lease.session.tokens.pop(job_id, None)
+            lease.session.on_lease_ended(job_id)
 
     def __len__(self) -> int:
         return len(self._by_id)

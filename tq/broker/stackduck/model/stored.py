@@ -169,7 +169,8 @@ def dead_letter(job: StoredJob, *, reason: str, failed_us: int) -> str:
     """Serialize a dead-letter entry, with sorted keys."""
     created = _rfc_3339(job.created_us, "+00:00")
     return (
-        f'{{"delay":{job.delay_s},"failed_at":{_rfc_3339(failed_us, "+00:00")},"job_id":"{to_text(job.job_id)}"'
+        f'{{"delay":{job.delay_s},"failed_at":{_rfc_3339(failed_us, "+00:00")}'
+        f',"job_id":"{to_text(job.job_id)}"'
         f',"job_type":{_text(job.job_type)},"max_retries":{job.retries_max},"original_created_at":{created}'
         f',"payload":{job.payload},"reason":{_text(reason)},"retry_count":{job.retries}}}'
     )

@@ -1,4 +1,4 @@
-"""StackDuck's unary calls in a line each, for tests."""
+"""Shorthands for StackDuck's unary calls."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 
 NOW_S = 1_700_000_000
-"""What the broker's clock says at first."""
+"""The broker clock's initial time."""
 UNKNOWN = "018f0000-0000-4000-8000-000000000001"
 
 
 async def enqueue(here: Serving, **fields: Any) -> str:
-    """A job's id."""
+    """Enqueue a job and return its id."""
     request = duck.EnqueueJobRequest(**{"job_type": "mail", "payload": "{}"} | fields)
     answer = await here.client.duck(request)
     assert answer.success, answer

@@ -1,4 +1,4 @@
-"""StackDuck's unary calls, as its clients know them, on the native backend."""
+"""StackDuck's unary calls on the native backend."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_other_failures_are_ok_without_success() -> None:
 
 
 @pytest.mark.parametrize("job_type", ["", "a b", "50%", "a\nb", "é"])
-def test_any_text_is_a_job_type(job_type: str) -> None:
+def test_any_string_is_a_valid_job_type(job_type: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here, job_type=job_type)
@@ -130,7 +130,7 @@ def test_blank_time_is_now_and_a_past_one_is_due() -> None:
 # ---------------------------------------------------------------- order and time
 
 
-def test_priority_1_comes_before_2_before_3_at_once_and_first_in_first_out() -> None:
+def test_jobs_are_dispatched_by_priority_then_fifo() -> None:
     async def scenario() -> None:
         async with serving() as here:
             ids = {
@@ -145,7 +145,7 @@ def test_priority_1_comes_before_2_before_3_at_once_and_first_in_first_out() -> 
     run(scenario())
 
 
-def test_scheduled_job_is_not_handed_out_before_its_time() -> None:
+def test_scheduled_job_is_not_dispatched_early() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here, scheduled_at="2023-11-14T22:14:20Z")  # a minute from now
@@ -171,10 +171,10 @@ def test_queue_without_a_due_job_is_success_without_a_job() -> None:
     run(scenario())
 
 
-# ---------------------------------------------------------------- endings
+# ---------------------------------------------------------------- completion
 
 
-def test_completed_job_is_done_and_completing_again_is_a_yes() -> None:
+def test_complete_is_idempotent() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here)
@@ -188,7 +188,7 @@ def test_completed_job_is_done_and_completing_again_is_a_yes() -> None:
 
 @pytest.mark.parametrize("call", [complete, fail, retry], ids=["complete", "fail", "retry"])
 @pytest.mark.parametrize("job_id", ["", "no uuid", UNKNOWN])
-def test_job_that_does_not_exist_is_no_success(call: Any, job_id: str) -> None:
+def test_unknown_job_returns_success_false(call: Any, job_id: str) -> None:
     async def scenario() -> None:
         async with serving() as here:
             assert await call(here, job_id) is False
@@ -221,7 +221,7 @@ def test_failed_job_runs_again_after_its_delay_until_its_retries_are_used_up() -
     run(scenario())
 
 
-def test_no_retries_means_none() -> None:
+def test_job_without_retries_is_dead_lettered_on_first_failure() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here, max_retries=0)
@@ -233,7 +233,7 @@ def test_no_retries_means_none() -> None:
     run(scenario())
 
 
-def test_retry_goes_past_the_retries_and_brings_back_the_dead() -> None:
+def test_retry_ignores_the_limit_and_requeues_dead_letters() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here, max_retries=0, delay=10)
@@ -256,7 +256,7 @@ def test_retry_goes_past_the_retries_and_brings_back_the_dead() -> None:
 
 
 @pytest.mark.parametrize("end", [fail, retry])
-def test_error_text_is_cut_where_every_door_cuts_it(end: Any) -> None:
+def test_error_message_is_truncated_as_in_other_apis(end: Any) -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here)
@@ -267,12 +267,12 @@ def test_error_text_is_cut_where_every_door_cuts_it(end: Any) -> None:
     run(scenario())
 
 
-def test_job_that_waits_again_is_cancelled_when_its_worker_says_it_is_done() -> None:
+def test_completing_a_pending_job_cancels_it() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here)
 
-            assert await fail(here, job_id), "it waits to run, which is all that failing could lead to"
+            assert await fail(here, job_id), "failing a pending job is a no-op"
             assert await status_of(here, job_id) == "pending"
             assert await complete(here, job_id)
             assert await status_of(here, job_id) == "cancelled"
@@ -280,7 +280,7 @@ def test_job_that_waits_again_is_cancelled_when_its_worker_says_it_is_done() -> 
     run(scenario())
 
 
-def test_dequeued_job_goes_back_after_half_an_hour_as_one_that_ran_out_of_time() -> None:
+def test_dequeued_job_times_out_after_30_minutes() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here, max_retries=1)
@@ -299,7 +299,7 @@ def test_dequeued_job_goes_back_after_half_an_hour_as_one_that_ran_out_of_time()
     run(scenario())
 
 
-def test_dequeue_retried_job_says_whether_there_was_one() -> None:
+def test_dequeue_retried_job_succeeds_only_with_a_job() -> None:
     async def scenario() -> None:
         async with serving() as here:
             with_job = await here.client.duck(duck.DequeueRetriedJobRequest(job=duck.GrpcJob(id="x")))

@@ -1,4 +1,4 @@
-"""ConsumeJobs: streams of jobs as StackDuck's consumers know them, and what becomes of the jobs of those that leave."""
+"""ConsumeJobs streams, and recovery of the jobs of disconnected consumers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.integration.broker.api.grpc.stackduck_calls import (
     fail,
     status_of,
 )
-from tq.broker.stackduck.grpc import servicer
+from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.ids import from_text, to_text
@@ -41,12 +41,15 @@ def test_consumer_needs_a_job_type() -> None:
     run(scenario())
 
 
-def test_consumer_is_told_what_waited_what_is_new_and_what_is_tried_again() -> None:
+def test_notification_type_marks_existing_new_and_retried_jobs() -> None:
     async def scenario() -> None:
         async with serving() as here:
             waiting = [await enqueue(here) for _ in range(450)]
             consumer = here.client.consume("mail", "mail", "other")
-            first = [await consumer.read() for _ in waiting]
+            first = []
+            for _ in waiting:
+                first.append(await consumer.read())
+                assert await complete(here, first[-1].job.id)
             fresh = await enqueue(here, job_type="other", max_retries=1, delay=1)
             second = await consumer.read()
             assert await fail(here, fresh, "boom")
@@ -63,24 +66,24 @@ def test_consumer_is_told_what_waited_what_is_new_and_what_is_tried_again() -> N
     run(scenario())
 
 
-def test_jobs_that_came_together_wait_for_nothing() -> None:
+def test_batched_writes_are_flushed() -> None:
     async def scenario() -> None:
         async with serving() as here:
             waiting = [await enqueue(here) for _ in range(3)]
             consumer = here.client.consume("mail")
             async with asyncio.timeout(WAIT_S):
-                told = [(await consumer.read()).job.id for _ in waiting]
+                received = [(await consumer.read()).job.id for _ in waiting]
                 fresh = await asyncio.gather(*(enqueue(here) for _ in range(3)))
-                told_later = [(await consumer.read()).job.id for _ in fresh]
+                received_later = [(await consumer.read()).job.id for _ in fresh]
             consumer.cancel()
 
-            assert told == waiting
-            assert sorted(told_later) == sorted(fresh)
+            assert received == waiting
+            assert sorted(received_later) == sorted(fresh)
 
     run(scenario())
 
 
-def test_scheduled_job_that_falls_due_is_told_as_a_retried_one() -> None:
+def test_scheduled_job_arrives_as_retry_job() -> None:
     async def scenario() -> None:
         async with serving() as here:
             consumer = here.client.consume("mail")
@@ -98,7 +101,7 @@ def test_scheduled_job_that_falls_due_is_told_as_a_retried_one() -> None:
     run(scenario())
 
 
-def test_job_of_a_consumer_that_left_is_still_its_own_within_the_grace() -> None:
+def test_disconnected_consumer_can_complete_within_the_grace_period() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here)
@@ -113,7 +116,7 @@ def test_job_of_a_consumer_that_left_is_still_its_own_within_the_grace() -> None
     run(scenario())
 
 
-def test_a_consumer_that_left_is_leased_nothing_more_and_the_live_one_hears_of_new_jobs() -> None:
+def test_new_jobs_go_only_to_connected_consumers() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await enqueue(here)
@@ -125,31 +128,31 @@ def test_a_consumer_that_left_is_leased_nothing_more_and_the_live_one_hears_of_n
             live = here.client.consume("mail")
             await here.until(lambda: here.door.lasting_count == 1)
             ids = [await enqueue(here) for _ in range(10)]
-            heard: dict[str, str] = {}
-            while len(heard) < len(ids):
+            notifications: dict[str, str] = {}
+            while len(notifications) < len(ids):
                 message = await live.read()
                 if message.job.id in ids:
-                    heard[message.job.id] = message.notification_type
+                    notifications[message.job.id] = message.notification_type
             live.cancel()
 
-            assert set(heard.values()) == {"NewJob"}
+            assert set(notifications.values()) == {"NewJob"}
             for job_id in ids:
                 assert len((await here.client.status(job_id)).attempts) == 1
 
     run(scenario())
 
 
-def test_a_job_that_was_handed_back_unseen_is_told_as_a_new_one() -> None:
+def test_released_job_arrives_as_new_job() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here)
             worker = await here.client.worker("mail", queues=["stackduck"])
             taken = await worker.delivery()
             consumer = here.client.consume("mail", "other")
-            word = "ExistingJob"
-            while word == "ExistingJob":
+            notification = "ExistingJob"
+            while notification == "ExistingJob":
                 await enqueue(here, job_type="other")
-                word = (await consumer.read()).notification_type
+                notification = (await consumer.read()).notification_type
             await worker.send(capacity=0)
             await worker.settle(taken, cause=pb.Settlement.RELEASED)
             message = await consumer.read()
@@ -161,7 +164,7 @@ def test_a_job_that_was_handed_back_unseen_is_told_as_a_new_one() -> None:
     run(scenario())
 
 
-def test_job_of_a_consumer_that_died_comes_back() -> None:
+def test_job_of_a_dead_consumer_is_redelivered() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id = await enqueue(here)
@@ -177,7 +180,7 @@ def test_job_of_a_consumer_that_died_comes_back() -> None:
     run(scenario())
 
 
-def test_jobs_that_a_consumer_did_not_read_go_back_uncharged() -> None:
+def test_unread_jobs_are_redelivered() -> None:
     async def scenario() -> None:
         async with serving() as here:
             payload = f'"{"x" * 200_000}"'
@@ -236,7 +239,7 @@ def test_cancelled_job_is_taken_from_its_consumer() -> None:
     run(scenario())
 
 
-def test_task_of_another_client_that_is_no_job_is_set_aside() -> None:
+def test_task_with_a_non_json_payload_is_dead_lettered() -> None:
     async def scenario() -> None:
         async with serving() as here:
             spec = TaskSpec(from_text(UNKNOWN), "mail", b"\xff", queue="stackduck")
@@ -254,7 +257,7 @@ def test_task_of_another_client_that_is_no_job_is_set_aside() -> None:
     run(scenario())
 
 
-def test_stopping_broker_ends_consumers_and_hands_their_jobs_back_uncharged() -> None:
+def test_shutdown_ends_streams_and_releases_their_jobs() -> None:
     async def scenario() -> None:
         async with serving() as here:
             job_id, dequeued = await enqueue(here), await enqueue(here, job_type="other")
@@ -273,7 +276,7 @@ def test_stopping_broker_ends_consumers_and_hands_their_jobs_back_uncharged() ->
     run(scenario())
 
 
-def test_trouble_while_looking_for_waiting_jobs_has_stackducks_words() -> None:
+def test_failure_to_read_the_backlog_uses_stackducks_message() -> None:
     async def scenario() -> None:
         async with serving() as here:
             here.service.drain()
@@ -285,16 +288,16 @@ def test_trouble_while_looking_for_waiting_jobs_has_stackducks_words() -> None:
     run(scenario())
 
 
-def test_jobs_that_wait_for_their_consumer_to_read_keep_their_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buffered_jobs_keep_their_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servicer, "RENEW_INTERVAL_S", 0.01)
 
     async def scenario() -> None:
         async with serving() as here:
             ids = [await enqueue(here, max_retries=0) for _ in range(5)]
-            asked = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
-            here.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", asked.SerializeToString())
+            request = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
+            here.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
             for _ in range(3):
-                # The second one was begun after the first, and so after the time has passed.
+                # Only the second renewal is certain to start after the clock advanced.
                 kept = here.observer.requests[Extend]
                 await here.until(lambda kept=kept: here.observer.requests[Extend] >= kept + 2)
                 await here.pass_time(1_000_000)
@@ -304,7 +307,7 @@ def test_jobs_that_wait_for_their_consumer_to_read_keep_their_leases(monkeypatch
     run(scenario())
 
 
-def test_a_consumer_that_leaves_while_it_registers_leaves_no_worker_behind() -> None:
+def test_disconnect_during_registration_leaks_no_session() -> None:
     async def scenario() -> None:
         async with serving() as here:
             here.engine.log.holds = True
@@ -319,10 +322,11 @@ def test_a_consumer_that_leaves_while_it_registers_leaves_no_worker_behind() -> 
     run(scenario())
 
 
-def test_large_jobs_behind_small_ones_are_read_when_their_consumer_gets_to_them(
+def test_large_payloads_after_small_ones_are_loaded_on_demand(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As many as of the small ones were taken, and kept until it had read them: 200 of 10 MB."""
+    """Small jobs grow the claim size, which must not cause as many large payloads to be loaded."""
+    monkeypatch.setattr(window, "WINDOW_JOBS_MIN", 1_000)
     read: set[bytes] = set()
     get_many = MemoryStore.get_many
 
@@ -338,8 +342,8 @@ def test_large_jobs_behind_small_ones_are_read_when_their_consumer_gets_to_them(
         async with serving() as here:
             for size in [1] * 150 + [LARGE] * 40:
                 await enqueue(here, payload=f'"{"x" * size}"')
-            asked = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
-            here.raw(window=LARGE).call(f"/{STACKDUCK}/ConsumeJobs", asked.SerializeToString())
+            request = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
+            here.raw(window=LARGE).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
             await here.until(lambda: here.engine.backend.measures().pending["stackduck"] == 0)
             for _ in range(100):
                 await here.engine.call(PauseQueue("unused"))
@@ -349,7 +353,7 @@ def test_large_jobs_behind_small_ones_are_read_when_their_consumer_gets_to_them(
     run(scenario())
 
 
-def test_large_jobs_are_taken_a_few_at_a_time() -> None:
+def test_large_jobs_are_claimed_a_few_at_a_time() -> None:
     async def scenario() -> None:
         async with serving() as here:
             payload = f'"{"x" * 1_000_000}"'

@@ -1,4 +1,4 @@
-"""DequeueJob for many job types: over few sessions, with any number of jobs out, and nothing left of callers that went."""
+"""The session pool behind DequeueJob."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def until_workers(here: Serving, count: int) -> None:
             continue
 
 
-def test_dequeues_of_many_types_do_not_look_like_many_workers() -> None:
+def test_many_job_types_share_a_bounded_pool() -> None:
     async def scenario() -> None:
         async with serving() as here:
             for number in range(100):
@@ -34,7 +34,7 @@ def test_dequeues_of_many_types_do_not_look_like_many_workers() -> None:
     run(scenario())
 
 
-def test_a_session_that_holds_nothing_is_closed_when_nobody_uses_it() -> None:
+def test_idle_session_without_leases_is_closed() -> None:
     async def scenario() -> None:
         async with serving(idle_s=0.02) as here:
             job_id = await enqueue(here, job_type="held")
@@ -52,7 +52,7 @@ def test_a_session_that_holds_nothing_is_closed_when_nobody_uses_it() -> None:
     run(scenario())
 
 
-def test_jobs_of_any_number_of_types_can_be_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pool_size_does_not_limit_running_job_types(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dequeues, "SESSIONS_MAX", 2)
 
     async def scenario() -> None:
@@ -68,12 +68,12 @@ def test_jobs_of_any_number_of_types_can_be_out(monkeypatch: pytest.MonkeyPatch)
                 assert await complete(here, job_id)
                 found = await here.client.status(job_id)
                 assert found.status == pb.TASK_STATUS_COMPLETED
-                assert len(found.attempts) == 1, "changing a session's type took nothing from anybody"
+                assert len(found.attempts) == 1, "changing a session's type must keep its leases"
 
     run(scenario())
 
 
-def test_dequeues_at_the_same_time_each_get_their_own_type(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_dequeues_each_get_their_own_type(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dequeues, "SESSIONS_MAX", 3)
 
     async def scenario() -> None:
@@ -89,7 +89,7 @@ def test_dequeues_at_the_same_time_each_get_their_own_type(monkeypatch: pytest.M
     run(scenario())
 
 
-def test_a_type_that_no_job_can_have_is_refused_and_opens_nothing() -> None:
+def test_invalid_job_type_is_rejected_without_opening_a_session() -> None:
     async def scenario() -> None:
         async with serving() as here:
             with pytest.raises(AssertionError, match="1 to 255 characters"):
@@ -101,7 +101,7 @@ def test_a_type_that_no_job_can_have_is_refused_and_opens_nothing() -> None:
     run(scenario())
 
 
-def test_a_job_whose_caller_leaves_while_it_is_taken_goes_to_the_next() -> None:
+def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
     async def scenario() -> None:
         async with serving() as here:
             assert await dequeue(here) is None
@@ -121,7 +121,7 @@ def test_a_job_whose_caller_leaves_while_it_is_taken_goes_to_the_next() -> None:
     run(scenario())
 
 
-def test_a_caller_that_leaves_while_its_session_is_opened_leaves_no_worker_behind() -> None:
+def test_cancellation_during_registration_leaks_no_session() -> None:
     async def scenario() -> None:
         async with serving(idle_s=0.02) as here:
             here.engine.log.holds = True

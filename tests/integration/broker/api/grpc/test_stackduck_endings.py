@@ -1,4 +1,4 @@
-"""The end of a job: said while nobody can take it, and by whoever may say it."""
+"""CompleteJob and RetryJob: leader changes, permissions and call cleanup."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_job_completed_while_another_node_becomes_leader_is_completed(
     run(scenario())
 
 
-def test_worker_on_stackducks_jobs_ends_no_other_task() -> None:
+def test_stackduck_calls_cannot_finish_tasks_in_other_queues() -> None:
     async def scenario() -> None:
         keys = keyring(
             key("worker", "worker", [Permission.WORK_TASKS]),
@@ -58,8 +58,8 @@ def test_worker_on_stackducks_jobs_ends_no_other_task() -> None:
     run(scenario())
 
 
-def test_call_that_was_answered_is_gone_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that waited for the garbage collector would count as a stream of its connection, of which there may be so many."""
+def test_finished_call_is_freed_without_the_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call that lingered would count against its connection's stream limit."""
     monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""StackDuck's reading of JSON, of times and of names, in golden tables: what its clients see must not drift."""
+"""Golden tests of StackDuck's handling of JSON, timestamps and names."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ NORMALISED = {
     "[" * 127 + "]" * 127: "[" * 127 + "]" * 127,
     '"' + "[" * 200 + '"': '"' + "[" * 200 + '"',
 }
-"""what a client sends -> what a consumer is given"""
+"""Payload sent by a client, and as delivered to a consumer."""
 INVALID = (
     ("nothing", ""),
     ("blank", "  "),
@@ -72,7 +72,7 @@ INVALID = (
     ("too-deep", "[" * 128 + "]" * 128),
     ("far-too-deep", "[" * 100_000),
 )
-MOMENTS = {
+TIMESTAMPS = {
     "2026-01-02T03:04:05Z": 1_767_323_045_000,
     "2026-01-02t03:04:05z": 1_767_323_045_000,
     "2026-01-02 03:04:05+00:00": 1_767_323_045_000,
@@ -81,7 +81,7 @@ MOMENTS = {
     "2016-12-31T23:59:60Z": 1_483_228_800_000,
     "1969-12-31T23:59:59Z": -1_000,
 }
-NO_MOMENTS = (
+INVALID_TIMESTAMPS = (
     "tomorrow",
     "2026-01-02",
     "2026-01-02T03:04:05",
@@ -94,11 +94,16 @@ NO_MOMENTS = (
     "٢٠٢٦-01-02T03:04:05Z",
 )
 JSON_VALUES = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False, allow_infinity=False)
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**64 - 1)
+    | st.floats(allow_nan=False, allow_infinity=False)
     | st.text(st.characters(exclude_categories=["Cs"])),
-    lambda inside: st.lists(inside) | st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), inside),
+    lambda inside: (
+        st.lists(inside) | st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), inside)
+    ),
     max_leaves=10,
-)  # fmt: skip
+)
 
 
 @pytest.mark.parametrize("text", NORMALISED, ids=range(len(NORMALISED)))
@@ -107,13 +112,13 @@ def test_payload_comes_back_as_serde_json_writes_it(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", [text for _, text in INVALID], ids=[name for name, _ in INVALID])
-def test_what_serde_json_does_not_read_is_invalid(text: str) -> None:
+def test_json_that_serde_rejects_is_invalid(text: str) -> None:
     with pytest.raises(InvalidJson):
         normalise(text)
 
 
 @given(JSON_VALUES)
-def test_normalised_payload_means_the_same_and_stays_as_it_is(value: object) -> None:
+def test_normalising_preserves_the_value_and_is_idempotent(value: object) -> None:
     once = normalise(json.dumps(value))
 
     assert json.loads(once) == value
@@ -129,36 +134,42 @@ def test_written_double_reads_back_the_same(number: float) -> None:
     assert "e+" not in text and ("e" in text or "." in text)
 
 
-@pytest.mark.parametrize("text", MOMENTS)
+@pytest.mark.parametrize("text", TIMESTAMPS)
 def test_time_with_an_offset_is_read_to_the_millisecond(text: str) -> None:
-    assert parse_timestamp_ms(text) == MOMENTS[text]
+    assert parse_timestamp_ms(text) == TIMESTAMPS[text]
 
 
-@pytest.mark.parametrize("text", NO_MOMENTS, ids=range(len(NO_MOMENTS)))
-def test_other_times_are_refused_in_stackducks_words(text: str) -> None:
+@pytest.mark.parametrize("text", INVALID_TIMESTAMPS, ids=range(len(INVALID_TIMESTAMPS)))
+def test_invalid_timestamp_is_rejected_with_stackducks_message(text: str) -> None:
     with pytest.raises(BadRequest, match="^Invalid scheduled_at format: "):
         parse_timestamp_ms(text)
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
-def test_job_type_survives_being_a_task_type(job_type: str) -> None:
+def test_job_type_escaping_round_trips(job_type: str) -> None:
     assert job_type_of(task_type_of(job_type)) == job_type
 
 
-def test_job_types_are_their_own_task_types_where_names_allow_it() -> None:
+def test_only_forbidden_characters_are_escaped() -> None:
     assert task_type_of("send_email") == "send_email"
     assert (task_type_of(""), task_type_of("50%"), task_type_of("a\nb")) == ("%", "50%25", "a%0Ab")
 
 
-def test_worker_id_is_made_a_name() -> None:
+def test_worker_id_is_sanitized() -> None:
     assert worker_name_of("w\n1") == "w?1"
     assert worker_name_of("") == "stackduck"
     assert len(worker_name_of("w" * 1_000)) == 255
 
 
 @pytest.mark.parametrize(
-    ("delay", "delays"), [(30, [30, 60, 120, 240]), (3_600, [3_600] * 4), (1, [1, 2, 4, 8]), (1_000, [1_000, 2_000, 3_600, 3_600])]
-)  # fmt: skip
+    ("delay", "delays"),
+    [
+        (30, [30, 60, 120, 240]),
+        (3_600, [3_600] * 4),
+        (1, [1, 2, 4, 8]),
+        (1_000, [1_000, 2_000, 3_600, 3_600]),
+    ],
+)
 def test_retry_waits_twice_as_long_each_time_up_to_an_hour(delay: int, delays: list[int]) -> None:
     policy = retry_policy(delay)
 
@@ -177,6 +188,6 @@ def test_priority_1_is_highest_and_anything_else_is_2(priority: int) -> None:
     assert spec.priority == {1: 200, 3: 50}.get(priority, 150)
 
 
-def test_payload_is_looked_at_before_the_time() -> None:
+def test_payload_is_validated_before_the_timestamp() -> None:
     with pytest.raises(BadRequest, match="^Invalid JSON payload: "):
         task_of(bytes(16), job_type="a", payload="", priority=0, delay=0, max_retries=0, scheduled_at="x")
