@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -39,7 +40,16 @@ class JobStatus(StrEnum):
 _STATUSES = frozenset(JobStatus)
 
 
-_encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
+def _dataclass_fields(value: object) -> dict[str, object]:
+    """Encode a dataclass as serde encodes a struct: an object with its fields in order."""
+    if is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
+
+
+_encode = json.JSONEncoder(
+    separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_dataclass_fields
+).encode
 """Shared, because creating an encoder costs more than using it."""
 
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
-from aiormq import exceptions, spec
+from aiormq import spec
 from aiormq.channel import Channel
 
 from tq import ids
@@ -188,7 +188,7 @@ class Adoption:
     async def _move_messages(self, queue: str) -> None:
         channel = await self.link.channel(confirms=False)
         try:
-            if await self._inspect_queue(channel, queue) is None:
+            if await self.link.counts(queue) is None:
                 return
             while batch := await self._read(channel, queue):
                 await self._move_waiting(await self._unfinished([job for _, job in batch]), are_due=True)
@@ -202,13 +202,6 @@ class Adoption:
         finally:
             # Closing the channel requeues unacknowledged messages in their original order.
             await close_channel(channel)
-
-    async def _inspect_queue(self, channel: Channel, queue: str) -> spec.Queue.DeclareOk | None:
-        """Return None if the queue does not exist."""
-        try:
-            return await guarded(channel.queue_declare(queue, passive=True, timeout=RPC_SECONDS))
-        except exceptions.ChannelNotFoundEntity:
-            return None
 
     async def _read(self, channel: Channel, queue: str) -> list[tuple[int, Job]]:
         """Up to BATCH_MAX jobs, held unacknowledged; empty at the end of the queue."""

@@ -81,7 +81,8 @@ BEGIN = (
     + _WATCH
     + _ALONE
     + """
--- worker, lease ms, crashes allowed, crash ms, then id, retry_count, redelivered, document, type, created_at, queue ...
+-- worker, lease ms, crashes allowed, crash ms,
+-- then id, retry_count, redelivered, document, type, created_at, queue ...
 local worker, lease_ms, crashes_max, crash_ms = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local RUN, ENDED, STALE, BUSY, POISONED, BROKEN = 0, 1, 2, 3, 4, 5
 

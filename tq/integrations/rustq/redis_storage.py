@@ -227,7 +227,7 @@ class RedisStorage:
         return cast("Sequence[int]", await self._call(script(args=arguments)))
 
     async def _call(self, call: Awaitable[_T]) -> _T:
-        """Translate redis-py errors to BrokerUnavailable, BadRequest, or BadJob for a key of the wrong type."""
+        """Map redis-py errors to BrokerUnavailable, BadRequest, or BadJob for a key of the wrong type."""
         try:
             return await call
         except exceptions.AuthenticationError as error:

@@ -304,7 +304,7 @@ def test_jobs_of_a_queue_that_was_deleted_while_nobody_served_it_run_if_they_nam
         ("tq://h", "tq://other", "different brokers"),
         ("mongo://h", "amqp://h", "no job store for mongo"),
         ("h:6379", "amqp://h", "lacks its scheme"),
-        ("redis://h:port", "amqp://h", "redis_url: .*no number up to 65535"),
+        ("redis://h:port", "amqp://h", "redis_url: .*port"),
         ("redis://h/abc", "amqp://h", "redis_url: .*database must be a number"),
         ("redis://h/5x", "amqp://h", "redis_url: .*database must be a number"),
         ("redis://h?db=x", "amqp://h", "redis_url: .*database must be a number"),

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
 from aiormq import exceptions
-from aiormq.abc import ChannelFrame
 from pamqp.common import FieldTable
 
 from lab.servers import RabbitServer
@@ -35,24 +34,7 @@ async def confirming(deployment: Deployment) -> AsyncIterator[ConfirmChannel]:
         await link.close()
 
 
-@pytest.fixture
-def written(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
-    """How many messages each write held that put any on a queue."""
-    counts: list[int] = []
-    put = asyncio.Queue.put
-
-    async def counted(queue: asyncio.Queue[object], item: object) -> None:
-        if isinstance(item, ChannelFrame) and (messages := item.payload.count(CONTENT_TYPE.encode())):
-            counts.append(messages)
-        await put(queue, item)
-
-    monkeypatch.setattr(asyncio.Queue, "put", counted)
-    yield counts
-
-
-def test_messages_of_one_turn_leave_in_one_write_and_arrive_in_their_order(
-    deployment: Deployment, written: list[int]
-) -> None:
+def test_messages_arrive_in_the_order_sent(deployment: Deployment) -> None:
     async def scene() -> None:
         bodies = [b"%d" % number for number in range(50)]
         async with confirming(deployment) as confirms, deployment.stores() as (_, channel):
@@ -60,7 +42,6 @@ def test_messages_of_one_turn_leave_in_one_write_and_arrive_in_their_order(
             await asyncio.gather(*[confirms.send(body, queue=deployment.name) for body in bodies[40:]])
             queue = await channel.get_queue(deployment.name)
             assert [(await queue.get(no_ack=True)).body for _ in bodies] == bodies
-        assert written == [40, 10]
 
     asyncio.run(scene())
 
@@ -115,15 +96,15 @@ def test_those_who_wait_when_the_channel_is_lost_are_told_and_so_is_who_comes_af
         async with confirming(deployment) as confirms:
             rabbit_server.pause()
             try:
-                sent = [confirms.send(b"1", queue=deployment.name) for _ in range(3)]
-                # One waits for RabbitMQ, one is written in the turn in which the channel goes.
+                sent = [confirms.send(b"1", queue=deployment.name) for _ in range(50)]
+                # Some await confirms, some await aiormq's write queue, and the last has not started.
                 await asyncio.sleep(0)
                 sent.append(confirms.send(b"2", queue=deployment.name))
                 closing = asyncio.ensure_future(confirms.channel.connection.close())
                 ends = await asyncio.gather(*sent, return_exceptions=True)
             finally:
                 rabbit_server.resume()
-            assert [type(end) for end in ends] == [exceptions.ChannelInvalidStateError] * 4
+            assert [type(end) for end in ends] == [exceptions.ChannelInvalidStateError] * 51
             with pytest.raises(exceptions.ChannelInvalidStateError):
                 confirms.send(b"3", queue=deployment.name)
             await asyncio.gather(closing, return_exceptions=True)

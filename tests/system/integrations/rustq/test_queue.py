@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 import uuid
+from dataclasses import dataclass
 
 import pytest
 
@@ -372,5 +373,20 @@ def test_data_that_json_cannot_say_is_refused(place: Place, data: object) -> Non
         async with place.queue() as queue:
             with pytest.raises(BadRequest, match="must be JSON"):
                 await queue.add("work", data)
+
+    asyncio.run(scene())
+
+
+@dataclass
+class Mail:
+    to: str
+    replies: list[Mail]
+
+
+def test_dataclass_is_sent_as_a_json_object(place: Place) -> None:
+    async def scene() -> None:
+        async with place.queue() as queue:
+            job = await queue.get_job(await queue.add("send", Mail("a", [Mail("b", [])])))
+            assert job is not None and job.payload == b'{"to":"a","replies":[{"to":"b","replies":[]}]}'
 
     asyncio.run(scene())

@@ -38,6 +38,9 @@ CLOSE_SECONDS = 5.0
 HEARTBEAT_SECONDS = 10
 """The default if the URL sets none. aiormq disconnects after three missed heartbeats."""
 
+_QUEUE_DOWN = re.compile("down or inaccessible|stopped by supervisor|has crashed|due to timeout")
+"""RabbitMQ also replies 404 for a queue that exists but is not running; only the text differs."""
+
 _T = TypeVar("_T")
 CONNECTION_ERRORS = (exceptions.AMQPError, exceptions.ChannelInvalidStateError, OSError, asyncio.TimeoutError)
 """aiormq's errors for a closed or unresponsive channel or connection."""
@@ -155,7 +158,9 @@ class Link:
         channel = await self.channel(confirms=False)
         try:
             declared = await guarded(channel.queue_declare(queue, passive=True, timeout=RPC_SECONDS))
-        except exceptions.ChannelNotFoundEntity:
+        except exceptions.ChannelNotFoundEntity as error:
+            if _QUEUE_DOWN.search(str(error)):
+                raise BrokerUnavailable(f"RabbitMQ queue {queue!r} is unavailable: {error}") from error
             return None
         except CONNECTION_ERRORS as error:
             raise BrokerUnavailable(f"cannot inspect RabbitMQ queue {queue!r}: {_describe(error)}") from error

@@ -9,14 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple
 
 from aiormq import spec
 from aiormq.abc import DeliveredMessage
 from aiormq.channel import Channel
-from pamqp.body import ContentBody
 from pamqp.frame import marshal
-from pamqp.header import ContentHeader
 
 from tq.errors import BrokerUnavailable
 from tq.integrations.rustq.names import Declaration, QueueNames
@@ -31,59 +29,10 @@ from tq.integrations.rustq.rabbitmq.connection import (
 from tq.integrations.rustq.rabbitmq.frame_writer import FrameWriter
 from tq.telemetry.logs import get_logger
 
-
-class Content:
-    """Stands in for a channel's queue of frames, from before it consumes."""
-
-    def __init__(
-        self, channel: Channel, take: Callable[[spec.Basic.Deliver, ContentHeader, bytes], None]
-    ) -> None:
-        """take: must not raise, and not wait."""
-        self._frames = channel.frames
-        self._take = take
-        self._deliver: spec.Basic.Deliver | None = None
-        self._header: ContentHeader | None = None
-        self._parts: list[bytes] = []
-        self._left = 0
-        self.get, self.task_done = self._frames.get, self._frames.task_done
-        channel.frames = cast("asyncio.Queue[Any]", self)
-
-    async def put(self, item: tuple[int, object]) -> None:
-        """As of a queue. item: a frame, behind its weight. Frames of a message come one after the other."""
-        frame = item[1]
-        if isinstance(frame, spec.Basic.Deliver):
-            self._deliver = frame
-        elif self._deliver is None:
-            await self._frames.put(item)
-        elif isinstance(frame, ContentHeader):
-            self._header, self._parts, self._left = frame, [], frame.body_size
-            self._look()
-        elif isinstance(frame, ContentBody) and self._header is not None:
-            self._parts.append(frame.value)
-            self._left -= len(frame.value)
-            self._look()
-        else:
-            # RabbitMQ closes the channel in the middle of a message.
-            self._deliver = self._header = None
-            await self._frames.put(item)
-
-    def _look(self) -> None:
-        """Hand the message on, if that was all of it."""
-        if self._left > 0:
-            return
-        deliver, header = self._deliver, self._header
-        self._deliver = self._header = None
-        assert deliver is not None and header is not None
-        self._take(deliver, header, b"".join(self._parts))
-
-
 log = get_logger("rustq")
 
 REDELIVERED = "x-tq-redelivered"
 """Header that preserves the redelivered flag when a message is republished."""
-
-DELETED = "the queue was deleted"
-"""How the reason begins when RabbitMQ ended a consumer, which it does for this."""
 
 
 class Delivery(NamedTuple):
@@ -105,6 +54,10 @@ class ConsumerChannel:
         self._open: dict[int, None] = {}
         self._newest = 0
         self.lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.queue_of: dict[str, str] = {}
+        """The queue of each consumer tag, in the order started."""
+        self.cancelled_queue: str | None = None
+        """The queue of the first consumer that RabbitMQ cancelled."""
         self._writer = FrameWriter(channel)
         on_closed(channel, self.lose)
         channel.on_consumer_cancel_callbacks.add(self._cancelled)
@@ -119,7 +72,9 @@ class ConsumerChannel:
 
     def track(self, tag: int) -> None:
         """Record a delivery. Tags must arrive in increasing order."""
-        self._open[tag] = None
+        # aiormq drops deliveries for a cancelled consumer. A cumulative ack must not cover their tags.
+        for each in range(self._newest + 1, tag + 1):
+            self._open[each] = None
         self._newest = tag
 
     async def ack(self, tags: Iterable[int]) -> None:
@@ -156,7 +111,9 @@ class ConsumerChannel:
             await self._writer.flush()
 
     async def _cancelled(self, frame: spec.Basic.Cancel) -> None:
-        self.lose(f"{DELETED} (consumer {frame.consumer_tag})")
+        if not self.lost.done():
+            self.cancelled_queue = self.queue_of[str(frame.consumer_tag)]
+            self.lose(f"RabbitMQ cancelled the consumer of {self.cancelled_queue!r}")
 
 
 class Subscription:
@@ -176,7 +133,6 @@ class Subscription:
         self._consumer_id = consumer_id
         self._shares = shares
         self._receive = receive
-        self._tags: list[str] = []
 
     async def connect(self) -> ConsumerChannel:
         """Declare the queues and open a channel, without retries. Raises BrokerUnavailable or BadRequest."""
@@ -185,23 +141,20 @@ class Subscription:
         for queue, problem in zip(queues, problems, strict=True):
             if problem:
                 log.warning("queue_differs", f"queue {queue!r} has other arguments: {problem}")
-        self._tags = []
         return ConsumerChannel(await self._link.channel(confirms=False))
 
     async def consume(self, source: ConsumerChannel) -> None:
         """Start the consumers. Deliveries may arrive before this returns. Raises BrokerUnavailable."""
         channel = source.channel
-        places: dict[str | None, tuple[int, str]] = {}
-        Content(channel, partial(self._take, source, places))
         try:
             for level, queue in enumerate(self._names.by_priority):
+                on_message = partial(self._on_message, source, level, queue)
                 for share in self._shares:
                     await guarded(channel.basic_qos(prefetch_count=share, timeout=RPC_SECONDS))
-                    tag = f"{self._consumer_id}_{len(self._tags)}"
-                    places[tag] = level, queue
-                    self._tags.append(tag)
+                    tag = f"{self._consumer_id}_{len(source.queue_of)}"
+                    source.queue_of[tag] = queue
                     await guarded(
-                        channel.basic_consume(queue, _unused, consumer_tag=tag, timeout=RPC_SECONDS)
+                        channel.basic_consume(queue, on_message, consumer_tag=tag, timeout=RPC_SECONDS)
                     )
         except CONNECTION_ERRORS as error:
             await source.close()
@@ -211,27 +164,17 @@ class Subscription:
     async def stop(self, source: ConsumerChannel) -> None:
         """Cancel the consumers. Delivered messages can still be acknowledged."""
         # `Recovery` compares consumer counts and relies on this order.
-        await source.stop(self._tags[::-1])
+        await source.stop(list(reversed(source.queue_of)))
 
     async def close(self) -> None:
         await self._link.close()
 
-    def _take(
-        self,
-        source: ConsumerChannel,
-        places: dict[str | None, tuple[int, str]],
-        delivered: spec.Basic.Deliver,
-        header: ContentHeader,
-        body: bytes,
+    async def _on_message(
+        self, source: ConsumerChannel, level: int, queue: str, message: DeliveredMessage
     ) -> None:
-        """places: consumer tag -> (lane, queue)."""
-        tag = delivered.delivery_tag
+        """aiormq starts a task per message. They stay in order because this never awaits."""
+        tag = message.delivery_tag
         assert tag is not None
         source.track(tag)
-        is_redelivered = bool(delivered.redelivered) or REDELIVERED in (header.properties.headers or {})
-        level, queue = places[delivered.consumer_tag]
-        self._receive(Delivery(source, tag, level, queue, body, is_redelivered))
-
-
-async def _unused(_: DeliveredMessage) -> None:
-    """`Content` takes the messages."""
+        is_redelivered = bool(message.redelivered) or REDELIVERED in (message.header.properties.headers or {})
+        self._receive(Delivery(source, tag, level, queue, message.body, is_redelivered))

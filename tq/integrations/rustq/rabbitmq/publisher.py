@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-import uuid
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from aiormq import exceptions, spec
 from aiormq.channel import Channel
-from pamqp.body import ContentBody
-from pamqp.frame import marshal
-from pamqp.header import ContentHeader
 
 from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
@@ -22,9 +18,9 @@ from tq.integrations.rustq.rabbitmq.connection import (
     ConnectionLost,
     Link,
     close_channel,
+    guarded,
     on_closed,
 )
-from tq.integrations.rustq.rabbitmq.frame_writer import FrameWriter
 from tq.telemetry.logs import get_logger
 
 PERSISTENT = 2
@@ -32,68 +28,61 @@ CONTENT_TYPE = "application/json"
 
 
 class ConfirmChannel:
-    """Belongs to one channel and ends with it."""
+    """Publishes on one channel, and fails all unconfirmed messages with the reason when it closes.
+
+    aiormq alone would leave a publish that is waiting for its write queue blocked forever.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
-        self._name = uuid.uuid4().hex
-        self._writer = FrameWriter(channel)
-        self._head: tuple[str, bytes] = ("", b"")
-        """the frame before the last message, which the next one for the same queue has too"""
-        on_closed(channel, self._lose)
+        self._unconfirmed: dict[asyncio.Future[object], asyncio.Task[None]] = {}
+        on_closed(channel, self._fail_all)
 
     def send(
         self, body: bytes, *, queue: str, headers: Mapping[str, str | int] | None = None
     ) -> asyncio.Future[object]:
-        """Done once RabbitMQ has the message on disk; fails with the library's PublishError (there is no such queue),
-        DeliveryError (not taken), or when the channel is lost.
+        """Publish in call order. The future resolves once RabbitMQ has the message on disk.
 
-        Raises ChannelInvalidStateError when it is lost already.
+        It fails with PublishError (no such queue), DeliveryError (rejected) or one of CONNECTION_ERRORS.
+        Raises ChannelInvalidStateError if the channel is already closed.
         """
-        channel = self.channel
-        if channel.is_closed:
+        if self.channel.is_closed:
             raise exceptions.ChannelInvalidStateError("closed")
-        tag = channel.delivery_tag + 1
-        # The library finds by its id what is sent back, for there is no such queue.
-        message_id = f"{self._name}-{tag}"
-        frames = b"".join(self._frames(body, queue, headers, message_id))
-        channel.delivery_tag = tag
+        properties = spec.Basic.Properties(
+            delivery_mode=PERSISTENT, content_type=CONTENT_TYPE, headers=dict(headers) if headers else None
+        )
         confirmed: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        channel.confirmations[tag] = confirmed
-        channel.message_id_delivery_tag[message_id] = tag
-
-        def over(_: asyncio.Future[object]) -> None:
-            channel.message_id_delivery_tag.pop(message_id, None)
-            if not confirmed.cancelled():
-                confirmed.exception()  # whoever waited may have gone
-
-        confirmed.add_done_callback(over)
-        self._writer.put(frames)
+        self._unconfirmed[confirmed] = asyncio.create_task(self._publish(confirmed, body, queue, properties))
         return confirmed
 
-    def _frames(
-        self, body: bytes, queue: str, headers: Mapping[str, str | int] | None, message_id: str
-    ) -> Iterator[bytes]:
-        number = self.channel.number
-        if self._head[0] != queue:
-            head = spec.Basic.Publish(exchange="", routing_key=queue, mandatory=True)
-            self._head = queue, marshal(head, number)
-        yield self._head[1]
-        properties = spec.Basic.Properties(
-            delivery_mode=PERSISTENT,
-            content_type=CONTENT_TYPE,
-            message_id=message_id,
-            headers=dict(headers) if headers else None,
-        )
-        yield marshal(ContentHeader(properties=properties, body_size=len(body)), number)
-        size = self.channel.max_content_size
-        for start in range(0, len(body), size):
-            yield marshal(ContentBody(body[start : start + size]), number)
+    async def _publish(
+        self, confirmed: asyncio.Future[object], body: bytes, queue: str, properties: spec.Basic.Properties
+    ) -> None:
+        try:
+            await guarded(
+                self.channel.basic_publish(
+                    body, routing_key=queue, properties=properties, mandatory=True, wait=False
+                )
+            )
+        except CONNECTION_ERRORS as error:
+            self._resolve(confirmed, error)
+        else:
+            self._resolve(confirmed, None)
 
-    def _lose(self, reason: str) -> None:
-        for confirmed in self.channel.confirmations.values():
-            if isinstance(confirmed, asyncio.Future) and not confirmed.done():
-                confirmed.set_exception(exceptions.ChannelInvalidStateError(reason))
+    def _fail_all(self, reason: str) -> None:
+        for confirmed, task in list(self._unconfirmed.items()):
+            task.cancel()
+            self._resolve(confirmed, exceptions.ChannelInvalidStateError(reason))
+
+    def _resolve(self, confirmed: asyncio.Future[object], error: Exception | None) -> None:
+        self._unconfirmed.pop(confirmed, None)
+        if confirmed.done():
+            return
+        if error is None:
+            confirmed.set_result(None)
+        else:
+            confirmed.set_exception(error)
+            confirmed.exception()  # Mark it as retrieved: the caller may have timed out.
 
 
 log = get_logger("rustq")

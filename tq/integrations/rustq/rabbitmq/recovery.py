@@ -89,6 +89,17 @@ class Recovery:
             tolerance_ms[self._names.main] = HELD_MS
         return tolerance_ms
 
+    async def was_deleted(self, queue: str) -> bool:
+        """Whether a consumer was cancelled by the queue's deletion rather than by its node going down.
+
+        A queue that is available counts as deleted, because a producer may have recreated it already.
+        """
+        try:
+            await self._link.counts(queue)
+        except BrokerUnavailable:
+            return False
+        return True
+
     async def is_queue_lost(self) -> bool:
         """Whether the queue is new, was deleted or lost its data. Raises BrokerUnavailable.
 

@@ -22,7 +22,7 @@ from tq.integrations.rustq.names import QueueNames
 from tq.integrations.rustq.options import WorkerOptions
 from tq.integrations.rustq.rabbitmq.acks import JobRun, Settler
 from tq.integrations.rustq.rabbitmq.connection import Link
-from tq.integrations.rustq.rabbitmq.consumer import DELETED, ConsumerChannel, Subscription
+from tq.integrations.rustq.rabbitmq.consumer import ConsumerChannel, Subscription
 from tq.integrations.rustq.rabbitmq.dispatcher import JobDispatcher
 from tq.integrations.rustq.rabbitmq.publisher import Publisher
 from tq.integrations.rustq.rabbitmq.recovery import Recovery
@@ -162,7 +162,7 @@ class RabbitWorker:
                 worker_id=self._worker_id,
             )
             await source.close()
-            if reason.startswith(DELETED):
+            if source.cancelled_queue and await self._recovery.was_deleted(source.cancelled_queue):
                 self._lost_types = self._handlers.job_types
                 await self._requeue()
             await self._pause()

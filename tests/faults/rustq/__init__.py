@@ -1,0 +1,1 @@
+"""The rustq library under Redis and RabbitMQ failures."""
