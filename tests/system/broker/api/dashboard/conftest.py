@@ -1,4 +1,4 @@
-"""One browser for all these tests, one broker and one worker for those of a file; a tab of its own for each."""
+"""One browser per package, one broker and worker per module, and one tab per test."""
 
 from __future__ import annotations
 

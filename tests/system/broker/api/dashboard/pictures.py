@@ -1,4 +1,4 @@
-"""Takes the pictures of docs/dashboard.md: `python -m tests.system.broker.api.dashboard.pictures DIRECTORY`."""
+"""Takes the screenshots for docs/dashboard.md. Run it with `make pictures`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from tq import Task
 
 WINDOW = {"width": 1280, "height": 800}
 HEIGHT_MIN, SHORT, TALL = 300, 540, 800
-"""A picture ends where its page does, between these: a list is told by its first rows, and pictures are kept small."""
+"""Screenshots are cropped to the page's height, within these bounds."""
 BOTTOM = "() => document.querySelector('main').lastElementChild.getBoundingClientRect().bottom + 24"
 NEUTRAL = """(root) => {
     const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
-    while (texts.nextNode()) texts.currentNode.nodeValue = texts.currentNode.nodeValue.replaceAll(root, '/srv/tq');
+    while (texts.nextNode())
+        texts.currentNode.nodeValue = texts.currentNode.nodeValue.replaceAll(root, '/srv/tq');
 }"""
-"""Tracebacks name where the program lies, which is nobody's business."""
+"""Replaces the checkout's path in tracebacks."""
 MAILS = 400
 
 
@@ -34,7 +35,7 @@ def main() -> int:
 
 
 def take(browser: Browser, directory: Path) -> None:
-    """Write them, of a broker and workers of their own."""
+    """Take the screenshots against a new broker and workers."""
     with (
         tempfile.TemporaryDirectory() as scratch,
         serving(Path(scratch)) as site,
@@ -45,7 +46,7 @@ def take(browser: Browser, directory: Path) -> None:
 
 
 def work(site: Site) -> str:
-    """A broker's ordinary afternoon; the id of a task that failed."""
+    """Submit a typical workload and return the id of a failed task."""
     client = site.client
     client.submit_tasks([Task("echo", b'{"to": "ada@example.org"}', queue="mail") for _ in range(MAILS)])
     failed = [

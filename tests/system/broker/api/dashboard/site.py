@@ -1,4 +1,4 @@
-"""A real broker with a real worker, a browser, and a tab that notes what must not happen in it."""
+"""A real broker, worker and browser, and a tab that records errors and third-party requests."""
 
 from __future__ import annotations
 
@@ -19,17 +19,16 @@ from lab.processes import Process, start_broker, start_worker, wait_until
 from tq import Client
 
 WAIT_S = 60.0
-"""Longest wait for anything to show; what is quick is not slowed down by it."""
 WORKER = "worker-1"
 NETWORK_ERRORS = ("Failed to load resource", "WebSocket connection to")
-"""What Chromium itself writes to the console about a call or a socket that failed; only where a test makes them fail."""
+"""Chromium's own console messages for failed requests. Allowed only when `Tab.may_fail` is set."""
 
 T = TypeVar("T")
 
 
 @dataclass
 class Site:
-    """One broker and what stands around it. client: a client of it. key: for REST, empty = none."""
+    """A running broker and its client. `key` is the API key for REST, if any."""
 
     directory: Path
     broker: Process
@@ -39,7 +38,7 @@ class Site:
     key: str = ""
 
     def call(self, method: str, path: str, body: object = None) -> Any:
-        """One call below /api/v1; its document."""
+        """Send a request under /api/v1 and return the parsed response."""
         headers = {"Content-Type": "application/json"}
         if self.key:
             headers["Authorization"] = f"Bearer {self.key}"
@@ -104,7 +103,7 @@ def browsing() -> Iterator[Browser]:
 
 
 class Tab:
-    """One tab of one visitor. `check` fails when a page did what no page may."""
+    """A browser tab. `check` fails on console errors, third-party requests and injected scripts."""
 
     def __init__(self, browser: Browser, origin: str, **context: Any) -> None:
         """context: as for Playwright's `new_context`."""
@@ -113,7 +112,7 @@ class Tab:
         self.page: Page = self._context.new_page()
         self.origin = origin
         self.may_fail = False
-        """Calls are made to fail: what Chromium itself writes about that is let pass."""
+        """Set by tests that make requests fail on purpose."""
         self.requests: list[str] = []
         self.errors: list[str] = []
         self.page.on("request", lambda request: self.requests.append(request.url))
@@ -138,10 +137,10 @@ class Tab:
     def close(self) -> None:
         self._context.close()
 
-    # ------------------------------------------------------------ moving
+    # Navigation
 
     def open(self, path: str, name: str = "") -> Locator:
-        """Go to an address, and return `main` once the page has drawn. name: of the page, when it is to be checked."""
+        """Navigate and return `main` once it has rendered, optionally checking the page's name."""
         self.page.goto(self.origin + path)
         return self.shown(name)
 
@@ -163,7 +162,7 @@ class Tab:
         return [str(row.get_attribute("data-id")) for row in found.all()]
 
     def confirm(self, **fields: str) -> None:
-        """Fill in the open dialog and do what it asks about; returns when it has closed."""
+        """Fill in and confirm the open dialog, then wait for it to close."""
         for name, value in fields.items():
             self.page.locator(f'dialog[open] [name="{name}"]').fill(value)
         self.page.locator('dialog[open] [data-test="confirm"]').click()

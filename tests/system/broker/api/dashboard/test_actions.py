@@ -1,4 +1,4 @@
-"""Every action of the dashboard does what it says, to the broker and not only to the page."""
+"""Every dashboard action takes effect in the broker."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from tests.system.broker.api.dashboard.site import Site, Tab, eventually, workin
 from tq import Task
 from tq.errors import TaskNotFound
 
-SLOWLY = 40
-"""Dead letters of which one a second is retried, until it is stopped: far more than a slow browser lets through."""
+RATE_LIMITED_TASKS = 40
+"""Enough dead letters that a retry at one per second is still running when a slow browser stops it."""
 
 
 def finished(tab: Tab, run: int = 1) -> int:
-    """How many tasks the run that is shown has done, once it is done. run: which of this tab's."""
+    """Wait for the tab's n-th bulk action and return how many tasks it changed."""
     panel = tab.find("progress").nth(run - 1)
     eventually(lambda: panel.get_attribute("data-state") == "done", "the run does not end")
     return int(panel.get_attribute("data-done") or -1)
@@ -23,16 +23,16 @@ def test_a_task_is_submitted_by_hand(tab: Tab, site: Site) -> None:
     tab.open("/tasks?queue=by-hand", "tasks")
     tab.find("submit").click()
 
-    tab.confirm(task_type="nobody-serves", queue="by-hand", payload='{"a": 1}', priority="high")
+    tab.confirm(task_type="unserved-type", queue="by-hand", payload='{"a": 1}', priority="high")
 
     (task_id,) = eventually(lambda: tab.rows("tasks"), "the new task is not listed")
     task = site.client.get_task(task_id, with_payload=True)
-    assert (task.view.task_type, task.view.queue, task.view.priority) == ("nobody-serves", "by-hand", 200)
+    assert (task.view.task_type, task.view.queue, task.view.priority) == ("unserved-type", "by-hand", 200)
     assert task.view.payload == b'{"a": 1}'
 
 
 def test_a_waiting_task_is_cancelled_and_retried_from_its_page(tab: Tab, site: Site) -> None:
-    task_id = site.client.submit_task("nobody-serves", queue="one")
+    task_id = site.client.submit_task("unserved-type", queue="one")
     tab.open(f"/tasks/{task_id}", "task")
 
     tab.find("cancel").click()
@@ -47,6 +47,24 @@ def test_a_waiting_task_is_cancelled_and_retried_from_its_page(tab: Tab, site: S
     assert (task.status, task.view.max_retries) == ("pending", 7)
 
 
+def test_change_priority_and_run_now(tab: Tab, site: Site) -> None:
+    task_id = site.client.submit_task("echo", delay="1h")
+    tab.open(f"/tasks/{task_id}", "task")
+    for typed, priority in (("7", 7), ("high", 200)):
+        tab.find("set-priority").click()
+        tab.confirm(priority=typed)
+        task = site.client.get_task(task_id)
+        assert (task.status, task.view.priority) == ("scheduled", priority)
+
+    tab.find("run-now").click()
+    tab.confirm()
+
+    tab.find("toast").get_by_text("Queued").wait_for()
+    site.wait_for_status("completed", task_id)
+    tab.find("set-priority").wait_for(state="detached")
+    assert tab.find("run-now").count() == 0
+
+
 def test_a_running_task_is_stopped(tab: Tab, site: Site) -> None:
     task_id = site.client.submit_task("sleep", b"600")
     site.wait_for_status("in_progress", task_id)
@@ -58,7 +76,7 @@ def test_a_running_task_is_stopped(tab: Tab, site: Site) -> None:
     site.wait_for_status("cancelled", task_id)
 
 
-def test_a_question_about_a_task_is_taken_back_once_the_task_has_ended(tab: Tab, site: Site) -> None:
+def test_dialog_closes_when_its_task_finishes(tab: Tab, site: Site) -> None:
     task_id = site.client.submit_task("echo", delay="1h")
     tab.open(f"/tasks/{task_id}", "task")
     tab.find("cancel").click()
@@ -67,13 +85,13 @@ def test_a_question_about_a_task_is_taken_back_once_the_task_has_ended(tab: Tab,
     site.client.cancel_task(task_id)
 
     tab.page.locator("dialog").wait_for(state="detached")
-    tab.find("toast").get_by_text("The task is cancelled now: nothing was done").wait_for()
+    tab.find("toast").get_by_text("The task is now cancelled; no action was taken").wait_for()
 
 
 def test_a_clone_carries_the_same_payload_and_waits_for_the_same_tasks(tab: Tab, site: Site) -> None:
-    before = site.client.submit_task("nobody-serves", queue="before-the-clones")
+    before = site.client.submit_task("unserved-type", queue="before-the-clones")
     first = site.client.submit_task(
-        "nobody-serves", b"\x00\xff\x01", queue="clones", priority=7, dependencies=[before]
+        "unserved-type", b"\x00\xff\x01", queue="clones", priority=7, dependencies=[before]
     )
     tab.open(f"/tasks/{first}", "task")
 
@@ -89,7 +107,7 @@ def test_a_clone_carries_the_same_payload_and_waits_for_the_same_tasks(tab: Tab,
 
 
 def test_selected_tasks_are_cancelled_and_the_others_are_not(tab: Tab, site: Site) -> None:
-    ids = site.client.submit_tasks([Task("nobody-serves", queue="some") for _ in range(3)])
+    ids = site.client.submit_tasks([Task("unserved-type", queue="some") for _ in range(3)])
     tab.open("/tasks?queue=some", "tasks")
     for task_id in ids[:2]:
         tab.row("tasks", task_id).locator("input[type=checkbox]").check()
@@ -101,8 +119,8 @@ def test_selected_tasks_are_cancelled_and_the_others_are_not(tab: Tab, site: Sit
     assert [site.status(task_id) for task_id in ids] == ["cancelled", "cancelled", "pending"]
 
 
-def test_all_that_match_are_changed_not_only_those_of_the_page(tab: Tab, site: Site) -> None:
-    site.client.submit_tasks([Task("nobody-serves", queue="all") for _ in range(120)])
+def test_select_all_covers_every_page(tab: Tab, site: Site) -> None:
+    site.client.submit_tasks([Task("unserved-type", queue="all") for _ in range(120)])
     tab.open("/tasks?queue=all", "tasks")
     tab.find("select-page").check()
     tab.find("select-all").click()
@@ -133,7 +151,10 @@ def test_a_group_of_dead_letters_is_retried_with_more_retries_and_only_it(tab: T
 
 
 def test_a_retry_of_all_keeps_to_its_rate_and_can_be_stopped(tab: Tab, site: Site) -> None:
-    ids = [site.client.submit_task("fail", b"slowly", max_retries=0, queue="rated") for _ in range(SLOWLY)]
+    ids = [
+        site.client.submit_task("fail", b"slowly", max_retries=0, queue="rated")
+        for _ in range(RATE_LIMITED_TASKS)
+    ]
     with working(site, "rated-worker", "--queues", "rated"):
         site.wait_for_status("dead_letter", *ids)
     tab.open("/dlq?queue=rated", "dlq")
@@ -148,7 +169,7 @@ def test_a_retry_of_all_keeps_to_its_rate_and_can_be_stopped(tab: Tab, site: Sit
     tab.find("stop").click()
 
     tab.page.locator("[data-test=progress][data-state=stopped]").wait_for()
-    assert 1 < site.client.list_tasks(queue="rated", status="pending").total < SLOWLY
+    assert 1 < site.client.list_tasks(queue="rated", status="pending").total < RATE_LIMITED_TASKS
 
 
 def test_a_group_of_dead_letters_is_deleted_and_one_of_another_is_retried_alone(tab: Tab, site: Site) -> None:
@@ -191,7 +212,7 @@ def test_one_dead_letter_is_deleted_from_its_group(tab: Tab, site: Site) -> None
 
 
 def test_a_queue_is_paused_with_a_reason_resumed_and_purged(tab: Tab, site: Site) -> None:
-    site.client.submit_tasks([Task("nobody-serves", queue="door") for _ in range(4)])
+    site.client.submit_tasks([Task("unserved-type", queue="door") for _ in range(4)])
     tab.open("/queues", "queues")
     row = tab.row("queues", "door")
 
@@ -235,7 +256,7 @@ def test_a_worker_is_drained_and_leaves_once_it_runs_nothing(tab: Tab, site: Sit
     tab.row("workers", session).wait_for(state="detached")
 
 
-def test_an_action_that_the_broker_refuses_says_why_and_changes_nothing(tab: Tab, site: Site) -> None:
+def test_rejected_action_shows_the_reason(tab: Tab, site: Site) -> None:
     tab.may_fail = True
     tab.open("/tasks", "tasks")
     tab.find("submit").click()
@@ -249,9 +270,9 @@ def test_an_action_that_the_broker_refuses_says_why_and_changes_nothing(tab: Tab
     tab.page.locator("dialog[open]").wait_for(state="detached")
 
 
-def test_a_queue_whose_name_cannot_be_seen_is_purged_by_typing_what_is_shown(tab: Tab, site: Site) -> None:
+def test_queue_with_invisible_characters_is_purged_by_its_escaped_name(tab: Tab, site: Site) -> None:
     name = " odd\u200b\u202e  name"
-    task_id = site.client.submit_task("nobody-serves", queue=name)
+    task_id = site.client.submit_task("unserved-type", queue=name)
     tab.open("/queues", "queues")
     shown = tab.row("queues", name).get_by_role("link").first.inner_text()
     assert shown == "\\u{20}odd\\u{200b}\\u{202e} \\u{20}name"

@@ -1,4 +1,4 @@
-"""What is in the data stays data, and everything can be done without a mouse, on a phone, by everybody."""
+"""Escaping of untrusted data, accessibility, keyboard use and phone layouts."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ AXE_OPTIONS: dict[str, dict[str, Any]] = {
     "light": {"resultTypes": ["violations"]},
     "dark": {"resultTypes": ["violations"], "runOnly": ["color-contrast"]},
 }
-"""Of a page that was looked at in full, only the colours are others."""
+"""The dark theme changes only colours, so only contrast is checked again."""
 SERIOUS = ("serious", "critical")
 PHONE = {"width": 360, "height": 740}
-TURNED = "\u202e\u200b"
-"""Turns what stands after it around, and hides."""
-FREE = {"error", "state_reason", "paused_reason", "worker_id", "host", "version", "metadata"}
-"""Texts that others than the broker write."""
+INVISIBLE = "\u202e\u200b"
+"""A right-to-left override and a zero-width space."""
+UNTRUSTED = {"error", "state_reason", "paused_reason", "worker_id", "host", "version", "metadata"}
+"""Fields whose text comes from clients or workers."""
 
 
 @pytest.fixture(scope="module")
 def evil(site: Site) -> str:
-    """A failed task whose every text is hostile; its id. Around it one of everything there is to show."""
+    """Create a task in every state, and return a failed one that has markup in every field."""
     client = site.client
     task_id = client.submit_task("fail", EVIL.encode(), max_retries=0, metadata={EVIL: EVIL}, unique_key=EVIL)
     client.submit_task(EVIL, EVIL.encode(), queue=EVIL)
@@ -44,18 +44,18 @@ def evil(site: Site) -> str:
     return task_id
 
 
-def turned(document: Any, name: str = "") -> Any:
-    """A document of the broker in which every text from outside ends in what cannot be seen."""
+def with_invisible(document: Any, name: str = "") -> Any:
+    """Append invisible characters to every untrusted string of a response."""
     if isinstance(document, dict):
         return {
-            turned(key, "key") if name == "metadata" else key: turned(
+            with_invisible(key, "key") if name == "metadata" else key: with_invisible(
                 value, name if name == "metadata" else key
             )
             for key, value in document.items()
         }
     if isinstance(document, list):
-        return [turned(value, name) for value in document]
-    return document + TURNED if isinstance(document, str) and name in FREE | {"key"} else document
+        return [with_invisible(value, name) for value in document]
+    return document + INVISIBLE if isinstance(document, str) and name in UNTRUSTED | {"key"} else document
 
 
 def paths(evil: str, site: Site) -> list[tuple[str, str]]:
@@ -74,7 +74,7 @@ def paths(evil: str, site: Site) -> list[tuple[str, str]]:
     ]
 
 
-def test_hostile_texts_are_shown_as_they_are_and_run_nowhere(tab: Tab, site: Site, evil: str) -> None:
+def test_markup_in_data_is_shown_as_text(tab: Tab, site: Site, evil: str) -> None:
     for name, path in paths(evil, site):
         tab.open(path, name)
         assert tab.page.evaluate("() => window.hacked") is None
@@ -87,28 +87,28 @@ def test_hostile_texts_are_shown_as_they_are_and_run_nowhere(tab: Tab, site: Sit
     assert EVIL in tab.rows("queues")
 
 
-def test_no_text_hides_anything_or_turns_around_what_stands_beside_it(
-    tab: Tab, site: Site, evil: str
-) -> None:
-    def turn(route: Route) -> None:
+def test_invisible_and_bidi_characters_are_escaped(tab: Tab, site: Site, evil: str) -> None:
+    def inject(route: Route) -> None:
         answer = route.fetch()
-        route.fulfill(response=answer, json=turned(answer.json()))
+        route.fulfill(response=answer, json=with_invisible(answer.json()))
 
-    tab.page.route(re.compile("/api/v1/(tasks|workers|queues|failures|dead-letters)"), turn)
+    tab.page.route(re.compile("/api/v1/(tasks|workers|queues|failures|dead-letters)"), inject)
     for name, path in paths(evil, site):
-        tab.open(path + (TURNED if "worker=" in path else ""), name)
+        tab.open(path + (INVISIBLE if "worker=" in path else ""), name)
         shown = str(tab.page.evaluate("() => document.title + document.body.innerText"))
         assert ("\\u{202e}" in shown) == (name != "cluster"), name
-        assert not set(TURNED) & set(shown), name
+        assert not set(INVISIBLE) & set(shown), name
     tab.page.unroute_all(behavior="wait")
 
 
-def test_the_policy_lets_no_script_run_but_the_pages_own(tab: Tab) -> None:
+def test_csp_blocks_injected_scripts(tab: Tab) -> None:
     tab.open("/", "overview")
 
     blocked = tab.page.evaluate("""() => {
         const tries = {};
-        const attempt = (name, act) => { try { act(); tries[name] = 'done'; } catch { tries[name] = 'refused'; } };
+        const attempt = (name, act) => {
+            try { act(); tries[name] = 'done'; } catch { tries[name] = 'refused'; }
+        };
         const element = document.createElement('div');
         attempt('html', () => { element.innerHTML = '<b>x</b>'; });
         attempt('script', () => { document.createElement('script').textContent = 'window.hacked = 1'; });
@@ -162,7 +162,7 @@ def test_on_a_phone_no_page_is_too_wide_and_its_link_is_in_sight(
 
 
 def test_a_task_is_found_cancelled_and_retried_with_the_keyboard_alone(tab: Tab, site: Site) -> None:
-    task_id = site.client.submit_task("nobody-serves", queue="keys")
+    task_id = site.client.submit_task("unserved-type", queue="keys")
     keys = tab.page.keyboard
     tab.open("/", "overview")
 

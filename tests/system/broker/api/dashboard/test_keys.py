@@ -1,4 +1,4 @@
-"""Keys are on: the dashboard asks for one, keeps it for the tab, and shows only what it may do."""
+"""With authentication on, the dashboard prompts for a key and offers only permitted actions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TOKENS = {
     "worker": ("worker-token-4", "work_tasks"),
 }
 """key name -> its token, its permissions"""
-CHANGING = ("cancel", "retry", "delete", "purge", "pause", "drain", "submit", "clone")
+CHANGING = ("cancel", "retry", "delete", "purge", "pause", "drain", "submit", "clone", "set-priority")
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("keys")
     config = write_config(directory, TOKENS)
     with serving(directory, "--config", str(config), key="ops-token-1") as found:
-        found.client.submit_task("nobody-serves", queue="mail")
+        found.client.submit_task("unserved-type", queue="mail")
         yield found
 
 
@@ -38,7 +38,7 @@ def tab(browser: Browser, site: Site) -> Iterator[Tab]:
     found.close()
 
 
-def give(tab: Tab, token: str) -> None:
+def enter_key(tab: Tab, token: str) -> None:
     tab.page.locator('dialog[data-test="key"][open] [name="key"]').fill(token)
     tab.page.locator('dialog[data-test="key"][open] [data-test="confirm"]').click()
 
@@ -54,11 +54,11 @@ def test_the_shell_is_served_without_a_key_and_nothing_is_shown_before_one_is_gi
     tab.page.locator('dialog[data-test="key"][open]').wait_for()
     assert tab.page.get_by_text("mail").count() == 0
 
-    give(tab, "no-such-key")
-    tab.page.get_by_text("does not know that key").wait_for()
+    enter_key(tab, "no-such-key")
+    tab.page.get_by_text("API key is not valid").wait_for()
     assert tab.page.get_by_text("mail").count() == 0
 
-    give(tab, "ops-token-1")
+    enter_key(tab, "ops-token-1")
     tab.shown("queues")
     assert tab.rows("queues") == ["mail"]
     tab.wait_for("() => document.body.dataset.live === 'live'")
@@ -66,7 +66,7 @@ def test_the_shell_is_served_without_a_key_and_nothing_is_shown_before_one_is_gi
 
 def test_a_key_is_kept_for_the_tab_only_and_can_be_forgotten(tab: Tab, browser: Browser) -> None:
     tab.page.goto(tab.origin + "/queues")
-    give(tab, "ops-token-1")
+    enter_key(tab, "ops-token-1")
     tab.shown("queues")
     tab.page.reload()
     tab.shown("queues")
@@ -83,14 +83,14 @@ def test_a_key_is_kept_for_the_tab_only_and_can_be_forgotten(tab: Tab, browser: 
     tab.page.locator('dialog[data-test="key"][open]').wait_for()
 
 
-def test_a_key_is_shown_what_it_may_do_and_nothing_else(tab: Tab, browser: Browser, site: Site) -> None:
-    task_id = site.client.submit_task("nobody-serves", queue="mail")
+def test_only_permitted_actions_are_offered(tab: Tab, browser: Browser, site: Site) -> None:
+    task_id = site.client.submit_task("unserved-type", queue="mail")
     found = {}
     for name in ("viewer", "clerk", "ops"):
         one = Tab(browser, site.origin)
         one.may_fail = True
         one.page.goto(one.origin + "/")
-        give(one, TOKENS[name][0])
+        enter_key(one, TOKENS[name][0])
         one.shown("overview")
         found[name] = (
             buttons(one, f"/tasks/{task_id}", "task")
@@ -102,17 +102,17 @@ def test_a_key_is_shown_what_it_may_do_and_nothing_else(tab: Tab, browser: Brows
 
     assert found == {
         "viewer": set(),
-        "clerk": {"submit", "clone"},
-        "ops": {"cancel", "clone", "submit", "pause", "purge"},
+        "clerk": {"submit", "clone", "set-priority"},
+        "ops": {"cancel", "clone", "submit", "pause", "purge", "set-priority"},
     }
 
 
-def test_a_key_that_may_not_read_is_told_so(tab: Tab) -> None:
+def test_missing_read_permission_is_explained(tab: Tab) -> None:
     tab.page.goto(tab.origin + "/tasks")
-    give(tab, "worker-token-4")
-    # The list may have been refused already, and says so until it is known who asks.
-    told = tab.shown("locked")
-    assert "worker lacks the permission read_tasks" in told.inner_text()
-    assert "It may work as a worker" in told.inner_text()
+    enter_key(tab, "worker-token-4")
+    # The list may show a permission error until the key has been identified.
+    page = tab.shown("locked")
+    assert "worker lacks the read_tasks permission" in page.inner_text()
+    assert "This key can only run a worker" in page.inner_text()
     assert tab.rows("tasks") == []
     assert tab.page.get_by_role("navigation").get_by_role("link").count() == 0

@@ -1,4 +1,4 @@
-"""The feed is cut, the broker dies and comes back: the pages say so, and go on by themselves."""
+"""Pages report a lost event stream or broker, and recover without a reload."""
 
 from __future__ import annotations
 
@@ -20,25 +20,23 @@ RETRY_MS_MAX = 15_000
 STEP_MS = 500
 POLL_MS = 4_000
 QUIET_MS = 3_000
-"""Longer than the least time between two readings of a list."""
+"""Longer than the minimum interval between list refreshes."""
 ATTEMPTS_UNTIL_RARE = 6
-"""So many attempts in vain, and the next one is more than a poll away."""
+"""After this many failed reconnects, the backoff exceeds the polling interval."""
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    """A broker by itself, at a REST port that it can come back to."""
+    """A broker on a reserved REST port, so that it can restart there."""
     with ReservedPort() as port, serving(tmp_path, "--rest-port", str(port.number)) as found:
         yield found
 
 
-def test_a_page_is_stale_while_the_broker_is_away_and_goes_on_when_it_is_back(
-    browser: Browser, site: Site
-) -> None:
+def test_page_is_stale_during_an_outage_and_then_recovers(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
     tab.may_fail = True
-    site.client.submit_task("nobody-serves")
-    # The files of the other pages are not fetched ahead: they are missing when the broker is away.
+    site.client.submit_task("unserved-type")
+    # Disable prefetching, so that other pages cannot load during the outage.
     tab.page.add_init_script("window.requestIdleCallback = () => 0")
     tab.open("/", "overview")
     tab.wait_for("() => document.body.dataset.live === 'live'")
@@ -49,13 +47,13 @@ def test_a_page_is_stale_while_the_broker_is_away_and_goes_on_when_it_is_back(
     tab.find("stale").wait_for()
     assert tab.find("count-pending").locator("b").inner_text() == "1", "what was known stays to be seen"
     tab.page.get_by_role("navigation").get_by_role("link", name="Queues").click()
-    tab.page.get_by_text("could not be fetched").wait_for()
+    tab.page.get_by_text("could not be loaded").wait_for()
 
     with start_broker(site.directory, "--rest-port", site.origin.rpartition(":")[2]) as broker:
         addresses = broker.wait_for_event("ready")["addresses"]
         assert isinstance(addresses, dict)
         with Client(str(addresses["tcp"])) as client:
-            client.submit_task("nobody-serves")
+            client.submit_task("unserved-type")
             tab.shown("queues")
             tab.page.get_by_role("navigation").get_by_role("link", name="Overview").click()
             tab.shown("overview")
@@ -68,14 +66,14 @@ def test_a_page_is_stale_while_the_broker_is_away_and_goes_on_when_it_is_back(
     tab.close()
 
 
-def test_without_the_feed_a_page_asks_by_itself(browser: Browser, site: Site) -> None:
+def test_page_polls_without_the_event_stream(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
     tab.may_fail = True
     tab.page.route_web_socket("**/api/v1/events*", lambda route: route.close())
     tab.open("/", "overview")
     tab.wait_for("() => document.body.dataset.live === 'polling'")
 
-    site.client.submit_task("nobody-serves")
+    site.client.submit_task("unserved-type")
 
     eventually(
         lambda: tab.find("count-pending").locator("b").inner_text() == "1", "the page did not ask again"
@@ -84,7 +82,7 @@ def test_without_the_feed_a_page_asks_by_itself(browser: Browser, site: Site) ->
     tab.close()
 
 
-def test_attempts_to_reach_the_feed_again_grow_rarer_up_to_a_bound(browser: Browser, site: Site) -> None:
+def test_reconnect_backoff_grows_up_to_a_limit(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
     tab.may_fail = True
     tab.page.clock.install()
@@ -113,9 +111,7 @@ def test_attempts_to_reach_the_feed_again_grow_rarer_up_to_a_bound(browser: Brow
     tab.close()
 
 
-def test_the_list_of_tasks_is_read_again_when_the_feed_tells_that_something_moved_and_not_before(
-    browser: Browser, site: Site
-) -> None:
+def test_task_list_refreshes_only_when_the_statistics_change(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
     feed: list[WebSocketRoute] = []
     tab.page.route_web_socket("**/api/v1/events*", lambda route: feed.append(route))
@@ -123,14 +119,14 @@ def test_the_list_of_tasks_is_read_again_when_the_feed_tells_that_something_move
     tab.open("/tasks", "tasks")
     eventually(lambda: feed, "the page does not listen")
     stats = site.call("GET", "/stats")
-    # A page that is left alone for long asks, or dials again: it hears the same both ways.
+    # Polling must return the same statistics as the stream.
     tab.page.route("**/api/v1/stats*", lambda route: route.fulfill(json=stats))
 
     def readings() -> int:
         return sum("/api/v1/tasks?" in url for url in tab.requests)
 
-    def tell(pending: int) -> int:
-        """How many times the list was read by the time the page has heard of so many tasks."""
+    def push(pending: int) -> int:
+        """Push this pending count and return how many times the list has been fetched."""
         tab.page.clock.run_for(QUIET_MS)
         stats["pending_count"] = pending
         feed[-1].send(json.dumps({**stats, "type": "stats", "at": "2026-01-01T00:00:00Z"}))
@@ -138,41 +134,41 @@ def test_the_list_of_tasks_is_read_again_when_the_feed_tells_that_something_move
         tab.shown("tasks")
         return readings()
 
-    def tell_until_it_is_read(pending: int) -> int:
-        """The same, told again until it was read: there is a least time between two readings."""
+    def push_until_fetched(pending: int) -> int:
+        """Push until the list is fetched, which is rate limited."""
         before = readings()
-        return eventually(lambda: now if (now := tell(pending)) > before else 0, "the list is not read again")
+        return eventually(lambda: now if (now := push(pending)) > before else 0, "the list is not read again")
 
-    first = tell_until_it_is_read(1)
-    assert tell(1) == first
-    site.client.submit_task("nobody-serves")
-    assert tell_until_it_is_read(2) == first + 1
+    first = push_until_fetched(1)
+    assert push(1) == first
+    site.client.submit_task("unserved-type")
+    assert push_until_fetched(2) == first + 1
     eventually(lambda: len(tab.rows("tasks")) == 1, "the new task is not shown")
     tab.check()
     tab.close()
 
 
-def test_a_broker_that_is_back_is_listened_to_at_once(browser: Browser, site: Site) -> None:
+def test_stream_reconnects_as_soon_as_the_broker_is_back(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
     tab.may_fail = True
     tab.page.clock.install()
     stats = {**site.call("GET", "/stats"), "type": "stats", "at": "2026-01-01T00:00:00Z"}
-    is_away = True
+    is_down = True
 
     def dial(route: WebSocketRoute) -> None:
-        if is_away:
+        if is_down:
             route.close()
         else:
             route.send(json.dumps(stats))
 
     tab.page.route_web_socket("**/api/v1/events*", dial)
-    tab.page.route("**/api/v1/stats", lambda route: route.abort() if is_away else route.continue_())
+    tab.page.route("**/api/v1/stats", lambda route: route.abort() if is_down else route.continue_())
     tab.open("/cluster", "cluster")
     for _ in range(ATTEMPTS_UNTIL_RARE):
         tab.page.clock.run_for(RETRY_MS_MAX)
     tab.wait_for("() => document.body.dataset.live === 'stale'")
 
-    is_away = False
+    is_down = False
     tab.page.clock.run_for(POLL_MS)
 
     tab.wait_for("() => document.body.dataset.live === 'live'")

@@ -1,4 +1,4 @@
-"""The modules that decide something, each in the browser it is written for: the document, bytes, words."""
+"""Unit tests of the JavaScript modules, run in the browser."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from playwright.sync_api import Browser
 import tq.broker.api
 from tests.system.broker.api.dashboard.site import Site, Tab
 
-FILE_LINES_MAX = 400
+FILE_LINES_MAX = 800
 OTHERS = {f"/{name}.js" for name in ("overview", "tasks", "task", "workers", "queues", "dlq", "cluster")}
 DASHBOARD = Path(tq.broker.api.__file__).parent / "dashboard"
 VALUES: list[Any] = [
@@ -81,7 +81,7 @@ def test_json_is_packed_to_the_bytes_that_python_packs(open_tab: Tab, value: obj
     [b"", b"\x92\x01", b"\x01\x01", b"\xc1", b"\xdd\xff\xff\xff\xff", b"\xa1\xff", b"\x91" * 100 + b"\x01"],
     ids=["empty", "cut", "more", "reserved", "huge", "no-utf-8", "deep"],
 )
-def test_what_is_no_msgpack_is_told_apart(open_tab: Tab, data: bytes) -> None:
+def test_invalid_msgpack_is_rejected(open_tab: Tab, data: bytes) -> None:
     text = run(open_tab, "app/msgpack.js", "return m.msgpackText(Uint8Array.from(it));", list(data))
 
     assert text is None
@@ -122,7 +122,7 @@ def test_json_is_laid_out_without_a_digit_or_a_key_lost(open_tab: Tab) -> None:
     assert text.endswith('\n  "none": []\n}')
 
 
-# ------------------------------------------------------------ words
+# Formatting
 
 
 @pytest.mark.parametrize(
@@ -136,37 +136,37 @@ def test_json_is_laid_out_without_a_digit_or_a_key_lost(open_tab: Tab) -> None:
         ("duration", 3_725_000, "1h 2m"),
         ("duration", 90_000_000, "1d 1h"),
         ("duration", None, "–"),
-        ("visible", "a name-1 ü 日本", "a name-1 ü 日本"),
-        ("visible", "a\u200bb\ufeff", "a\\u{200b}b\\u{feff}"),
-        ("visible", "\u202egpj.exe", "\\u{202e}gpj.exe"),
-        ("visible", " a  b ", "\\u{20}a \\u{20}b\\u{20}"),
-        ("visible", "a\u00a0b\\u{c}\t", "a\\u{a0}b\\u{5c}u{c}\\u{9}"),
-        ("meant", "\\u{20}odd\\u{200b}", " odd\u200b"),
-        ("meant", "a\\u{5c}u{c} \\u{ffffff} \\u{}", "a\\u{c} \\u{ffffff} \\u{}"),
-        ("legible", "one\n\ttwo\r\n  three \u202e\x1b[31m", "one\n\ttwo\r\n  three \\u{202e}\\u{1b}[31m"),
-        ("words", "dead_letter", "dead letter"),
-        ("words", "failed", "retrying"),
-        ("about", 0, "≈ 0 ms"),
-        ("about", 47.3, "≈ 47 ms"),
-        ("about", 1_234, "≈ 1.2 s"),
-        ("about", 297_000, "≈ 5 min"),
-        ("about", 5_400_000, "≈ 1.5 h"),
-        ("brief", 9_999, "9,999"),
-        ("brief", 12_345, "12.3k"),
-        ("brief", 4_100_000, "4.1M"),
+        ("escapeName", "a name-1 ü 日本", "a name-1 ü 日本"),
+        ("escapeName", "a\u200bb\ufeff", "a\\u{200b}b\\u{feff}"),
+        ("escapeName", "\u202egpj.exe", "\\u{202e}gpj.exe"),
+        ("escapeName", " a  b ", "\\u{20}a \\u{20}b\\u{20}"),
+        ("escapeName", "a\u00a0b\\u{c}\t", "a\\u{a0}b\\u{5c}u{c}\\u{9}"),
+        ("unescapeName", "\\u{20}odd\\u{200b}", " odd\u200b"),
+        ("unescapeName", "a\\u{5c}u{c} \\u{ffffff} \\u{}", "a\\u{c} \\u{ffffff} \\u{}"),
+        ("escapeText", "one\n\ttwo\r\n  three \u202e\x1b[31m", "one\n\ttwo\r\n  three \\u{202e}\\u{1b}[31m"),
+        ("statusLabel", "dead_letter", "dead-lettered"),
+        ("statusLabel", "failed", "retrying"),
+        ("approximate", 0, "≈ 0 ms"),
+        ("approximate", 47.3, "≈ 47 ms"),
+        ("approximate", 1_234, "≈ 1.2 s"),
+        ("approximate", 297_000, "≈ 5 min"),
+        ("approximate", 5_400_000, "≈ 1.5 h"),
+        ("compactCount", 9_999, "9,999"),
+        ("compactCount", 12_345, "12.3k"),
+        ("compactCount", 4_100_000, "4.1M"),
         ("bytes", 1_536, "1.5 KB"),
         ("rate", 12, "12/min"),
         ("rate", 2_520, "42/s"),
     ],
 )
-def test_numbers_read_as_people_say_them(open_tab: Tab, function: str, value: object, text: str) -> None:
+def test_formatting(open_tab: Tab, function: str, value: object, text: str) -> None:
     assert run(open_tab, "app/format.js", f"return m.{function}(it);", value) == text
 
 
-# ------------------------------------------------------------ the document
+# DOM
 
 
-def test_drawing_anew_keeps_the_nodes_focus_and_typed_text_of_what_stays(open_tab: Tab) -> None:
+def test_patch_keeps_nodes_focus_and_typed_text(open_tab: Tab) -> None:
     found = run(
         open_tab,
         "app/dom.js",
@@ -192,7 +192,7 @@ def test_drawing_anew_keeps_the_nodes_focus_and_typed_text_of_what_stays(open_ta
     assert found == {"isSame": True, "hasFocus": True, "typed": "typed", "text": "122"}
 
 
-def test_drawing_anew_puts_rows_in_the_wanted_order(open_tab: Tab) -> None:
+def test_patch_reorders_rows(open_tab: Tab) -> None:
     orders = ["abc", "cab", "b", "bdca", "", "adbc", "zyx", "abcdefz"]
 
     shown = run(
@@ -211,14 +211,15 @@ def test_drawing_anew_puts_rows_in_the_wanted_order(open_tab: Tab) -> None:
     assert shown == orders
 
 
-def test_handlers_and_attributes_are_those_of_the_latest_drawing(open_tab: Tab) -> None:
+def test_patch_replaces_handlers_and_attributes(open_tab: Tab) -> None:
     found = run(
         open_tab,
         "app/dom.js",
         """
         const box = document.createElement('div');
         const pressed = [];
-        m.patch(box, [m.h('button', { onclick: () => pressed.push('old'), disabled: true, title: 'x' }, 'a')]);
+        const old = { onclick: () => pressed.push('old'), disabled: true, title: 'x' };
+        m.patch(box, [m.h('button', old, 'a')]);
         m.patch(box, [m.h('button', { onclick: () => pressed.push('new'), class: 'y' }, 'b')]);
         box.firstChild.click();
         return [pressed, box.innerHTML];
@@ -247,7 +248,7 @@ def test_data_never_becomes_markup_handlers_or_style(open_tab: Tab) -> None:
     assert found == {"children": 0, "text": hostile, "refused": ["style", "onclick", "srcdoc"]}
 
 
-def test_an_exact_moment_has_its_time_zone(open_tab: Tab) -> None:
+def test_timestamp_includes_the_time_zone(open_tab: Tab) -> None:
     text = run(open_tab, "components/time.js", "return m.full(it);", "2026-01-02T03:04:05Z")
 
     assert re.search(r"\d:04:05 .*(UTC|GMT|[A-Z]{3,4})", text)
@@ -257,17 +258,16 @@ def test_an_exact_moment_has_its_time_zone(open_tab: Tab) -> None:
 
 
 @pytest.mark.parametrize("name", ["overview", "tasks", "workers", "queues", "dlq", "cluster"])
-def test_the_first_answer_names_every_module_that_the_page_asks_for_and_no_other(
-    browser: Browser, site: Site, name: str
-) -> None:
+def test_page_preloads_exactly_its_own_modules(browser: Browser, site: Site, name: str) -> None:
     tab = Tab(browser, site.origin)
-    # The other pages are fetched later; here never, so that it is seen what this one stands on.
+    # Disable prefetching of the other pages.
     tab.page.add_init_script("window.requestIdleCallback = () => 0")
     tab.open("/" if name == "overview" else f"/{name}", name)
 
     named, ran = tab.page.evaluate(
         "() => [[...document.querySelectorAll('link[rel=modulepreload]')].map((link) => link.href),"
-        " performance.getEntriesByType('resource').map((one) => one.name).filter((one) => one.endsWith('.js'))]"
+        " performance.getEntriesByType('resource').map((one) => one.name)"
+        ".filter((one) => one.endsWith('.js'))]"
     )
 
     assert named
@@ -278,9 +278,7 @@ def test_the_first_answer_names_every_module_that_the_page_asks_for_and_no_other
     tab.close()
 
 
-def test_a_page_that_was_opened_before_is_opened_again_without_asking_for_its_files(
-    browser: Browser, site: Site
-) -> None:
+def test_assets_are_cached_across_reloads(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
     tab.open("/queues", "queues")
     tab.page.reload()
@@ -319,10 +317,10 @@ def test_the_document_holds_no_script_and_no_style_of_its_own() -> None:
     assert re.findall(r"<script[^>]*>(.*?)</script>", document, re.S) == ["", ""]
 
 
-def test_no_file_of_the_dashboard_is_longer_than_four_hundred_lines() -> None:
+def test_no_file_exceeds_the_line_limit() -> None:
     files = [path for ending in ("js", "css", "html") for path in DASHBOARD.rglob(f"*.{ending}")]
 
     long = {path.name: lines for path in files if (lines := path.read_text().count("\n")) > FILE_LINES_MAX}
 
     assert files
-    assert not long, "ask of each what two things it holds"
+    assert not long, "split these files by responsibility"

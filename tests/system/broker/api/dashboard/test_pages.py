@@ -1,4 +1,4 @@
-"""Every page shows what the broker holds, at an address that can be shared and reloaded."""
+"""Every page shows the broker's state, at a URL that can be shared and reloaded."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_every_page_is_reached_by_its_link_and_by_its_address(tab: Tab) -> None:
         tab.shown(name)
 
 
-def test_an_address_that_is_no_page_says_so(tab: Tab) -> None:
+def test_unknown_url_shows_the_missing_page(tab: Tab) -> None:
     tab.open("/nowhere", "missing")
 
 
@@ -50,7 +50,7 @@ def test_overview_counts_draws_and_names_what_failed(tab: Tab, site: Site) -> No
 
 
 def test_tasks_are_filtered_by_the_address_and_paged(tab: Tab, site: Site) -> None:
-    ids = site.client.submit_tasks([Task("nobody-serves", queue="paged") for _ in range(60)])
+    ids = site.client.submit_tasks([Task("unserved-type", queue="paged") for _ in range(60)])
 
     tab.open("/tasks?queue=paged&status=pending", "tasks")
     assert tab.rows("tasks") == ids[::-1][:50]
@@ -70,8 +70,8 @@ def test_tasks_are_filtered_by_the_address_and_paged(tab: Tab, site: Site) -> No
     assert tab.rows("tasks") == []
 
 
-def test_back_leads_to_where_the_visitor_was_and_takes_an_open_question_away(tab: Tab, site: Site) -> None:
-    ids = site.client.submit_tasks([Task("nobody-serves", queue="returns") for _ in range(40)])
+def test_back_restores_the_position_and_closes_dialogs(tab: Tab, site: Site) -> None:
+    ids = site.client.submit_tasks([Task("unserved-type", queue="returns") for _ in range(40)])
     tab.open("/tasks?queue=returns", "tasks")
     link = tab.row("tasks", ids[2]).locator("a.id")
     link.focus()
@@ -89,7 +89,7 @@ def test_back_leads_to_where_the_visitor_was_and_takes_an_open_question_away(tab
     assert tab.page.evaluate("() => scrollY") == top > 0
 
 
-def test_a_name_that_cannot_be_seen_is_shown_and_asked_for_by_its_escapes(tab: Tab, site: Site) -> None:
+def test_invisible_names_are_shown_and_searched_as_escapes(tab: Tab, site: Site) -> None:
     name, shown = " un\u200bseen", "\\u{20}un\\u{200b}seen"
     task_id = site.client.submit_task(name, queue=name)
     queue = tab.page.locator("input[name=queue]")
@@ -110,13 +110,13 @@ def test_a_name_that_cannot_be_seen_is_shown_and_asked_for_by_its_escapes(tab: T
     assert tab.rows("tasks") == [task_id]
 
 
-def test_a_page_without_filters_names_what_its_address_asks_for_in_vain(tab: Tab) -> None:
+def test_invalid_url_parameters_are_reported(tab: Tab) -> None:
     for page, query, named in (
-        ("overview", "x=1", "“x” is not known here; this page is asked for nothing"),
-        ("workers", "queue=mail", "“queue” is not known here; known are worker, sort"),
-        ("queues", "queue=mail", "“queue” is not known here; known are sort"),
-        ("queues", "sort=constructor", "sort “constructor” is none of -queue"),
-        ("cluster", "node=n1", "“node” is not known here"),
+        ("overview", "x=1", "“x” is not a known parameter; this page takes none"),
+        ("workers", "queue=mail", "“queue” is not a known parameter; use worker, sort"),
+        ("queues", "queue=mail", "“queue” is not a known parameter; use sort"),
+        ("queues", "sort=constructor", "sort “constructor” must be one of -queue"),
+        ("cluster", "node=n1", "“node” is not a known parameter"),
     ):
         tab.open(f"/{'' if page == 'overview' else page}?{query}", page)
         assert named in tab.find("notice-asked").inner_text()
@@ -137,9 +137,7 @@ def test_a_task_is_found_by_its_id(tab: Tab, site: Site) -> None:
     assert tab.find("task-id").inner_text() == task_id
 
 
-def test_a_part_of_an_id_leads_to_the_task_on_the_page_that_has_it_or_asks_for_all_of_it(
-    tab: Tab, site: Site
-) -> None:
+def test_partial_id_matches_only_tasks_on_the_page(tab: Tab, site: Site) -> None:
     task_id = site.client.submit_task("echo", b"", queue="parts", delay="1h")
     short = f"{task_id[:8]}…{task_id[-6:]}"
 
@@ -147,7 +145,7 @@ def test_a_part_of_an_id_leads_to_the_task_on_the_page_that_has_it_or_asks_for_a
     for part in (short, task_id[:13], task_id[:8]):
         tab.page.locator("#search [name=q]").fill(part)
         tab.page.keyboard.press("Enter")
-        tab.page.get_by_text("found by all 36 characters").last.wait_for()
+        tab.page.get_by_text("Enter all 36 characters").last.wait_for()
         assert tab.page.url == f"{tab.origin}/queues"
 
     tab.open("/tasks?queue=parts", "tasks")
@@ -157,7 +155,7 @@ def test_a_part_of_an_id_leads_to_the_task_on_the_page_that_has_it_or_asks_for_a
     assert tab.page.url.endswith(f"/tasks/{task_id}")
 
 
-def test_a_chart_has_a_gap_where_nothing_is_known(tab: Tab, site: Site) -> None:
+def test_chart_has_a_gap_without_data(tab: Tab, site: Site) -> None:
     tab.open("/", "overview")
     chart = tab.page.locator("svg[data-test=chart-throughput]")
     bars = chart.locator(".layer.completed rect").count()
@@ -167,13 +165,13 @@ def test_a_chart_has_a_gap_where_nothing_is_known(tab: Tab, site: Site) -> None:
     for _ in range(50):
         tab.page.keyboard.press("ArrowLeft")
 
-    tab.page.locator(".chart .legend").first.get_by_text("not known").first.wait_for()
+    tab.page.locator(".chart .legend").first.get_by_text("no data").first.wait_for()
     assert 0 < bars <= known + 1 < 20
-    assert "completed not known" in (chart.get_attribute("aria-label") or "")
+    assert "completed no data" in (chart.get_attribute("aria-label") or "")
 
 
 def test_no_column_of_the_queues_is_covered_on_a_small_laptop(browser: Browser, site: Site) -> None:
-    site.client.submit_task("nobody-serves", queue="a-name-of-some-length")
+    site.client.submit_task("unserved-type", queue="a-name-of-some-length")
     tab = Tab(browser, site.origin, viewport={"width": 1280, "height": 800})
     tab.open("/queues", "queues")
 
@@ -204,7 +202,7 @@ def test_a_task_shows_payload_result_and_every_attempt_with_its_error(tab: Tab, 
 def test_a_waiting_task_says_why_it_does_not_run_and_links_what_it_waits_for(tab: Tab, site: Site) -> None:
     first = site.client.submit_task("echo", b"", delay="1h")
     second = site.client.submit_task("echo", b"", dependencies=[first])
-    nobody = site.client.submit_task("nobody-serves", queue="lonely")
+    nobody = site.client.submit_task("unserved-type", queue="lonely")
 
     tab.open(f"/tasks/{nobody}", "task")
     assert "no connected worker serves" in tab.find("why").inner_text()
@@ -237,7 +235,7 @@ def test_workers_show_what_they_serve_and_run(tab: Tab, site: Site) -> None:
     site.client.cancel_task(task_id, force=True)
 
 
-def test_queues_show_depths_and_a_banner_for_types_nobody_serves(tab: Tab, site: Site) -> None:
+def test_queues_show_depths_and_unserved_types(tab: Tab, site: Site) -> None:
     site.client.submit_task("nobody-knows-this", queue="unserved")
 
     tab.open("/queues", "queues")
@@ -246,9 +244,7 @@ def test_queues_show_depths_and_a_banner_for_types_nobody_serves(tab: Tab, site:
     assert "nobody-knows-this" in tab.find("notice-unserved").inner_text()
 
 
-def test_types_that_nobody_serves_are_counted_alike_on_both_pages_each_with_its_own_tasks(
-    tab: Tab, site: Site
-) -> None:
+def test_unserved_types_match_on_overview_and_queues(tab: Tab, site: Site) -> None:
     site.client.submit_tasks([Task(f"kind-{n:03}", queue="kinds") for n in range(120)])
     site.client.submit_tasks([Task("kind-000", queue="kinds") for _ in range(2)])
 
@@ -259,7 +255,7 @@ def test_types_that_nobody_serves_are_counted_alike_on_both_pages_each_with_its_
     on_overview = tab.find("health").inner_text()
 
     assert box.count() <= 1
-    assert "kind-000 on queue kinds (3 tasks wait)" in on_queues
+    assert "kind-000 on queue kinds (3 pending tasks)" in on_queues
     rest = re.search(r"serves (\d+) types .* and (\d+) more", on_queues)
     assert rest is not None
     assert int(rest[1]) >= 120
@@ -274,16 +270,14 @@ def test_types_that_nobody_serves_are_counted_alike_on_both_pages_each_with_its_
     [
         (600, 60, 180, "~ 5m"),
         (600, 0, 6_000, "~ 6 s"),
-        (600, 70, 60, "grows"),
-        (600, 60, 0, "nothing leaves"),
+        (600, 70, 60, "growing"),
+        (600, 60, 0, "stalled"),
         (0, 60, 60, "empty"),
         (600, None, None, "–"),
     ],
-    ids=["minutes", "seconds", "grows", "stuck", "empty", "unknown"],
+    ids=["minutes", "seconds", "growing", "stuck", "empty", "unknown"],
 )
-def test_a_queue_says_how_long_it_will_take(
-    tab: Tab, pending: int, came: int | None, left: int | None, text: str
-) -> None:
+def test_time_to_drain(tab: Tab, pending: int, came: int | None, left: int | None, text: str) -> None:
     counts = dict.fromkeys(("in_progress", "scheduled", "blocked", "retrying", "dead_letter"), 0)
     queue = {
         **counts,
@@ -305,7 +299,7 @@ def test_a_queue_says_how_long_it_will_take(
     assert tab.row("queues", "mail").locator("[data-test=purge]").is_disabled() == (pending == 0)
 
 
-def test_dead_letters_are_grouped_by_what_went_wrong(tab: Tab, site: Site) -> None:
+def test_dead_letters_are_grouped_by_error(tab: Tab, site: Site) -> None:
     ids = [
         site.client.submit_task("fail", f"host 10.0.0.{n} is away".encode(), max_retries=0) for n in range(3)
     ]
@@ -342,9 +336,10 @@ def test_dead_letters_are_filtered_by_queue_and_the_filter_can_be_taken_away(tab
     assert "queue=" not in tab.page.url
 
 
-def test_the_cluster_is_one_broker_that_leads_itself(tab: Tab) -> None:
+def test_single_broker_is_shown_as_standalone(tab: Tab) -> None:
     tab.open("/cluster", "cluster")
     (member,) = tab.rows("members")
+    assert re.search(r"cluster version [1-9]", tab.shown().inner_text())
     assert "standalone" in tab.row("members", member).inner_text().lower()
 
 

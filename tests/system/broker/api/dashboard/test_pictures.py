@@ -1,4 +1,4 @@
-"""The pictures of docs/dashboard.md are what these tests see: `make pictures` takes them anew."""
+"""`make pictures` produces the screenshots that docs/dashboard.md shows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The task list: its orders reach as far as they say, and what is chosen in it is what is changed."""
+"""Sorting, selection and payload display."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tq.errors import TaskNotFound
 PAGE = 50
 SORTED_MAX = 1_000
 SEED = 20261122
-DEEP_S_MAX, DEEP_LOOKS = 3.0, 2
-"""On a busy machine; indented as deep as it is, three thousand levels took six."""
+DEEP_S_MAX, DEEP_RUNS = 3.0, 2
+"""Allows for a busy machine. With unlimited indentation, 3,000 levels take 6 s."""
 
 
 def test_any_column_sorts_over_all_that_match_not_only_the_page(tab: Tab, site: Site) -> None:
@@ -36,14 +36,14 @@ def test_any_column_sorts_over_all_that_match_not_only_the_page(tab: Tab, site: 
     tab.page.reload()
     tab.shown("tasks")
     assert tab.rows("tasks") == highest_first[PAGE : 2 * PAGE]
-    assert "All 120 sorted by priority; sorted anew every 15 s" in tab.find("order-note").inner_text()
+    assert "All 120 sorted by priority; refreshed every 15 s" in tab.find("order-note").inner_text()
 
     tab.page.locator("select[name=sort]").select_option("created")
     tab.row("tasks", ids[0]).wait_for()
     assert tab.rows("tasks") == ids[:PAGE]
 
 
-def test_an_order_over_too_many_tasks_says_how_far_it_reaches(tab: Tab, site: Site) -> None:
+def test_sort_of_too_many_tasks_is_limited_to_the_page(tab: Tab, site: Site) -> None:
     site.client.submit_tasks([Task("unserved", queue="many", priority=n % 256) for n in range(SORTED_MAX)])
     newest = site.client.submit_tasks([Task("unserved", queue="many", priority=n) for n in (7, 9, 8)])
 
@@ -56,19 +56,19 @@ def test_an_order_over_too_many_tasks_says_how_far_it_reaches(tab: Tab, site: Si
 @pytest.mark.parametrize(
     ("page", "query", "named"),
     [
-        ("tasks", "status=garbage", "status “garbage” is none of pending"),
+        ("tasks", "status=garbage", "status “garbage” must be one of pending"),
         ("tasks", "status=pending&status=failed", "status is given 2 times"),
         ("tasks", "queue=" + "q" * 300, "is longer than 255 characters"),
-        ("tasks", "cursor=garbage", "is no place in the list"),
-        ("tasks", "sort=constructor", "sort “constructor” is none of -created"),
-        ("tasks", "type=x", "“type” is not known here; known are status, task_type, queue"),
-        ("tasks", "page=-5", "“page” is not known here"),
-        ("dlq", "group=zzz", "group “zzz” is no group"),
-        ("dlq", "cursor=0", "is no place in the list"),
+        ("tasks", "cursor=garbage", "is not a valid cursor"),
+        ("tasks", "sort=constructor", "sort “constructor” must be one of -created"),
+        ("tasks", "type=x", "“type” is not a known parameter; use status, task_type, queue"),
+        ("tasks", "page=-5", "“page” is not a known parameter"),
+        ("dlq", "group=zzz", "group “zzz” is not a valid group"),
+        ("dlq", "cursor=0", "is not a valid cursor"),
     ],
     ids=range(9),
 )
-def test_what_an_address_asks_for_and_cannot_be_is_named_beside_the_filters_and_nothing_is_listed(
+def test_invalid_filter_shows_an_error_and_no_results(
     tab: Tab, site: Site, page: str, query: str, named: str
 ) -> None:
     site.client.submit_task("unserved", queue="odd")
@@ -153,7 +153,7 @@ def test_a_deeply_nested_payload_is_shown_as_soon_as_any_other(tab: Tab, site: S
         text = tab.find("payload").locator("pre").text_content()
         return "".join((text or "").split()), monotonic() - began
 
-    # The best of some: what a browser takes that has to wait for a processor says nothing.
-    looks = [(shown(task_id), shown(flat)) for _ in range(DEEP_LOOKS)]
-    assert {text for (text, _), _ in looks} == {"[" * levels + "]" * levels}
-    assert min(deep for (_, deep), _ in looks) < DEEP_S_MAX + min(usual for _, (_, usual) in looks)
+    # Take the best of several runs, to ignore CPU contention.
+    runs = [(shown(task_id), shown(flat)) for _ in range(DEEP_RUNS)]
+    assert {text for (text, _), _ in runs} == {"[" * levels + "]" * levels}
+    assert min(deep for (_, deep), _ in runs) < DEEP_S_MAX + min(usual for _, (_, usual) in runs)

@@ -76,6 +76,9 @@ export const submit = (body) => call('POST', `${API}/tasks`, { body });
 export const cancel = (id, force) =>
   call('DELETE', `${API}/tasks/${part(id)}`, { query: { force: force || null } });
 
+/** Change a waiting task. @param {string} id @param {{priority?: number|string, run_now?: boolean}} body */
+export const update = (id, body) => call('PATCH', `${API}/tasks/${part(id)}`, { body });
+
 /** maxRetries: null keeps the task's own. @param {string} id @param {number|null} maxRetries */
 export const retry = (id, maxRetries) =>
   call('POST', `${API}/tasks/${part(id)}/retry`, {

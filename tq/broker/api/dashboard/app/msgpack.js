@@ -1,9 +1,11 @@
 /**
  * @file Decodes msgpack, the format of Python task arguments and results, directly to JSON text. Large
- * integers stay exact, and binary and extension values are labelled.
+ * integers stay exact, tq's extension types show their values, and other binary data is labelled.
  */
 
 const DEPTH_MAX = 64;
+/** Extension codes, as in `tq/payloads.py`. A compound value is `[tag, contents]`; a scalar holds its text. */
+const [TAG_MIN, TAG_MAX, SCALAR_MAX, TIMEDELTA] = [96, 99, 116, 103];
 
 /** The data is invalid, truncated or nested too deeply. */
 class NotMsgpack extends Error {}
@@ -30,6 +32,8 @@ class Reader {
     this.data = data;
     this.view = new DataView(data.buffer, data.byteOffset, data.byteLength);
     this.at = 0;
+    /** The type name and end offset of the last compound tag. */
+    this.compound = { name: '', end: -1 };
   }
 
   /** @param {number} depth @returns {string} */
@@ -107,14 +111,29 @@ class Reader {
   /** @param {number} size */
   extension(size) {
     const kind = this.view.getInt8(this.skip(1));
-    this.skip(size);
+    if (kind === TIMEDELTA) return JSON.stringify(`${Number(JSON.parse(this.text(size))) / 1e6} s`);
+    if (kind > TAG_MAX && kind <= SCALAR_MAX) return this.text(size);
+    if (kind >= TAG_MIN && kind <= TAG_MAX)
+      this.compound = { name: JSON.parse(this.text(size)), end: this.at };
+    else this.skip(size);
     return JSON.stringify(`<extension ${kind}, ${size} bytes>`);
   }
 
   /** @param {number} size @param {number} depth */
   list(size, depth) {
     if (size > this.data.length) throw new NotMsgpack();
+    if (size === 2) return this.pair(depth);
     return `[${Array.from({ length: size }, () => this.value(depth + 1)).join(',')}]`;
+  }
+
+  /** Read a two-element array, which may be a tagged compound value. @param {number} depth */
+  pair(depth) {
+    const first = this.value(depth + 1);
+    const { name, end } = this.compound;
+    const isTagged = end === this.at && first.startsWith('"');
+    const second = this.value(depth + 1);
+    if (!isTagged) return `[${first},${second}]`;
+    return name.startsWith('pydantic.types:Secret') ? '"**********"' : second;
   }
 
   /** @param {number} size @param {number} depth */

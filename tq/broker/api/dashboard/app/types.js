@@ -183,6 +183,7 @@
  * @property {boolean} is_self
  * @property {boolean} is_joining it votes as soon as it has caught up
  * @property {string} client_address empty = unknown
+ * @property {number} cluster_version the version that the node has applied; 0 = not reported
  * @property {number|null} snapshot_age_ms null = none yet
  * @property {string} version empty = unknown
  */

@@ -29,6 +29,7 @@ const LABELS = /** @type {Record<Form, string>} */ ({
  * @property {string} name `payload` or `result`
  * @property {Uint8Array|null} data null = not fetched
  * @property {number} length
+ * @property {boolean} prefersMsgpack read an ambiguous byte as a msgpack integer: 42, not `*`
  * @property {{form: Form|null}} choice the selected format; mutated here
  * @property {() => void} redraw
  * @property {() => void} fetch loads the bytes
@@ -51,7 +52,7 @@ export function payloadView(payload) {
       ),
     );
   }
-  const texts = formsOf(data);
+  const texts = formsOf(data, payload.prefersMsgpack);
   const forms = /** @type {Form[]} */ (Object.keys(texts));
   const form =
     payload.choice.form !== null && forms.includes(payload.choice.form)
@@ -77,19 +78,20 @@ const known = new WeakMap();
 /**
  * The formats in which the bytes are valid, most specific first.
  * @param {Uint8Array} data
+ * @param {boolean} prefersMsgpack
  * @returns {Partial<Record<Form, string>>}
  */
-function formsOf(data) {
+function formsOf(data, prefersMsgpack) {
   const before = known.get(data);
   if (before !== undefined) return before;
   /** @type {Partial<Record<Form, string>>} */
   const found = {};
   known.set(data, found);
   const text = utf8(data);
+  const packed = data.length <= MSGPACK_BYTES_MAX ? msgpackText(data) : null;
+  // Every ASCII character is also a msgpack integer.
+  if (packed !== null && (prefersMsgpack || text?.length !== 1)) found.msgpack = packed;
   if (text !== null && isJson(text)) found.json = text;
-  const packed = found.json === undefined && data.length <= MSGPACK_BYTES_MAX ? msgpackText(data) : null;
-  // Most single bytes are valid msgpack integers, so require a string or container.
-  if (packed !== null && /^["[{]/.test(packed)) found.msgpack = packed;
   if (text !== null) found.text = text;
   found.hex = '';
   return found;
@@ -105,7 +107,7 @@ export function utf8(data) {
 }
 
 /** @param {string} text */
-function isJson(text) {
+export function isJson(text) {
   try {
     JSON.parse(text);
     return true;

@@ -6,14 +6,14 @@ import { bytes, unescapeName, escapeName } from '../app/format.js';
 import { msgpackText } from '../app/msgpack.js';
 import { packJson } from '../app/msgpack_write.js';
 import { showDialog } from './dialog.js';
-import { fromBase64, toBase64, utf8 } from './payload.js';
+import { fromBase64, isJson, toBase64, utf8 } from './payload.js';
 import { toast } from './toast.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 /** @typedef {import('./dialog.js').Values} Values */
 /** @typedef {import('./dialog.js').Field} Field */
 /** @typedef {{types: string[], queues: string[]}} Suggestions */
-/** @typedef {'text'|'msgpack'} Form payload encoding */
+/** @typedef {'text'|'json'|'msgpack'} Form payload encoding */
 /** @typedef {{form: Form, text: string}|null} Editable null: not editable, copied unchanged */
 
 const UUID_BYTES = 16;
@@ -113,7 +113,8 @@ function payloadFields(editable) {
   /** @type {[Form, string][]} */
   const options = [
     ['text', 'Raw text (not validated)'],
-    ['msgpack', `Python task: [args, kwargs] as JSON`],
+    ['json', 'JSON: arguments of a Python task, such as {"x": 1}'],
+    ['msgpack', 'msgpack: [args, kwargs], entered as JSON'],
   ];
   return [
     { name: 'form', label: 'Payload format', type: 'select', value: editable.form, options },
@@ -124,6 +125,8 @@ function payloadFields(editable) {
 /** Encode the payload as base64. Throws a user-facing Error. @param {Values} input */
 function packed(input) {
   const text = input['payload'] ?? '';
+  if (input['form'] === 'json' && text !== '' && !isJson(text))
+    throw new Error('The payload is not valid JSON. Enter arguments such as {"x": 1} or [1, 2].');
   if (input['form'] !== 'msgpack') return toBase64(new TextEncoder().encode(text));
   try {
     return toBase64(packJson(text.trim() || EMPTY_CALL));

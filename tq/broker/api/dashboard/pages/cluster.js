@@ -64,6 +64,7 @@ function lagOf({ members }, member) {
 function draw(view, info, state) {
   const { members, leader } = info;
   const isStandalone = members.length <= 1;
+  const version = Math.max(0, ...members.map((member) => member.cluster_version));
   const term = Math.max(0, ...members.map((member) => member.term));
   return [
     h(
@@ -76,6 +77,7 @@ function draw(view, info, state) {
         isStandalone
           ? 'single node'
           : `${pluralize(members.length, 'member')}, term ${count(term)}, ${leader === null ? 'no leader' : `led by ${leader}`}`,
+        version > 0 ? `, cluster version ${version}` : null,
       ),
     ),
     remark(isStandalone, leader),

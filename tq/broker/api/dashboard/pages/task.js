@@ -12,7 +12,19 @@ import { fromBase64, payloadView, SMALL_BYTES } from '../components/payload.js';
 import { timeline } from '../components/timeline.js';
 import { toastError } from '../components/toast.js';
 import { withLinks } from './links.js';
-import { ENDED, canCancel, cancel, canRetry, clone, retry, closeObsoleteDialog } from './task_actions.js';
+import {
+  ENDED,
+  canCancel,
+  cancel,
+  canRetry,
+  canRunNow,
+  canSetPriority,
+  clone,
+  retry,
+  runNow,
+  setPriority,
+  closeObsoleteDialog,
+} from './task_actions.js';
 import { facts } from './task_facts.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
@@ -20,10 +32,12 @@ import { facts } from './task_facts.js';
 /** @typedef {{data: Uint8Array|null, choice: {form: import('../components/payload.js').Form|null}}} Part */
 /**
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null} &
- *   import('./task_actions.js').Asked} State
+ *   import('./task_actions.js').DialogState} State
  */
 
 const REFRESH_MS = 2_000;
+/** First bytes of a call to a Python task, whose result is msgpack: a msgpack pair, `[` or `{`. */
+const CALL_STARTS = [0x92, 0x5b, 0x7b];
 
 /** @type {import('../app/types.js').Page<Task|null, State>} */
 export const task = {
@@ -113,6 +127,15 @@ function draw(view, found, state) {
 function head(view, found, state) {
   const offersCancel = canCancel(found.status) && view.may('cancel_tasks');
   const offersRetry = canRetry(found.status) && view.may('submit_tasks');
+  /** @type {(test: string, label: string, action: typeof runNow) => HTMLElement|null} */
+  const updateButton = (test, label, action) =>
+    view.may('submit_tasks')
+      ? h(
+          'button',
+          { type: 'button', 'data-test': test, onclick: () => void action(view, found, state) },
+          label,
+        )
+      : null;
   return h(
     'header',
     { class: 'page-head', key: 'head' },
@@ -123,6 +146,8 @@ function head(view, found, state) {
       badge(found.status),
       h('p', { class: 'faint' }, h('code', { 'data-test': 'task-id' }, found.task_id)),
     ),
+    canRunNow(found.status) ? updateButton('run-now', 'Run now', runNow) : null,
+    canSetPriority(found.status) ? updateButton('set-priority', 'Change priority', setPriority) : null,
     offersCancel
       ? h(
           'button',
@@ -181,7 +206,8 @@ function parts(view, found, state) {
   const shown = (/** @type {'payload'|'result'} */ name, /** @type {number} */ length) => {
     const fetch = () =>
       void fetchParts(view, state, { [`with_${name}`]: true }).then(view.redraw, toastError);
-    return payloadView({ name, ...state[name], length, redraw: view.redraw, fetch });
+    const prefersMsgpack = name === 'result' && CALL_STARTS.includes(state.payload.data?.[0] ?? 0);
+    return payloadView({ name, prefersMsgpack, ...state[name], length, redraw: view.redraw, fetch });
   };
   return [
     h(

@@ -29,7 +29,18 @@ export const ENDED = new Set(['completed', 'dead_letter', 'cancelled', 'expired'
 async function showDialogWhile(state, appliesTo, spec) {
   const controller = new AbortController();
   state.dialog = { appliesTo, controller };
-  const values = await showDialog({ ...spec, until: controller.signal });
+  /** @param {import('../components/dialog.js').Values} input */
+  const act = async (input) => {
+    // The action's own status change may arrive before its response, and must not dismiss the dialog.
+    state.dialog = null;
+    try {
+      await spec.act?.(input);
+    } catch (error) {
+      state.dialog ??= { appliesTo, controller };
+      throw error;
+    }
+  };
+  const values = await showDialog({ ...spec, act, until: controller.signal });
   state.dialog = null;
   return values;
 }
@@ -49,6 +60,40 @@ export function closeObsoleteDialog({ dialog }, { status }) {
 export const canCancel = (status) => !ENDED.has(status);
 /** @param {string} status */
 export const canRetry = (status) => status === 'dead_letter' || status === 'cancelled';
+/** @param {string} status */
+export const canRunNow = (status) => status === 'scheduled' || status === 'failed';
+/** @param {string} status */
+export const canSetPriority = (status) => !ENDED.has(status) && status !== 'in_progress';
+
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export async function runNow(view, task, state) {
+  const values = await showDialogWhile(state, canRunNow, {
+    title: 'Run this task now?',
+    confirm: 'Run now',
+    body: h('p', null, 'The task skips its remaining delay and joins its queue.'),
+    act: () => calls.update(task.task_id, { run_now: true }),
+  });
+  if (values === null) return;
+  toast('Queued');
+  void view.reload();
+}
+
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export async function setPriority(view, task, state) {
+  const hint = '0–255, or high, normal, low. Higher runs first.';
+  const values = await showDialogWhile(state, canSetPriority, {
+    title: 'Change the priority',
+    confirm: 'Change priority',
+    fields: [{ name: 'priority', label: 'Priority', value: String(task.priority), required: true, hint }],
+    act: (input) => {
+      const text = (input['priority'] ?? '').trim();
+      return calls.update(task.task_id, { priority: /^\d+$/.test(text) ? Number(text) : text });
+    },
+  });
+  if (values === null) return;
+  toast('Priority changed');
+  void view.reload();
+}
 
 /** @param {View} view @param {Task} task @param {DialogState} state */
 export async function cancel(view, task, state) {

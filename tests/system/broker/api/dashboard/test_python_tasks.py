@@ -1,0 +1,53 @@
+"""Calling an `@app.task` from the dashboard, and reading its arguments and result."""
+
+import json
+from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+
+from pydantic import SecretStr
+
+from lab.processes import start_worker
+from tests.system.broker.api.dashboard.site import eventually
+from tq import App
+
+JOBS = """
+from datetime import date
+from tq import App
+app = App()
+
+@app.task(queue="python")
+def day_of_year(day: date): return day.timetuple().tm_yday
+"""
+
+
+@dataclass
+class Order:
+    total: Decimal
+    days: set[date]
+
+
+def test_json_arguments_call_a_task_and_its_result_is_a_value(tab, site, tmp_path):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    tab.open("/tasks?queue=python", "tasks")
+    tab.find("submit").click()
+    tab.page.locator("dialog [name=form]").select_option("json")
+    tab.confirm(task_type="jobs.day_of_year", queue="python", payload='{"day": "2030-02-11"}')
+    (task_id,) = eventually(lambda: tab.rows("tasks"), "the new task is not listed")
+    with start_worker(tmp_path, site.address, "jobs:app", python_path=tmp_path):
+        site.wait_for_status("completed", task_id)
+
+    tab.open(f"/tasks/{task_id}", "task")
+    assert tab.find("result").locator("pre").inner_text() == "42"
+
+
+def test_extension_types_are_shown_as_values(tab, site):
+    @App(site.address).task
+    def ship(order: Order, within: timedelta, key: SecretStr): ...
+
+    call = ship.prepare(Order(Decimal("1.10"), {date(2030, 1, 2)}), timedelta(seconds=90), SecretStr("k"))
+    (task_id,) = site.client.submit_tasks([call.task])
+    tab.open(f"/tasks/{task_id}", "task")
+
+    shown = json.loads(tab.find("payload").locator("pre").inner_text())
+    assert shown == [[{"total": "1.10", "days": ["2030-01-02"]}, "90 s", "**********"], {}]
