@@ -99,7 +99,7 @@ class Consensus(Protocol):
         ...
 
     def durable_term_at(self, index: int) -> int | None:
-        """The same for what is on the disk (or, for the library, in the kernel): 0 = trimmed away, it was there."""
+        """Like `term_at`, on disk (for the library, in the kernel); 0 if trimmed."""
         ...
 
     def admits(self, peer: str, disk: str) -> bool:
@@ -132,7 +132,7 @@ class Consensus(Protocol):
     def receive(self, peer: str, frame: Any, epoch: int) -> None: ...
 
     def read_index(self, done: Callable[[int | TqError], None]) -> None:
-        """An index that holds everything acknowledged before; the state has reached it when done is called."""
+        """Pass `done` an applied index that covers all earlier acknowledged writes."""
         ...
 
     def compact(self) -> None:

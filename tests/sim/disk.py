@@ -24,7 +24,7 @@ class Content(Protocol):
 
 
 class SimDisk:
-    """Jobs take `slow_seconds` until slow_until. fails_next: the next sync raises. writes_left: until full."""
+    """slow_until: jobs are slow until then. fails_next: the next sync raises. writes_left: until full."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng

@@ -35,7 +35,7 @@ Lease = tuple[bytes, int]
 
 
 class Connection:
-    """A worker's connection, which is the broker's `Peer`. Pushes arrive after a delay if it is still open."""
+    """A worker's connection, which is the broker's `Peer`. Pushes arrive after a delay."""
 
     def __init__(self, process: Process, hop: Callable[[Callable[[], None]], None], worker: Worker) -> None:
         self.process = process

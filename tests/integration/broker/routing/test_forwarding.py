@@ -1,4 +1,4 @@
-"""Where a request goes at a node that does not lead, and whether it goes again: without processes or sockets."""
+"""Forwarding of requests, sessions and watches to the leader."""
 
 from __future__ import annotations
 

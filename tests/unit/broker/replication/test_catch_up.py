@@ -26,7 +26,7 @@ class Watched(VirtualCluster):
         super().send(source, target, message)
 
     def fall_behind(self, missed: int = MISSED, entry: bytes = b"missed") -> tuple[Node, Node, Node]:
-        """The leader, a follower that lacks so many committed entries and is connected again, and the other one."""
+        """Return the leader, a reconnected lagging follower and the other follower."""
         leader = self.elect()
         far, other = (node for node in self.nodes.values() if node is not leader)
         self.isolate(far.name)

@@ -1,4 +1,4 @@
-"""A cluster of cores in memory: virtual time, links that can be cut, disks that can be slow, nodes that can crash."""
+"""A cluster of Raft cores in virtual time."""
 
 from __future__ import annotations
 

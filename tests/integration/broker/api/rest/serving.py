@@ -1,4 +1,4 @@
-"""REST doors to test: one of a whole broker in this process, one over a backend that answers as it is told."""
+"""REST servers for tests: an in-process broker, or a server over a scripted backend."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from pathlib import Path
 import httpx
 
 from tests.integration.broker.api.serving import WAIT_S, Dialler
-from tests.integration.broker.api.serving import run as run  # noqa: PLC0414  scenarios here run alike
+from tests.integration.broker.api.serving import run as run  # noqa: PLC0414  re-exported
+from tests.support.waiting import async_wait_until
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
@@ -104,7 +105,7 @@ class RunningBroker:
         return str(answer.json()["task_id"])
 
     async def dial(self, role: str = "worker") -> Dialler:
-        """A peer at the TCP door, such as a worker."""
+        """Open a TCP protocol connection."""
         host, port = self.addresses["tcp"].split(":")
         peer = Dialler(*await asyncio.open_connection(host, int(port)))
         peer.core.start_hello(role)
@@ -113,15 +114,15 @@ class RunningBroker:
         self.dialled.append(peer)
         return peer
 
-    async def work(self, *, settle: bool = True) -> Deliver:
-        """Be a worker of one slot that takes the next task of type `t` and, unless told not to, completes it."""
+    async def work(self, *, settle: bool = True, result: bytes = b"done") -> Deliver:
+        """Register a one-slot worker, take the next `t` task, and complete it if `settle`."""
         worker = await self.dial()
         assert isinstance(await worker.ask(Register(new_id(), "w1", ("default",), ("t",), 1)), Registered)
         delivered = await worker.next_push()
         assert isinstance(delivered, Deliver)
         if settle:
             task = delivered.tasks[0]
-            await worker.ask(Settle((SettleItem(task.task_id, task.token, result=b"done"),)))
+            await worker.ask(Settle((SettleItem(task.task_id, task.token, result=result),)))
         return delivered
 
 
@@ -150,7 +151,7 @@ async def running(path: Path, more: str = "") -> AsyncIterator[RunningBroker]:
 
 
 class ScriptedBackend:
-    """Answers each verb with what stands in `replies`, or not at all while it holds."""
+    """Replies from `replies`, or withholds replies while `hold` is set."""
 
     capabilities = Capabilities()
     depth = 0
@@ -181,7 +182,7 @@ class ScriptedBackend:
             answer(self.replies[type(request)])
 
     def release(self) -> None:
-        """Answer everybody who was held back, with Done."""
+        """Reply Done to all withheld requests."""
         held, self.held, self.hold = self.held, [], False
         for _, answer in held:
             answer(Done())
@@ -223,9 +224,9 @@ DEFAULT_REPLIES: dict[type[Request], Reply | TqError] = {
 
 @dataclass
 class ScriptedServer:
-    """A door over a ScriptedBackend, and plain sockets to it."""
+    """A REST server over a ScriptedBackend, with raw socket access."""
 
-    door: RestServer
+    server: RestServer
     backend: ScriptedBackend
     feed: Feed
     parts: RestContext
@@ -241,10 +242,7 @@ class ScriptedServer:
         return reader, writer
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Let the loop turn until the condition holds. Raises TimeoutError after WAIT_S."""
-        async with asyncio.timeout(WAIT_S):
-            while not condition():  # noqa: ASYNC110  conditions of the door have no event of their own
-                await asyncio.sleep(0.002)
+        await async_wait_until(condition, WAIT_S, every=0.002)
 
 
 @asynccontextmanager
@@ -258,7 +256,7 @@ async def scripted(
     call_s_max: float = WAIT_S,
     check_s: float = WAIT_S,
 ) -> AsyncIterator[ScriptedServer]:
-    """Fails when anything raised where nothing may: a peer must not be able to cause that."""
+    """Fails the test if any exception reaches the event loop."""
     backend, observer = ScriptedBackend(), Observer()
     admission = Admission(limits or Limits())
     defects: list[object] = []
@@ -276,17 +274,17 @@ async def scripted(
         call_s_max=call_s_max,
         check_s=check_s,
     )
-    door = RestServer(parts, admission)
-    host, port = await door.open("127.0.0.1", 0)
+    server = RestServer(parts, admission)
+    host, port = await server.open("127.0.0.1", 0)
     try:
         async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=WAIT_S, verify=False) as http:
-            here = ScriptedServer(door, backend, feed, parts, observer, host, port, http)
+            here = ScriptedServer(server, backend, feed, parts, observer, host, port, http)
             yield here
     finally:
         for writer in here.dialled:
             writer.transport.abort()
         backend.release()
-        await door.close(0)
+        await server.close(0)
     assert defects == []
     assert parts.bodies.held_bytes == 0
 
@@ -315,7 +313,7 @@ async def read_response(reader: asyncio.StreamReader) -> RawResponse:
 
 
 async def read_to_end(reader: asyncio.StreamReader) -> bytes:
-    """What comes until the broker hangs up, or cuts."""
+    """Read until the connection is closed or reset."""
     async with asyncio.timeout(WAIT_S):
         try:
             return await reader.read()
@@ -326,7 +324,7 @@ async def read_to_end(reader: asyncio.StreamReader) -> bytes:
 def request_bytes(
     method: str, target: str, body: bytes = b"", *headers: str, length: int | None = None
 ) -> bytes:
-    """A request as it stands on the wire. length: announced, when it is not that of the body."""
+    """Serialize a request. `length` overrides Content-Length."""
     lines = [f"{method} {target} HTTP/1.1", "Host: tq.example", *headers]
     if body or length is not None:
         lines += [

@@ -1,4 +1,4 @@
-"""Who may call what: every call is a verb, and no call goes past the verb's permission."""
+"""Authentication, permissions and rate limiting on every route."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ BODIES: dict[tuple[str, str], Any] = {
     ("post", "/api/v1/tasks/bulk/delete"): {"filter": {}},
 }
 WHO_AM_I = "/api/v1/me"
-"""Answered without a verb, to every key that is known."""
+"""Needs a valid key but no permission."""
 OPEN = {"/docs/{name}", "/docs", "/openapi.json"}
-"""What describes the interface, and shows nothing of the broker. OpenAPI has no words for the WebSocket."""
+"""Documentation routes, which expose no broker data."""
 
 
 class Keys:
-    """A key is called like what it permits."""
+    """Each key is named after its permission."""
 
     is_open = False
 
@@ -46,18 +46,18 @@ class Keys:
         return who.name in self.known
 
 
-async def status_of(door: ScriptedServer, method: str, path: str, authorization: str | None) -> int:
+async def status_of(server: ScriptedServer, method: str, path: str, authorization: str | None) -> int:
     address = (
         path.replace("{task_id}", to_text(new_id())).replace("{queue}", "mail").replace("{worker}", "w1")
     )
     headers = {} if authorization is None else {"authorization": authorization}
-    answer = await door.http.request(method, address, json=BODIES.get((method, path)), headers=headers)
+    answer = await server.http.request(method, address, json=BODIES.get((method, path)), headers=headers)
     return answer.status_code
 
 
-async def calls(door: ScriptedServer) -> list[tuple[str, str, str | None]]:
+async def calls(server: ScriptedServer) -> list[tuple[str, str, str | None]]:
     """(method, path, permission) of every call that OpenAPI has."""
-    document = (await door.http.get("/openapi.json")).json()
+    document = (await server.http.get("/openapi.json")).json()
     return [
         (method, path, None if operation[PERMISSION] == NO_PERMISSION else operation[PERMISSION])
         for path, item in document["paths"].items()
@@ -65,12 +65,12 @@ async def calls(door: ScriptedServer) -> list[tuple[str, str, str | None]]:
     ]
 
 
-def test_every_route_says_which_verb_it_becomes_and_that_verbs_permission() -> None:
+def test_every_route_declares_its_request_type_and_permission() -> None:
     verbs = {verb.__name__: permission for verb, permission in PERMISSION_OF.items()}
 
     async def scenario() -> None:
-        async with scripted() as door:
-            document = (await door.http.get("/openapi.json")).json()
+        async with scripted() as server:
+            document = (await server.http.get("/openapi.json")).json()
             me = document["paths"].pop(WHO_AM_I)["get"]
             operations = [operation for item in document["paths"].values() for operation in item.values()]
 
@@ -82,7 +82,7 @@ def test_every_route_says_which_verb_it_becomes_and_that_verbs_permission() -> N
     run(scenario())
 
 
-def test_no_route_is_left_out_of_openapi_but_the_pages_that_show_it() -> None:
+def test_openapi_lists_every_route_except_the_docs() -> None:
     def paths_of(routes: list[BaseRoute]) -> set[str]:
         found: set[str] = set()
         for route in routes:
@@ -91,9 +91,9 @@ def test_no_route_is_left_out_of_openapi_but_the_pages_that_show_it() -> None:
         return found
 
     async def scenario() -> None:
-        async with scripted() as door:
-            document = (await door.http.get("/openapi.json")).json()
-            app = door.door.config.loaded_app._app
+        async with scripted() as server:
+            document = (await server.http.get("/openapi.json")).json()
+            app = server.server.config.loaded_app._app
             hidden = {
                 path.replace(":path", "")
                 for path in paths_of(app.routes)
@@ -107,11 +107,11 @@ def test_no_route_is_left_out_of_openapi_but_the_pages_that_show_it() -> None:
 
 def test_without_a_known_key_only_probes_are_answered() -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            door.backend.replies[GetTask] = VIEW
-            for method, path, permission in await calls(door):
+        async with scripted(access=Keys()) as server:
+            server.backend.replies[GetTask] = VIEW
+            for method, path, permission in await calls(server):
                 for authorization in (None, "Bearer wrong", "Basic YTpi", "Bearer", "admin"):
-                    status = await status_of(door, method, path, authorization)
+                    status = await status_of(server, method, path, authorization)
                     assert (status == 401) == (permission is not None), (method, path, authorization)
 
     run(scenario())
@@ -119,8 +119,8 @@ def test_without_a_known_key_only_probes_are_answered() -> None:
 
 def test_a_refused_key_is_told_which_scheme_to_use() -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            answer = await door.http.get("/api/v1/stats")
+        async with scripted(access=Keys()) as server:
+            answer = await server.http.get("/api/v1/stats")
 
         assert answer.headers["www-authenticate"] == 'Bearer realm="tq"'
 
@@ -130,10 +130,10 @@ def test_a_refused_key_is_told_which_scheme_to_use() -> None:
 @pytest.mark.parametrize("held", Permission)
 def test_a_key_may_call_what_its_permission_covers_and_nothing_else(held: Permission) -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            door.backend.replies[GetTask] = VIEW
-            for method, path, permission in await calls(door):
-                status = await status_of(door, method, path, f"bearer {held}")
+        async with scripted(access=Keys()) as server:
+            server.backend.replies[GetTask] = VIEW
+            for method, path, permission in await calls(server):
+                status = await status_of(server, method, path, f"bearer {held}")
                 may = permission in (None, ANY_KEY) or held in (permission, Permission.ADMIN)
                 assert (status == 403) != may, (method, path, held)
                 assert status != 401
@@ -141,10 +141,10 @@ def test_a_key_may_call_what_its_permission_covers_and_nothing_else(held: Permis
     run(scenario())
 
 
-def test_a_body_is_not_read_for_a_stranger() -> None:
+def test_unauthenticated_body_is_not_read() -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            answer = await door.http.post("/api/v1/tasks", content=b"{", headers={"content-type": "x"})
+        async with scripted(access=Keys()) as server:
+            answer = await server.http.post("/api/v1/tasks", content=b"{", headers={"content-type": "x"})
 
         assert answer.status_code == 401
 
@@ -166,12 +166,12 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize(("method", "path"), MALFORMED)
-def test_who_asks_is_looked_at_before_what_they_ask(method: str, path: str) -> None:
+def test_authentication_precedes_validation(method: str, path: str) -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            stranger = await door.http.request(method, path)
+        async with scripted(access=Keys()) as server:
+            stranger = await server.http.request(method, path)
             worker = {"authorization": f"bearer {Permission.WORK_TASKS}"}
-            denied = await door.http.request(method, path, headers=worker)
+            denied = await server.http.request(method, path, headers=worker)
 
         assert stranger.status_code == 401
         assert denied.status_code == (400 if path.startswith("/api/v1/me?") else 403)
@@ -180,10 +180,10 @@ def test_who_asks_is_looked_at_before_what_they_ask(method: str, path: str) -> N
 
 
 @pytest.mark.parametrize(("method", "path"), MALFORMED)
-def test_a_malformed_request_costs_what_a_good_one_does(method: str, path: str) -> None:
+def test_malformed_request_counts_against_the_rate_limit(method: str, path: str) -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=2)) as door:
-            answers = [await door.http.request(method, path, headers=JSON) for _ in range(3)]
+        async with scripted(rates=Rates(lambda: 0, per_address=2)) as server:
+            answers = [await server.http.request(method, path, headers=JSON) for _ in range(3)]
 
         assert [answer.status_code for answer in answers] == [400, 400, 429]
         assert [answer.headers["x-ratelimit-remaining"] for answer in answers] == ["1", "0", "0"]
@@ -191,23 +191,25 @@ def test_a_malformed_request_costs_what_a_good_one_does(method: str, path: str) 
     run(scenario())
 
 
-def test_a_request_that_the_broker_refuses_is_paid_for_once() -> None:
+def test_rejected_request_is_counted_once() -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=2)) as door:
-            door.backend.replies[Submit] = BadRequest("dependencies: do not exist")
-            answers = [await door.http.post("/api/v1/tasks", json={"task_type": "t"}) for _ in range(3)]
+        async with scripted(rates=Rates(lambda: 0, per_address=2)) as server:
+            server.backend.replies[Submit] = BadRequest("dependencies: do not exist")
+            answers = [await server.http.post("/api/v1/tasks", json={"task_type": "t"}) for _ in range(3)]
 
         assert [answer.status_code for answer in answers] == [400, 400, 429]
 
     run(scenario())
 
 
-def test_a_long_poll_is_paid_for_once() -> None:
+def test_long_poll_is_counted_once() -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=1)) as door:
-            door.backend.replies[Watch] = Watching(ended=(VIEW,), unknown=())
-            door.backend.replies[GetTask] = VIEW
-            answers = [await door.http.get(f"/api/v1/tasks/{to_text(VIEW.task_id)}?wait=5") for _ in range(2)]
+        async with scripted(rates=Rates(lambda: 0, per_address=1)) as server:
+            server.backend.replies[Watch] = Watching(ended=(VIEW,), unknown=())
+            server.backend.replies[GetTask] = VIEW
+            answers = [
+                await server.http.get(f"/api/v1/tasks/{to_text(VIEW.task_id)}?wait=5") for _ in range(2)
+            ]
 
         assert [answer.status_code for answer in answers] == [200, 429]
 

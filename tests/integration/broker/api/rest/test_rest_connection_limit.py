@@ -1,4 +1,4 @@
-"""A full door: who gives way to whom, what probes get, and that a crowd holds no more than its share."""
+"""Eviction, health probes and floods at the connection limit."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def _give_way_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rest_door, "EVICTABLE_MS", 0)
 
 
-async def crowd(door: ScriptedServer, count: int, said: bytes = b"") -> list[Dialled]:
-    """So many connections, each of which has said this and no more."""
+async def crowd(server: ScriptedServer, count: int, sent: bytes = b"") -> list[Dialled]:
+    """Open connections that send the given bytes and then stall."""
     made = []
     for _ in range(count):
-        made.append(await door.dial())
-        made[-1][1].write(said)
-    await door.until(lambda: door.door.connections_held >= count)
+        made.append(await server.dial())
+        made[-1][1].write(sent)
+    await server.until(lambda: server.server.connections_held >= count)
     return made
 
 
@@ -47,7 +47,7 @@ async def asked(dialled: Dialled) -> int:
 
 
 @pytest.mark.parametrize(
-    ("said", "phase"),
+    ("sent", "phase"),
     [
         (b"", Phase.FRESH),
         (b"GET /li", Phase.HEAD),
@@ -55,29 +55,29 @@ async def asked(dialled: Dialled) -> int:
     ],
     ids=["nothing", "half a head", "half a body"],
 )
-def test_who_only_waits_gives_way_to_who_comes_the_longest_first(said: bytes, phase: Phase) -> None:
+def test_longest_waiting_connection_is_evicted_first(sent: bytes, phase: Phase) -> None:
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=4)) as door:
-            waiting = await crowd(door, 4, said)
-            held = door.door.state.connections
-            await door.until(lambda: all(each.phase is phase and not each.is_sending for each in held))
-            assert [await asked(await door.dial()) for _ in range(3)] == [200] * 3
+        async with scripted(limits=Limits(connections_max=4)) as server:
+            waiting = await crowd(server, 4, sent)
+            held = server.server.state.connections
+            await server.until(lambda: all(each.phase is phase and not each.is_sending for each in held))
+            assert [await asked(await server.dial()) for _ in range(3)] == [200] * 3
 
             for reader, _ in waiting[:3]:
                 assert await read_to_end(reader) == b""
-            await door.until(lambda: door.door.connections_held == 4)
-            assert door.observer.http_connections_open == 4
+            await server.until(lambda: server.server.connections_held == 4)
+            assert server.observer.http_connections_open == 4
 
     run(scenario())
 
 
-def test_who_has_asked_something_stays_longer_than_who_has_not() -> None:
+def test_unused_connection_is_evicted_before_an_idle_one() -> None:
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=3)) as door:
-            first = await door.dial()
+        async with scripted(limits=Limits(connections_max=3)) as server:
+            first = await server.dial()
             assert await asked(first) == 200
-            silent = await crowd(door, 3)
-            newcomer = await door.dial()
+            silent = await crowd(server, 3)
+            newcomer = await server.dial()
 
             assert await read_to_end(silent[0][0]) == b""
             assert (await asked(newcomer), await asked(first)) == (200, 200)
@@ -85,13 +85,13 @@ def test_who_has_asked_something_stays_longer_than_who_has_not() -> None:
     run(scenario())
 
 
-def test_a_new_connection_has_a_moment_to_ask(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_connection_is_not_evicted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rest_door, "EVICTABLE_MS", 60_000)
 
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=2)) as door:
-            waiting = await crowd(door, 2)
-            late = await door.dial()
+        async with scripted(limits=Limits(connections_max=2)) as server:
+            waiting = await crowd(server, 2)
+            late = await server.dial()
 
             assert await asked(late) == 503
             assert [await asked(each) for each in waiting] == [200, 200]
@@ -99,18 +99,18 @@ def test_a_new_connection_has_a_moment_to_ask(monkeypatch: pytest.MonkeyPatch) -
     run(scenario())
 
 
-def test_a_body_that_keeps_coming_keeps_its_place() -> None:
+def test_uploading_connection_is_not_evicted() -> None:
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=2, receive_bytes_per_s_min=1_000)) as door:
-            reader, writer = await door.dial()
+        async with scripted(limits=Limits(connections_max=2, receive_bytes_per_s_min=1_000)) as server:
+            reader, writer = await server.dial()
             task = b'{"task_type":"t","payload_json":"' + b"x" * 500_000
             writer.write(request_bytes("POST", TASKS, task, length=len(task) + 2))
-            await door.until(lambda: door.parts.bodies.held_bytes == len(task))
-            for sender in list(door.door.state.connections):
-                sender.sweep(door.door.now_ms())
-            await crowd(door, 1)
+            await server.until(lambda: server.parts.bodies.held_bytes == len(task))
+            for sender in list(server.server.state.connections):
+                sender.sweep(server.server.now_ms())
+            await crowd(server, 1)
             for _ in range(3):
-                assert await asked(await door.dial()) == 200
+                assert await asked(await server.dial()) == 200
             writer.write(b'"}')
 
             assert (await read_response(reader)).status == 201
@@ -118,42 +118,42 @@ def test_a_body_that_keeps_coming_keeps_its_place() -> None:
     run(scenario())
 
 
-def test_a_door_full_of_busy_connections_answers_probes_and_tells_the_others() -> None:
+def test_full_server_serves_probes_and_rejects_other_requests() -> None:
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=2, refusals_max=2)) as door:
-            door.backend.hold = True
-            busy = await crowd(door, 2, STATS)
-            await door.until(lambda: len(door.backend.held) == 2)
-            door.backend.hold = False
-            told = await door.dial()
+        async with scripted(limits=Limits(connections_max=2, refusals_max=2)) as server:
+            server.backend.hold = True
+            busy = await crowd(server, 2, STATS)
+            await server.until(lambda: len(server.backend.held) == 2)
+            server.backend.hold = False
+            told = await server.dial()
             told[1].write(STATS)
             answer = await read_response(told[0])
             assert (answer.status, answer.code) == (503, "BROKER_UNAVAILABLE")
             assert answer.headers["retry-after"] == "5"
             for method in ("GET", "HEAD"):
-                reader, writer = await door.dial()
+                reader, writer = await server.dial()
                 writer.write(request_bytes(method, "/livez"))
                 assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200 ")
                 await read_to_end(reader)
 
-            for _, answer_held in door.backend.held:
-                answer_held(door.backend.replies[GetStats])
+            for _, answer_held in server.backend.held:
+                answer_held(server.backend.replies[GetStats])
             assert [(await read_response(reader)).status for reader, _ in busy] == [200, 200]
 
     run(scenario())
 
 
-def test_a_flood_of_connections_holds_no_more_sockets_than_can_be_told_so() -> None:
+def test_connection_flood_holds_a_bounded_number_of_sockets() -> None:
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=2, refusals_max=3)) as door:
-            door.backend.hold = True
-            await crowd(door, 2, STATS)
-            await door.until(lambda: len(door.backend.held) == 2)
+        async with scripted(limits=Limits(connections_max=2, refusals_max=3)) as server:
+            server.backend.hold = True
+            await crowd(server, 2, STATS)
+            await server.until(lambda: len(server.backend.held) == 2)
             most = 0
             for _ in range(30):
-                await door.dial()
-                most = max(most, door.door.connections_held)
-            reader, writer = await door.dial()
+                await server.dial()
+                most = max(most, server.server.connections_held)
+            reader, writer = await server.dial()
             writer.write(request_bytes("GET", "/livez"))
 
             # One more is here for the moment it takes to send it away.
@@ -163,14 +163,14 @@ def test_a_flood_of_connections_holds_no_more_sockets_than_can_be_told_so() -> N
     run(scenario())
 
 
-def test_a_stream_of_events_is_no_connection_that_only_waits() -> None:
+def test_event_stream_is_not_evicted() -> None:
     async def scenario() -> None:
-        async with scripted(limits=Limits(connections_max=2)) as door, connect(address(door)) as socket:
-            await door.until(lambda: door.feed.has_listeners)
-            silent = await crowd(door, 1)
+        async with scripted(limits=Limits(connections_max=2)) as server, connect(address(server)) as socket:
+            await server.until(lambda: server.feed.has_listeners)
+            silent = await crowd(server, 1)
             for _ in range(3):
-                assert await asked(await door.dial()) == 200
-            tell(door.feed, "a")
+                assert await asked(await server.dial()) == 200
+            tell(server.feed, "a")
 
             assert (await next_of(socket))["queue"] == "a"
             assert await read_to_end(silent[0][0]) == b""

@@ -1,4 +1,4 @@
-"""The dashboard's files: served to everybody, under a strict policy, and in nobody's way."""
+"""Serving the dashboard: caching, security policy and routing."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ API = ("/api/v1/stats", "/health", "/livez", "/readyz", "/docs", "/openapi.json"
 )
 def test_every_page_is_the_shell_and_takes_no_key(path: str) -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            answer = await door.http.get(path)
+        async with scripted(access=Keys()) as server:
+            answer = await server.http.get(path)
 
         assert answer.status_code == 200
         assert answer.headers["content-type"] == "text/html; charset=utf-8"
@@ -42,9 +42,9 @@ def test_every_page_is_the_shell_and_takes_no_key(path: str) -> None:
 
 def test_every_answer_carries_the_policy() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             for path in ("/", "/assets/app/main.js"):
-                answer = await door.http.get(path)
+                answer = await server.http.get(path)
                 assert answer.headers["content-security-policy"] == POLICY
                 assert answer.headers["x-content-type-options"] == "nosniff"
                 assert answer.headers["referrer-policy"] == "no-referrer"
@@ -53,18 +53,18 @@ def test_every_answer_carries_the_policy() -> None:
     run(scenario())
 
 
-def test_the_shell_names_files_at_addresses_that_may_be_kept_for_good() -> None:
+def test_hashed_asset_urls_are_immutable() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            shell = (await door.http.get("/")).text
+        async with scripted() as server:
+            shell = (await server.http.get("/")).text
             (main,) = re.findall(r'src="(/assets/[0-9a-f]{16}/app/main.js)"', shell)
-            kept = await door.http.get(main)
+            kept = await server.http.get(main)
             assert kept.headers["cache-control"] == "public, max-age=31536000, immutable"
             assert kept.headers["content-security-policy"] == POLICY
             assert re.findall(r'="/assets/(?![0-9a-f]{16}/)', shell) == []
 
             # Another node's shell, during an upgrade: it gets the file, but not to keep it there.
-            other = await door.http.get(f"/assets/{'0' * 16}/app/main.js")
+            other = await server.http.get(f"/assets/{'0' * 16}/app/main.js")
             assert (other.content, other.headers["cache-control"]) == (kept.content, "no-cache")
 
     run(scenario())
@@ -84,10 +84,11 @@ def test_the_hash_in_front_changes_with_any_file() -> None:
     assert shell(b"1") != shell(b"2")
 
 
-def test_a_page_stands_on_what_it_imports_directly_or_not() -> None:
+def test_page_preloads_its_transitive_imports() -> None:
     files = {
         "app/main.js": b"import { a } from './a.js';\nconst late = () => import('../pages/late.js');\n",
-        "app/a.js": b"/** @typedef {import('./types.js').T} T */\nimport {\n  b,\n  c,\n} from '../parts/b.js';\n",
+        "app/a.js": b"/** @typedef {import('./types.js').T} T */\n"
+        b"import {\n  b,\n  c,\n} from '../parts/b.js';\n",
         "parts/b.js": b"import './gone.js';\nexport { a } from '../app/a.js';\n",
         "pages/late.js": b"",
         "pages/one.js": b"import { b } from '../parts/b.js';",
@@ -111,16 +112,16 @@ def test_the_policy_allows_nothing_from_elsewhere_and_nothing_inline() -> None:
     assert "http" not in POLICY
 
 
-def test_a_browser_that_has_a_file_is_told_so() -> None:
+def test_matching_etag_gets_304() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            first = await door.http.get("/assets/app/main.js")
+        async with scripted() as server:
+            first = await server.http.get("/assets/app/main.js")
             etag = first.headers["etag"]
             for known in (etag, f"W/{etag}", f'"other", {etag}', "*"):
-                again = await door.http.get("/assets/app/main.js", headers={"if-none-match": known})
+                again = await server.http.get("/assets/app/main.js", headers={"if-none-match": known})
                 assert (again.status_code, again.content) == (304, b"")
                 assert again.headers["etag"] == etag
-            changed = await door.http.get("/assets/app/main.js", headers={"if-none-match": '"other"'})
+            changed = await server.http.get("/assets/app/main.js", headers={"if-none-match": '"other"'})
 
         assert changed.status_code == 200
         assert first.headers["content-type"] == "text/javascript; charset=utf-8"
@@ -130,8 +131,8 @@ def test_a_browser_that_has_a_file_is_told_so() -> None:
 
 def test_head_tells_the_same_without_the_body() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.head("/queues")
+        async with scripted() as server:
+            answer = await server.http.head("/queues")
 
         assert (answer.status_code, answer.content) == (200, b"")
         assert int(answer.headers["content-length"]) > 0
@@ -140,10 +141,10 @@ def test_head_tells_the_same_without_the_body() -> None:
 
 
 @pytest.mark.parametrize("path", API)
-def test_what_was_there_before_is_not_shadowed_even_for_a_browser(path: str) -> None:
+def test_dashboard_does_not_shadow_api_paths(path: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.get(path, headers=HTML)
+        async with scripted() as server:
+            answer = await server.http.get(path, headers=HTML)
 
         assert answer.headers.get("content-security-policy") != POLICY
 
@@ -164,7 +165,7 @@ def test_what_was_there_before_is_not_shadowed_even_for_a_browser(path: str) -> 
     ],
     ids=["person", "program", "api", "asset", "outside", "not-served", "file", "deeper"],
 )
-def test_what_is_not_there_is_the_page_that_says_so_or_an_error(
+def test_unknown_path_gets_the_not_found_page_or_an_error(
     path: str, headers: dict[str, str], status: int
 ) -> None:
     site = DashboardFiles({"index.html": StaticFile(b"shell", "text/html", '"1"')})
@@ -176,15 +177,15 @@ def test_what_is_not_there_is_the_page_that_says_so_or_an_error(
 
 def test_a_page_is_only_read() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.post("/queues")
+        async with scripted() as server:
+            answer = await server.http.post("/queues")
 
         assert answer.status_code == 404
 
     run(scenario())
 
 
-def test_all_files_are_read_but_those_that_are_for_the_developers() -> None:
+def test_development_files_are_not_served() -> None:
     site = load_dashboard()
 
     assert site.respond("/assets/app/main.js", Headers({})) is not None

@@ -1,4 +1,4 @@
-"""Where a request is just about wrong: exact limits, things said twice, refusals in one shape and in the log."""
+"""Exact limits, repeated parameters, and the format and logging of rejections."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def lines(log: StringIO) -> list[dict[str, object]]:
     return [json.loads(line) for line in log.getvalue().splitlines()]
 
 
-async def handshake(door: ScriptedServer, target: str, **changed: str) -> RawResponse:
+async def handshake(server: ScriptedServer, target: str, **changed: str) -> RawResponse:
     """The answer to a WebSocket handshake, with some of its headers changed, or left out when empty."""
     headers = HANDSHAKE | {name.replace("_", "-"): value for name, value in changed.items()}
-    said = [f"{name}: {value}" for name, value in headers.items() if value]
-    reader, writer = await door.dial()
-    writer.write(request_bytes("GET", target, b"", *said))
+    sent = [f"{name}: {value}" for name, value in headers.items() if value]
+    reader, writer = await server.dial()
+    writer.write(request_bytes("GET", target, b"", *sent))
     return await read_response(reader)
 
 
@@ -70,11 +70,11 @@ def test_a_head_may_be_as_large_as_the_limit_and_not_a_byte_larger(
     size: int, status: int, pieces: int
 ) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
-            said, step = head_of(size), -(-size // pieces)
+        async with scripted() as server:
+            reader, writer = await server.dial()
+            sent, step = head_of(size), -(-size // pieces)
             for start in range(0, size, step):
-                writer.write(said[start : start + step])
+                writer.write(sent[start : start + step])
                 await asyncio.sleep(0)
 
             assert (await read_response(reader)).status == status
@@ -82,10 +82,10 @@ def test_a_head_may_be_as_large_as_the_limit_and_not_a_byte_larger(
     run(scenario())
 
 
-def test_the_head_of_a_request_sent_ahead_has_the_same_limit() -> None:
+def test_pipelined_request_has_the_same_header_limit() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             writer.write(head_of(HEAD_BYTES_MAX) + head_of(HEAD_BYTES_MAX + 1))
 
             assert [(await read_response(reader)).status for _ in range(2)] == [200, 400]
@@ -108,9 +108,9 @@ def test_the_head_of_a_request_sent_ahead_has_the_same_limit() -> None:
 )
 def test_a_parameter_that_is_given_twice_is_refused_by_name(target: str, names: list[str]) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.get(target)
-            assert door.backend.seen == []
+        async with scripted() as server:
+            answer = await server.http.get(target)
+            assert server.backend.seen == []
 
         assert answer.status_code == 400
         assert answer.json()["error"] == "; ".join(f"{name}: is given more than once" for name in names)
@@ -120,10 +120,10 @@ def test_a_parameter_that_is_given_twice_is_refused_by_name(target: str, names: 
 
 def test_a_wait_may_be_a_fraction_of_a_second() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[GetTask] = VIEW
+        async with scripted() as server:
+            server.backend.replies[GetTask] = VIEW
             started = asyncio.get_running_loop().time()
-            answer = await door.http.get(f"{ONE}?wait=0.05")
+            answer = await server.http.get(f"{ONE}?wait=0.05")
             took = asyncio.get_running_loop().time() - started
 
         assert answer.status_code == 200
@@ -135,8 +135,8 @@ def test_a_wait_may_be_a_fraction_of_a_second() -> None:
 @pytest.mark.parametrize("wait", ["-1", "60.1", "1e1", "nan", "inf", ".5", "1.", "%201"])
 def test_a_wait_that_is_no_number_of_seconds_is_refused(wait: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.get(f"{ONE}?wait={wait}")
+        async with scripted() as server:
+            answer = await server.http.get(f"{ONE}?wait={wait}")
 
         assert answer.status_code == 400
         assert answer.json()["error"].startswith("wait: ")
@@ -157,8 +157,8 @@ def test_a_wait_that_is_no_number_of_seconds_is_refused(wait: str) -> None:
 )
 def test_a_filter_that_no_event_can_pass_is_refused_by_name(query: str, name: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await handshake(door, f"{EVENTS}?{query}")
+        async with scripted() as server:
+            answer = await handshake(server, f"{EVENTS}?{query}")
 
         assert answer.status == 400
         assert str(json.loads(answer.body)["error"]).startswith(f"{name}: ")
@@ -182,16 +182,16 @@ def test_a_filter_that_no_event_can_pass_is_refused_by_name(query: str, name: st
     ],
     ids=["filter", "origin", "name", "key", "path", "handshake", "version"],
 )
-def test_a_refused_websocket_is_told_why_like_any_request_and_is_no_error_of_the_broker(
+def test_rejected_websocket_gets_the_error_body_and_logs_no_error(
     target: str, changed: dict[str, str], status: int, log: StringIO
 ) -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys() if "authorization" in changed else None) as door:
-            answer = await handshake(door, target, **changed)
+        async with scripted(access=Keys() if "authorization" in changed else None) as server:
+            answer = await handshake(server, target, **changed)
             assert answer.status == status
             assert answer.headers["content-type"] == "application/json"
             assert json.loads(answer.body).keys() == {"error", "code", "outcome", "timestamp"}
-            await door.until(lambda: not door.door.connections_held)
+            await server.until(lambda: not server.server.connections_held)
 
     run(scenario())
     assert [line["event"] for line in lines(log) if line["level"] != "debug"] == []
@@ -199,10 +199,10 @@ def test_a_refused_websocket_is_told_why_like_any_request_and_is_no_error_of_the
 
 def test_a_stream_that_is_cut_when_the_broker_stops_is_no_error(log: StringIO) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
-            said = [f"{name}: {value}" for name, value in HANDSHAKE.items()]
-            writer.write(request_bytes("GET", EVENTS, b"", *said))
+        async with scripted() as server:
+            reader, writer = await server.dial()
+            sent = [f"{name}: {value}" for name, value in HANDSHAKE.items()]
+            writer.write(request_bytes("GET", EVENTS, b"", *sent))
             async with asyncio.timeout(WAIT_S):
                 assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
 
@@ -212,13 +212,13 @@ def test_a_stream_that_is_cut_when_the_broker_stops_is_no_error(log: StringIO) -
 
 def test_a_refused_request_has_a_line_at_debug_without_payload_or_key(log: StringIO) -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
-            await door.http.post(
+        async with scripted(access=Keys()) as server:
+            await server.http.post(
                 TASKS,
                 json={"task_type": "", "payload": "secret"},
                 headers={"authorization": "Bearer submit_tasks"},
             )
-            await door.http.get(TASKS, headers={"authorization": "Bearer secret"})
+            await server.http.get(TASKS, headers={"authorization": "Bearer secret"})
 
     run(scenario())
     found = [line for line in lines(log) if line["event"] == "request_refused"]
@@ -234,9 +234,9 @@ def test_a_refused_request_has_a_line_at_debug_without_payload_or_key(log: Strin
 
 def test_openapi_names_the_errors_that_can_happen() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            paths = (await door.http.get("/openapi.json")).json()["paths"]
-            not_allowed = await door.http.get(f"{TASKS}/batch")
+        async with scripted() as server:
+            paths = (await server.http.get("/openapi.json")).json()["paths"]
+            not_allowed = await server.http.get(f"{TASKS}/batch")
 
         operations = {
             (path, method): operation for path, item in paths.items() for method, operation in item.items()
@@ -255,10 +255,10 @@ def test_openapi_names_the_errors_that_can_happen() -> None:
 
 def test_swagger_ui_is_served_entirely_by_the_broker() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            page = await door.http.get("/docs")
-            assets = [await door.http.get(path) for path in re.findall(r'"(/docs/[^"]+)"', page.text)]
-            assert (await door.http.get("/docs/other.js")).status_code == 404
+        async with scripted() as server:
+            page = await server.http.get("/docs")
+            assets = [await server.http.get(path) for path in re.findall(r'"(/docs/[^"]+)"', page.text)]
+            assert (await server.http.get("/docs/other.js")).status_code == 404
 
         assert page.headers["content-type"] == "text/html; charset=utf-8"
         assert page.headers["content-security-policy"].startswith("default-src 'none'")
@@ -270,8 +270,8 @@ def test_swagger_ui_is_served_entirely_by_the_broker() -> None:
 
 def test_a_task_id_is_hexadecimal_digits_and_not_whatever_python_reads_as_a_number() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.post(TASKS, json={"task_type": "t", "task_id": "+0_" + "1" * 29})
+        async with scripted() as server:
+            answer = await server.http.post(TASKS, json={"task_type": "t", "task_id": "+0_" + "1" * 29})
 
         assert answer.status_code == 400
         assert "task_id: should be a UUID" in answer.json()["error"]

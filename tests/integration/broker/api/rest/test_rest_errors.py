@@ -1,4 +1,4 @@
-"""What goes wrong, and that it is told in one shape: {error, code, outcome, timestamp}."""
+"""Error responses: status codes and the body {error, code, outcome, timestamp}."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def check_shape(answer: httpx.Response) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("kind", BY_CODE.values(), ids=list(BY_CODE))
-def test_every_error_of_the_broker_comes_out_as_the_table_has_it(kind: type[TqError]) -> None:
+def test_every_broker_error_maps_to_its_status(kind: type[TqError]) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[Cancel] = kind("because", retry_after_ms=1_500)
-            answer = await door.http.delete(ONE)
-            assert door.observer.rejections == {kind.code: 1}
+        async with scripted() as server:
+            server.backend.replies[Cancel] = kind("because", retry_after_ms=1_500)
+            answer = await server.http.delete(ONE)
+            assert server.observer.rejections == {kind.code: 1}
 
         row = status_of(kind())
         document = check_shape(answer)
@@ -49,12 +49,12 @@ def test_every_error_of_the_broker_comes_out_as_the_table_has_it(kind: type[TqEr
 
 
 @pytest.mark.parametrize("path", [TASKS, f"{TASKS}/batch"])
-def test_the_calls_past_fastapi_tell_errors_alike(path: str) -> None:
+def test_shortcut_routes_report_errors_the_same_way(path: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[Submit] = QueueFull("full", retry_after_ms=3_000)
+        async with scripted() as server:
+            server.backend.replies[Submit] = QueueFull("full", retry_after_ms=3_000)
             task = {"task_type": "t"}
-            answer = await door.http.post(path, json={"tasks": [task]} if "batch" in path else task)
+            answer = await server.http.post(path, json={"tasks": [task]} if "batch" in path else task)
 
         assert (answer.status_code, check_shape(answer)["code"]) == (503, "QUEUE_DEPTH_EXCEEDED")
         assert answer.headers["retry-after"] == "3"
@@ -70,19 +70,17 @@ def test_the_calls_past_fastapi_tell_errors_alike(path: str) -> None:
         ("GET", "/api/v1/tasks/x/y", 404, "NOT_FOUND"),
         ("GET", f"{TASKS}/no-uuid", 400, "BAD_REQUEST"),
         ("GET", f"{TASKS}/{'0' * 500}", 400, "BAD_REQUEST"),
-        ("DELETE", f"{ONE}?force=yes", 400, "BAD_REQUEST"),
+        ("DELETE", f"{ONE}?force=maybe", 400, "BAD_REQUEST"),
         ("PUT", TASKS, 405, "METHOD_NOT_ALLOWED"),
         ("GET", f"{TASKS}/batch", 405, "METHOD_NOT_ALLOWED"),
         ("TRACE", "/health", 405, "METHOD_NOT_ALLOWED"),
         ("GET", "/api/v1/events", 426, "UPGRADE_REQUIRED"),
     ],
 )
-def test_requests_that_lead_nowhere_are_told_in_the_same_shape(
-    method: str, path: str, status: int, code: str
-) -> None:
+def test_routing_errors_use_the_standard_body(method: str, path: str, status: int, code: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.request(method, path)
+        async with scripted() as server:
+            answer = await server.http.request(method, path)
 
         assert (answer.status_code, check_shape(answer)["code"]) == (status, code)
 
@@ -91,12 +89,12 @@ def test_requests_that_lead_nowhere_are_told_in_the_same_shape(
 
 @pytest.mark.parametrize(
     ("path", "allowed"),
-    [(TASKS, "GET, POST"), (ONE, "DELETE, GET"), (f"{TASKS}/batch", "POST"), ("/livez", "GET")],
+    [(TASKS, "GET, POST"), (ONE, "DELETE, GET, PATCH"), (f"{TASKS}/batch", "POST"), ("/livez", "GET")],
 )
-def test_a_wrong_method_is_told_the_right_ones(path: str, allowed: str) -> None:
+def test_wrong_method_gets_an_allow_header(path: str, allowed: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            assert (await door.http.patch(path)).headers["allow"] == allowed
+        async with scripted() as server:
+            assert (await server.http.put(path)).headers["allow"] == allowed
 
     run(scenario())
 
@@ -148,9 +146,9 @@ def test_a_malformed_task_is_refused_with_the_field_at_fault(name: str) -> None:
     body, says = BAD_BODIES[name]
 
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.post(TASKS, content=body, headers=JSON)
-            assert door.backend.seen == []
+        async with scripted() as server:
+            answer = await server.http.post(TASKS, content=body, headers=JSON)
+            assert server.backend.seen == []
 
         assert (answer.status_code, check_shape(answer)["code"]) == (400, "BAD_REQUEST")
         assert answer.json()["error"].startswith(says)
@@ -160,9 +158,9 @@ def test_a_malformed_task_is_refused_with_the_field_at_fault(name: str) -> None:
 
 def test_every_wrong_field_is_named_and_no_value_is_repeated() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             task = {"task_type": SECRET * 30, "payload": SECRET, "queue": [SECRET], SECRET[:9]: 1}
-            text = (await door.http.post(TASKS, json=task)).json()["error"]
+            text = (await server.http.post(TASKS, json=task)).json()["error"]
 
         assert re.findall(r"(?:^|; )(\w+):", text) == ["task_type", "queue", "payload", SECRET[:9]]
         assert SECRET not in text
@@ -183,8 +181,8 @@ def test_every_wrong_field_is_named_and_no_value_is_repeated() -> None:
 @pytest.mark.parametrize("path", [TASKS, f"{TASKS}/purge"])
 def test_bodies_that_are_not_plain_json_are_refused(path: str, headers: dict[str, str]) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.post(path, content=b'{"status":"completed"}', headers=headers)
+        async with scripted() as server:
+            answer = await server.http.post(path, content=b'{"status":"completed"}', headers=headers)
 
         assert (answer.status_code, check_shape(answer)["code"]) == (415, "UNSUPPORTED_MEDIA_TYPE")
 
@@ -193,10 +191,10 @@ def test_bodies_that_are_not_plain_json_are_refused(path: str, headers: dict[str
 
 def test_a_write_that_gets_no_answer_in_time_is_unknown_and_a_read_unavailable() -> None:
     async def scenario() -> None:
-        async with scripted(call_s_max=0.05) as door:
-            door.backend.hold = True
-            write = await door.http.post(TASKS, json={"task_type": "t"})
-            read = await door.http.get("/api/v1/stats")
+        async with scripted(call_s_max=0.05) as server:
+            server.backend.hold = True
+            write = await server.http.post(TASKS, json={"task_type": "t"})
+            read = await server.http.get("/api/v1/stats")
 
         assert (write.status_code, check_shape(write)["code"]) == (504, "OUTCOME_UNKNOWN")
         assert (read.status_code, check_shape(read)["code"]) == (503, "BROKER_UNAVAILABLE")
@@ -217,9 +215,9 @@ def test_a_change_of_the_cluster_that_gets_no_answer_in_time_is_unknown(
     method: str, path: str, body: object
 ) -> None:
     async def scenario() -> None:
-        async with scripted(call_s_max=0.05) as door:
-            door.backend.hold = True
-            answer = await door.http.request(method, f"/api/v1/cluster/{path}", json=body)
+        async with scripted(call_s_max=0.05) as server:
+            server.backend.hold = True
+            answer = await server.http.request(method, f"/api/v1/cluster/{path}", json=body)
 
         assert (answer.status_code, check_shape(answer)["code"]) == (504, "OUTCOME_UNKNOWN")
 
@@ -227,14 +225,14 @@ def test_a_change_of_the_cluster_that_gets_no_answer_in_time_is_unknown(
 
 
 @pytest.mark.parametrize("verb", [Submit, GetStats])
-def test_a_defect_is_told_without_its_inside(verb: type[Submit] | type[GetStats]) -> None:
+def test_internal_error_hides_its_details(verb: type[Submit] | type[GetStats]) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[verb] = door.backend.replies[Cancel]  # a reply of another verb
+        async with scripted() as server:
+            server.backend.replies[verb] = server.backend.replies[Cancel]  # a reply of another verb
             if verb is Submit:
-                answer = await door.http.post(TASKS, json={"task_type": "t"})
+                answer = await server.http.post(TASKS, json={"task_type": "t"})
             else:
-                answer = await door.http.get("/api/v1/stats")
+                answer = await server.http.get("/api/v1/stats")
 
         assert (answer.status_code, check_shape(answer)["code"]) == (500, "INTERNAL")
         assert "TaskRef" not in answer.text and "Traceback" not in answer.text
@@ -244,11 +242,11 @@ def test_a_defect_is_told_without_its_inside(verb: type[Submit] | type[GetStats]
 
 def test_rate_limits_are_told_in_headers_and_a_batch_costs_what_it_holds() -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=10)) as door:
-            first = await door.http.post(TASKS, json={"task_type": "t"})
-            batch = await door.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
-            refused = await door.http.get("/api/v1/stats")
-            probe = await door.http.get("/health")
+        async with scripted(rates=Rates(lambda: 0, per_address=10)) as server:
+            first = await server.http.post(TASKS, json={"task_type": "t"})
+            batch = await server.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
+            refused = await server.http.get("/api/v1/stats")
+            probe = await server.http.get("/health")
 
         limits = [answer.headers["x-ratelimit-remaining"] for answer in (first, batch, refused)]
         assert limits == ["9", "0", "0"]
@@ -263,12 +261,12 @@ def test_rate_limits_are_told_in_headers_and_a_batch_costs_what_it_holds() -> No
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:1"])
 def test_pages_of_other_origins_may_change_nothing(origin: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             headers = {"origin": origin}
-            refused = await door.http.post("/api/v1/queues/q/pause", headers=headers)
-            assert door.backend.seen == []
-            own = await door.http.post(
-                "/api/v1/queues/q/pause", headers={"origin": f"http://{door.host}:{door.port}"}
+            refused = await server.http.post("/api/v1/queues/q/pause", headers=headers)
+            assert server.backend.seen == []
+            own = await server.http.post(
+                "/api/v1/queues/q/pause", headers={"origin": f"http://{server.host}:{server.port}"}
             )
 
         assert (refused.status_code, check_shape(refused)["code"]) == (403, "PERMISSION_DENIED")
@@ -292,8 +290,8 @@ def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
     path, body = (f"{TASKS}/batch", {"tasks": [{"task_type": "t"}, task]}) if place else (TASKS, task)
 
     async def scenario() -> None:
-        async with scripted() as door:
-            text = (await door.http.post(path, json=body)).json()["error"]
+        async with scripted() as server:
+            text = (await server.http.post(path, json=body)).json()["error"]
 
         wrong = ["priority", "payload", "schedule_at", "unique_ttl", "retry.delays_seconds"]
         assert re.findall(r"(?:^|; )(\S+):", text) == [place + name for name in wrong]
@@ -304,12 +302,12 @@ def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
 @pytest.mark.parametrize("path", [TASKS, f"{TASKS}/batch"])
 def test_a_submit_of_unknown_outcome_names_the_ids_that_were_made(path: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[Submit] = OutcomeUnknown()
+        async with scripted() as server:
+            server.backend.replies[Submit] = OutcomeUnknown()
             task = {"task_type": "t"}
-            answer = await door.http.post(path, json={"tasks": [task, task]} if "batch" in path else task)
+            answer = await server.http.post(path, json={"tasks": [task, task]} if "batch" in path else task)
 
-        [submit] = door.backend.seen
+        [submit] = server.backend.seen
         assert isinstance(submit, Submit)
         assert answer.json()["task_ids"] == [to_text(each.task_id) for each in submit.tasks]
 

@@ -1,4 +1,4 @@
-"""The stream of events: what is pushed, what is filtered, where it goes on, and how it ends."""
+"""The event stream: delivery, filters, resumption and close codes."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tq.broker.events import Feed
 EVENTS = "/api/v1/events"
 
 
-def address(door: ScriptedServer, query: str = "") -> str:
-    return f"ws://{door.host}:{door.port}{EVENTS}{query}"
+def address(server: ScriptedServer, query: str = "") -> str:
+    return f"ws://{server.host}:{server.port}{EVENTS}{query}"
 
 
 async def next_of(socket: ClientConnection) -> Any:
@@ -66,10 +66,10 @@ def test_what_happens_to_a_task_is_pushed_in_order(tmp_path: Path) -> None:
 
 def test_a_filter_in_the_address_holds_from_the_first_event() -> None:
     async def scenario() -> None:
-        async with scripted() as door, connect(address(door, "?queues=b,c&types=task_update")) as socket:
-            await door.until(lambda: door.feed.has_listeners)
-            door.feed.publish(1, "stats", [{"pending_count": 1}])
-            tell(door.feed, "a", "b", "c")
+        async with scripted() as server, connect(address(server, "?queues=b,c&types=task_update")) as socket:
+            await server.until(lambda: server.feed.has_listeners)
+            server.feed.publish(1, "stats", [{"pending_count": 1}])
+            tell(server.feed, "a", "b", "c")
 
             assert [(await next_of(socket))["queue"] for _ in range(2)] == ["b", "c"]
 
@@ -92,12 +92,12 @@ def test_a_filter_that_is_sent_replaces_the_one_before_and_is_confirmed(
     wish: dict[str, list[str]], passes: set[str]
 ) -> None:
     async def scenario() -> None:
-        async with scripted() as door, connect(address(door, "?queues=nothing")) as socket:
+        async with scripted() as server, connect(address(server, "?queues=nothing")) as socket:
             await socket.send(json.dumps(wish))
             confirmed = await next_of(socket)
-            tell(door.feed, "a", "b")
-            door.feed.publish(1, "worker_update", [{"worker_id": "w"}])
-            door.feed.publish(1, "worker_update", [{"worker_id": "last"}])
+            tell(server.feed, "a", "b")
+            server.feed.publish(1, "worker_update", [{"worker_id": "w"}])
+            server.feed.publish(1, "worker_update", [{"worker_id": "last"}])
             found = []
             while (event := await next_of(socket)).get("worker_id") != "last":
                 found.append(event.get("queue", event["type"]))
@@ -109,32 +109,32 @@ def test_a_filter_that_is_sent_replaces_the_one_before_and_is_confirmed(
     run(scenario())
 
 
-def test_a_stream_goes_on_where_it_was_left() -> None:
+def test_stream_resumes_from_a_sequence_number() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            async with connect(address(door)) as socket:
-                await door.until(lambda: door.feed.has_listeners)
-                tell(door.feed, "a", "b")
+        async with scripted() as server:
+            async with connect(address(server)) as socket:
+                await server.until(lambda: server.feed.has_listeners)
+                tell(server.feed, "a", "b")
                 first = await next_of(socket)
-            async with connect(address(door, f"?since={first['seq']}")) as socket:
-                tell(door.feed, "c")
+            async with connect(address(server, f"?since={first['seq']}")) as socket:
+                tell(server.feed, "c")
 
                 assert [(await next_of(socket))["queue"] for _ in range(2)] == ["b", "c"]
 
     run(scenario())
 
 
-def test_a_gap_is_told() -> None:
+def test_gap_is_reported() -> None:
     async def scenario() -> None:
-        async with scripted(feed=Feed(2)) as door:
-            async with connect(address(door)) as socket:
-                await door.until(lambda: door.feed.has_listeners)
-                tell(door.feed, "a")
+        async with scripted(feed=Feed(2)) as server:
+            async with connect(address(server)) as socket:
+                await server.until(lambda: server.feed.has_listeners)
+                tell(server.feed, "a")
                 first = await next_of(socket)
                 for queue in "bcd":
-                    tell(door.feed, queue)
+                    tell(server.feed, queue)
                     await next_of(socket)
-            async with connect(address(door, f"?since={first['seq']}")) as socket:
+            async with connect(address(server, f"?since={first['seq']}")) as socket:
                 found = [await next_of(socket) for _ in range(3)]
 
         assert found[0] == {"type": "gap", "since": first["seq"]}
@@ -145,20 +145,20 @@ def test_a_gap_is_told() -> None:
 
 def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_others_are_not() -> None:
     async def scenario() -> None:
-        async with scripted(feed=Feed(50)) as door:
+        async with scripted(feed=Feed(50)) as server:
             async with (
-                connect(address(door), max_queue=1, ping_interval=None) as slow,
-                connect(address(door, "?queues=last"), ping_interval=None) as quick,
+                connect(address(server), max_queue=1, ping_interval=None) as slow,
+                connect(address(server, "?queues=last"), ping_interval=None) as quick,
             ):
-                await door.until(lambda: len(door.door.state.connections) == 2)
+                await server.until(lambda: len(server.server.state.connections) == 2)
                 slow.transport.pause_reading()
                 published = 0
-                while slow_is_served(door):
-                    tell(door.feed, *["a"] * 10, size=20_000)
+                while slow_is_served(server):
+                    tell(server.feed, *["a"] * 10, size=20_000)
                     published += 10
                     await asyncio.sleep(0)
                     assert published < 20_000
-                tell(door.feed, "last")
+                tell(server.feed, "last")
                 assert (await next_of(quick))["queue"] == "last"
 
                 slow.transport.resume_reading()
@@ -171,8 +171,8 @@ def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_others_are_
             assert closed.value.rcvd.code == 4008
             assert f"since={seq}" in closed.value.rcvd.reason
 
-    def slow_is_served(door: ScriptedServer) -> bool:
-        return len(door.feed._of_all) == 2
+    def slow_is_served(server: ScriptedServer) -> bool:
+        return len(server.feed._full_subscribers) == 2
 
     run(scenario())
 
@@ -181,25 +181,25 @@ def test_a_dropped_reader_that_goes_on_not_reading_is_cut() -> None:
     async def scenario() -> None:
         limits = Limits(unread_ms=80, linger_ms=80)
         async with (
-            scripted(feed=Feed(10), limits=limits) as door,
-            connect(address(door), max_queue=1, ping_interval=None, close_timeout=0.1) as slow,
+            scripted(feed=Feed(10), limits=limits) as server,
+            connect(address(server), max_queue=1, ping_interval=None, close_timeout=0.1) as slow,
         ):
-            await door.until(lambda: door.feed.has_listeners)
+            await server.until(lambda: server.feed.has_listeners)
             slow.transport.pause_reading()
-            while door.feed.has_listeners:
-                tell(door.feed, *["a"] * 5, size=50_000)
+            while server.feed.has_listeners:
+                tell(server.feed, *["a"] * 5, size=50_000)
                 await asyncio.sleep(0)
 
-            await door.until(lambda: door.door.connections_held == 0)
+            await server.until(lambda: server.server.connections_held == 0)
 
     run(scenario())
 
 
-@pytest.mark.parametrize("said", ["{", "[]", '{"colour": ["red"]}', '{"queues": "a"}', b"\x00"])
-def test_a_message_that_is_no_filter_ends_the_stream_with_what_is_wrong(said: str | bytes) -> None:
+@pytest.mark.parametrize("sent", ["{", "[]", '{"colour": ["red"]}', '{"queues": "a"}', b"\x00"])
+def test_invalid_filter_closes_the_stream_with_a_reason(sent: str | bytes) -> None:
     async def scenario() -> None:
-        async with scripted() as door, connect(address(door)) as socket:
-            await socket.send(said)
+        async with scripted() as server, connect(address(server)) as socket:
+            await socket.send(sent)
             with pytest.raises(ConnectionClosed) as closed:
                 await next_of(socket)
 
@@ -212,7 +212,7 @@ def test_a_message_that_is_no_filter_ends_the_stream_with_what_is_wrong(said: st
 
 def test_a_message_too_long_ends_the_stream() -> None:
     async def scenario() -> None:
-        async with scripted() as door, connect(address(door)) as socket:
+        async with scripted() as server, connect(address(server)) as socket:
             await socket.send("x" * 100_000)
             with pytest.raises(ConnectionClosed) as closed:
                 await next_of(socket)
@@ -222,11 +222,11 @@ def test_a_message_too_long_ends_the_stream() -> None:
     run(scenario())
 
 
-def test_a_broker_that_stops_says_so() -> None:
+def test_shutdown_closes_the_stream_with_a_reason() -> None:
     async def scenario() -> None:
-        async with scripted() as door, connect(address(door)) as socket:
-            await door.until(lambda: door.feed.has_listeners)
-            door.door.stop_accepting()
+        async with scripted() as server, connect(address(server)) as socket:
+            await server.until(lambda: server.feed.has_listeners)
+            server.server.stop_accepting()
             with pytest.raises(ConnectionClosed) as closed:
                 await next_of(socket)
 
@@ -237,11 +237,11 @@ def test_a_broker_that_stops_says_so() -> None:
 
 def test_a_listener_that_hangs_up_leaves_nothing_behind() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            async with connect(address(door)) as socket:
-                await door.until(lambda: door.feed.has_listeners)
+        async with scripted() as server:
+            async with connect(address(server)) as socket:
+                await server.until(lambda: server.feed.has_listeners)
                 socket.transport.abort()
-            await door.until(lambda: not door.feed.has_listeners and not door.door.state.tasks)
+            await server.until(lambda: not server.feed.has_listeners and not server.server.state.tasks)
 
     run(scenario())
 
@@ -252,9 +252,9 @@ def test_a_listener_that_hangs_up_leaves_nothing_behind() -> None:
 )
 def test_a_wrong_address_is_refused_before_the_stream(query: str, status: int) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             with pytest.raises(InvalidStatus) as refused:
-                await connect(address(door, query))
+                await connect(address(server, query))
 
         assert refused.value.response.status_code == status
         assert json.loads(refused.value.response.body or b"")["code"] == "BAD_REQUEST"
@@ -262,11 +262,11 @@ def test_a_wrong_address_is_refused_before_the_stream(query: str, status: int) -
     run(scenario())
 
 
-def test_a_page_of_another_origin_hears_nothing() -> None:
+def test_cross_origin_subscription_is_rejected() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             with pytest.raises(InvalidStatus) as refused:
-                await connect(address(door), origin="http://evil.example")  # type: ignore[arg-type]
+                await connect(address(server), origin="http://evil.example")  # type: ignore[arg-type]
 
         assert refused.value.response.status_code == 403
 
@@ -292,14 +292,14 @@ def bearer(key: str) -> str:
 )
 def test_a_stream_takes_a_key_that_may_read(named: dict[str, Any], status: int) -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
+        async with scripted(access=Keys()) as server:
             if status == 101:
-                async with connect(address(door), **named) as socket:
+                async with connect(address(server), **named) as socket:
                     assert socket.subprotocol == (SUBPROTOCOL if "subprotocols" in named else None)
-                    await door.until(lambda: door.feed.has_listeners)
+                    await server.until(lambda: server.feed.has_listeners)
                 return
             with pytest.raises(InvalidStatus) as refused:
-                await connect(address(door), **named)
+                await connect(address(server), **named)
             assert refused.value.response.status_code == status
 
     run(scenario())
@@ -308,10 +308,10 @@ def test_a_stream_takes_a_key_that_may_read(named: dict[str, Any], status: int) 
 def test_a_stream_ends_when_its_key_is_withdrawn() -> None:
     async def scenario() -> None:
         keys = Keys()
-        async with scripted(access=keys, check_s=0.02) as door:
+        async with scripted(access=keys, check_s=0.02) as server:
             headers = {"Authorization": "Bearer read_tasks"}
-            async with connect(address(door), additional_headers=headers) as socket:
-                await door.until(lambda: door.feed.has_listeners)
+            async with connect(address(server), additional_headers=headers) as socket:
+                await server.until(lambda: server.feed.has_listeners)
                 del keys.known[str(Permission.READ_TASKS)]
                 with pytest.raises(ConnectionClosed) as closed:
                     await next_of(socket)

@@ -1,4 +1,4 @@
-"""What a peer may cost: sizes, times, numbers; and that requests cannot be smuggled past each other."""
+"""Size limits, timeouts, pipelining and request smuggling."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def chunk(data: bytes) -> bytes:
 )
 def test_a_body_announced_too_large_is_refused_unread(path: str, bytes_max: int) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             writer.write(request_bytes("POST", path, length=bytes_max + 1))
             answer = await read_response(reader)
 
@@ -53,10 +53,10 @@ def test_a_body_announced_too_large_is_refused_unread(path: str, bytes_max: int)
     run(scenario())
 
 
-def test_a_body_without_end_is_refused_where_the_limit_is_and_then_cut() -> None:
+def test_endless_body_is_rejected_at_the_limit() -> None:
     async def scenario() -> None:
-        async with scripted(limits=SHORT) as door:
-            reader, writer = await door.dial()
+        async with scripted(limits=SHORT) as server:
+            reader, writer = await server.dial()
             writer.write(request_bytes("POST", f"{TASKS}/purge", b"", *CHUNKED))
             sent = 0
             answering = asyncio.ensure_future(read_response(reader))
@@ -66,20 +66,20 @@ def test_a_body_without_end_is_refused_where_the_limit_is_and_then_cut() -> None
                 await writer.drain()
                 await asyncio.sleep(0)
             assert (answering.result().status, answering.result().code) == (413, "PAYLOAD_TOO_LARGE")
-            assert door.parts.bodies.held_bytes == 0
+            assert server.parts.bodies.held_bytes == 0
 
-            await door.until(lambda: door.door.connections_held == 0)
+            await server.until(lambda: server.server.connections_held == 0)
 
     run(scenario())
 
 
 def test_the_largest_payload_passes_and_one_byte_more_does_not() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            largest = await door.http.post(
+        async with scripted() as server:
+            largest = await server.http.post(
                 TASKS, json={"task_type": "t", "payload_json": "x" * (PAYLOAD_BYTES_MAX - 2)}
             )
-            over = await door.http.post(
+            over = await server.http.post(
                 TASKS, json={"task_type": "t", "payload_json": "x" * (PAYLOAD_BYTES_MAX - 1)}
             )
 
@@ -91,15 +91,15 @@ def test_the_largest_payload_passes_and_one_byte_more_does_not() -> None:
 
 def test_all_bodies_together_are_bounded() -> None:
     async def scenario() -> None:
-        async with scripted(bodies=BodyReader(total_bytes_max=100_000)) as door:
-            reader, writer = await door.dial()
+        async with scripted(bodies=BodyReader(total_bytes_max=100_000)) as server:
+            reader, writer = await server.dial()
             writer.write(request_bytes("POST", TASKS, b" " * 90_000, length=1_000_000))
-            await door.until(lambda: door.parts.bodies.held_bytes == 90_000)
+            await server.until(lambda: server.parts.bodies.held_bytes == 90_000)
 
-            refused = await door.http.post(TASKS, content=b" " * 20_000)
+            refused = await server.http.post(TASKS, content=b" " * 20_000)
             writer.transport.abort()
-            await door.until(lambda: not door.parts.bodies.held_bytes)
-            passed = await door.http.post(TASKS, json={"task_type": "t"})
+            await server.until(lambda: not server.parts.bodies.held_bytes)
+            passed = await server.http.post(TASKS, json={"task_type": "t"})
 
         assert (refused.status_code, refused.json()["code"]) == (503, "BROKER_UNAVAILABLE")
         assert passed.status_code == 201
@@ -109,8 +109,8 @@ def test_all_bodies_together_are_bounded() -> None:
 
 def test_a_head_without_end_is_refused() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             writer.write(b"GET / HTTP/1.1\r\n" + b"X-Filler: y\r\n" * 10_000)
             answer = await read_response(reader)
 
@@ -124,7 +124,7 @@ def test_a_head_without_end_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    "said",
+    "sent",
     [
         b"GET",
         b"GET / HTTP/1.1\r\nHost: x\r\n",
@@ -133,38 +133,38 @@ def test_a_head_without_end_is_refused() -> None:
     ],
     ids=["method", "head", "body", "large body"],
 )
-def test_a_request_that_does_not_arrive_is_told_so_and_ended(said: bytes) -> None:
+def test_incomplete_request_times_out_with_408(sent: bytes) -> None:
     async def scenario() -> None:
-        async with scripted(limits=SHORT) as door:
-            reader, writer = await door.dial()
-            writer.write(said)
+        async with scripted(limits=SHORT) as server:
+            reader, writer = await server.dial()
+            writer.write(sent)
             answer = await read_response(reader)
 
             assert (answer.status, answer.code) == (408, "REQUEST_TIMEOUT")
             assert await read_to_end(reader) == b""
-            await door.until(lambda: door.door.connections_held == 0)
+            await server.until(lambda: server.server.connections_held == 0)
 
     run(scenario())
 
 
 @pytest.mark.parametrize(
-    "said",
+    "sent",
     [request_bytes("POST", TASKS, b"{", length=9), request_bytes("POST", TASKS, b"", *CHUNKED) + b"9\r\n{"],
     ids=["length", "chunks"],
 )
-def test_who_hung_up_before_a_sweep_gets_to_them_is_told_nothing(said: bytes) -> None:
+def test_sweep_tolerates_a_closed_connection(sent: bytes) -> None:
     """A sweep looks at its connections in slices, and may come to one that has gone since it began."""
 
     async def scenario() -> None:
-        async with scripted() as door:
-            _, writer = await door.dial()
-            writer.write(said)
-            await door.until(lambda: door.door.connections_held)
-            (connection,) = door.door.state.connections
+        async with scripted() as server:
+            _, writer = await server.dial()
+            writer.write(sent)
+            await server.until(lambda: server.server.connections_held)
+            (connection,) = server.server.state.connections
             assert isinstance(connection, HttpConnection)
-            await door.until(lambda: connection.phase is Phase.BODY)
+            await server.until(lambda: connection.phase is Phase.BODY)
             writer.transport.abort()
-            await door.until(lambda: not door.door.connections_held)
+            await server.until(lambda: not server.server.connections_held)
 
             for now_ms in (FAR_MS, 2 * FAR_MS, 3 * FAR_MS):
                 connection.sweep(now_ms)
@@ -172,10 +172,10 @@ def test_who_hung_up_before_a_sweep_gets_to_them_is_told_nothing(said: bytes) ->
     run(scenario())
 
 
-def test_one_byte_at_a_time_is_not_enough_to_stay() -> None:
+def test_trickled_headers_time_out() -> None:
     async def scenario() -> None:
-        async with scripted(limits=SHORT) as door:
-            reader, writer = await door.dial()
+        async with scripted(limits=SHORT) as server:
+            reader, writer = await server.dial()
             answering = asyncio.ensure_future(read_response(reader))
             for byte in request_bytes("GET", "/livez", b"", "X-Filler: " + "y" * 10_000):
                 if answering.done():
@@ -190,28 +190,28 @@ def test_one_byte_at_a_time_is_not_enough_to_stay() -> None:
 
 def test_a_connection_that_says_nothing_is_closed() -> None:
     async def scenario() -> None:
-        async with scripted(limits=SHORT) as door:
-            reader, _ = await door.dial()
+        async with scripted(limits=SHORT) as server:
+            reader, _ = await server.dial()
 
             assert await read_to_end(reader) == b""
 
     run(scenario())
 
 
-def test_a_peer_that_takes_no_answers_is_cut() -> None:
+def test_client_that_does_not_read_is_disconnected() -> None:
     async def scenario() -> None:
-        async with scripted(limits=SHORT) as door:
-            page = door.backend.replies[ListTasks]
+        async with scripted(limits=SHORT) as server:
+            page = server.backend.replies[ListTasks]
             assert isinstance(page, TaskPage)
-            door.backend.replies[ListTasks] = page._replace(
+            server.backend.replies[ListTasks] = page._replace(
                 tasks=(VIEW._replace(error="x" * 10_000),) * 1_000
             )
-            _, writer = await door.dial()
+            _, writer = await server.dial()
             writer.transport.pause_reading()  # type: ignore[attr-defined]
             writer.write(request_bytes("GET", TASKS))
 
-            await door.until(lambda: door.backend.seen)
-            await door.until(lambda: door.door.connections_held == 0)
+            await server.until(lambda: server.backend.seen)
+            await server.until(lambda: server.server.connections_held == 0)
 
     run(scenario())
 
@@ -219,41 +219,41 @@ def test_a_peer_that_takes_no_answers_is_cut() -> None:
 # ---------------------------------------------------------------- one request after the other
 
 
-async def answers_to(door: ScriptedServer, said: bytes, count: int) -> list[tuple[int, bytes]]:
-    reader, writer = await door.dial()
-    writer.write(said)
+async def answers_to(server: ScriptedServer, sent: bytes, count: int) -> list[tuple[int, bytes]]:
+    reader, writer = await server.dial()
+    writer.write(sent)
     found = [await read_response(reader) for _ in range(count)]
     return [(answer.status, answer.body) for answer in found]
 
 
-def test_requests_sent_ahead_are_answered_in_order() -> None:
+def test_pipelined_requests_are_served_in_order() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            said = [request_bytes("GET", path) for path in ("/livez", "/nothing", "/readyz", "/metrics")]
-            found = await answers_to(door, b"".join(said), 4)
+        async with scripted() as server:
+            sent = [request_bytes("GET", path) for path in ("/livez", "/nothing", "/readyz", "/metrics")]
+            found = await answers_to(server, b"".join(sent), 4)
 
             assert [status for status, _ in found] == [200, 404, 200, 200]
 
     run(scenario())
 
 
-def test_what_comes_while_a_request_is_answered_is_answered_after_it() -> None:
+def test_request_received_during_another_waits_its_turn() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.hold = True
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            server.backend.hold = True
+            reader, writer = await server.dial()
             writer.write(request_bytes("POST", "/api/v1/queues/q/resume"))
-            await door.until(lambda: door.backend.held)
+            await server.until(lambda: server.backend.held)
             writer.write(request_bytes("GET", "/nothing") + request_bytes("GET", "/metrics"))
             await writer.drain()
-            door.backend.release()
+            server.backend.release()
 
             assert [(await read_response(reader)).status for _ in range(3)] == [200, 404, 200]
 
     run(scenario())
 
 
-SAID = {
+REQUESTS = {
     "get": request_bytes("GET", "/api/v1/stats"),
     "get with a query": request_bytes("GET", f"{TASKS}?limit=5&queue=a%20b"),
     "escaped path": request_bytes("POST", "/api/v1/queues/%C3%A4/pause"),
@@ -267,33 +267,33 @@ SAID = {
 }
 
 
-@pytest.mark.parametrize("name", SAID)
+@pytest.mark.parametrize("name", REQUESTS)
 def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str) -> None:
-    said = SAID[name]
-    body_at = said.index(b"\r\n\r\n") + 4
+    sent = REQUESTS[name]
+    body_at = sent.index(b"\r\n\r\n") + 4
 
-    async def ask(door: ScriptedServer, *pieces: bytes) -> tuple[list[bytes], list[Request]]:
-        reader, writer = await door.dial()
+    async def ask(server: ScriptedServer, *pieces: bytes) -> tuple[list[bytes], list[Request]]:
+        reader, writer = await server.dial()
         for piece in pieces:
             writer.write(piece)
             if piece is not pieces[-1]:
-                await door.until(
+                await server.until(
                     lambda: any(
-                        each.phase in (Phase.HEAD, Phase.BODY) for each in door.door.state.connections
+                        each.phase in (Phase.HEAD, Phase.BODY) for each in server.server.state.connections
                     )
                 )
         head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), WAIT_S)
         writer.close()
-        await door.until(lambda: not door.door.connections_held)
-        seen, door.backend.seen = door.backend.seen, []
+        await server.until(lambda: not server.server.connections_held)
+        seen, server.backend.seen = server.backend.seen, []
         return sorted(line for line in head.lower().split(b"\r\n") if not line.startswith(b"date")), seen
 
     async def scenario() -> None:
-        async with scripted() as door:
-            whole = await ask(door, said)
-            assert whole == await ask(door, said[:10], said[10:])
-            if body_at < len(said):
-                assert whole == await ask(door, said[:body_at], said[body_at:])
+        async with scripted() as server:
+            whole = await ask(server, sent)
+            assert whole == await ask(server, sent[:10], sent[10:])
+            if body_at < len(sent):
+                assert whole == await ask(server, sent[:body_at], sent[body_at:])
 
     run(scenario())
 
@@ -310,25 +310,25 @@ AMBIGUOUS = {
 
 
 @pytest.mark.parametrize("name", AMBIGUOUS)
-def test_a_request_that_two_readers_would_read_differently_is_refused(name: str) -> None:
+def test_ambiguous_framing_is_rejected(name: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             host = [] if name == "no host" else ["Host: x"]
             head = [f"POST {TASKS} HTTP/1.1", *host, "Content-Type: application/json", *AMBIGUOUS[name]]
             smuggled = request_bytes("POST", "/api/v1/queues/q/pause")
-            reader, writer = await door.dial()
+            reader, writer = await server.dial()
             writer.write("\r\n".join([*head, "", ""]).encode() + TASK + smuggled)
             answer = await read_response(reader)
 
             assert (400 <= answer.status < 500) or answer.status == 501
             assert await read_to_end(reader) == b""
-            assert [verb for verb in door.backend.seen if type(verb) in (PauseQueue, Submit)] == []
+            assert [verb for verb in server.backend.seen if type(verb) in (PauseQueue, Submit)] == []
 
     run(scenario())
 
 
 @pytest.mark.parametrize(
-    "said",
+    "sent",
     [
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x00" * 200,
         b"*1\r\n$4\r\nPING\r\n",
@@ -341,24 +341,24 @@ def test_a_request_that_two_readers_would_read_differently_is_refused(name: str)
     ],
     ids=["tls", "resp", "http/2", "http/0.9", "nothing", "half a websocket", "post as a websocket"],
 )
-def test_what_is_no_request_is_refused_and_harms_nobody(said: bytes) -> None:
+def test_non_http_input_is_rejected(sent: bytes) -> None:
     async def scenario() -> None:
-        async with scripted(limits=SHORT) as door:
-            reader, writer = await door.dial()
-            writer.write(said)
+        async with scripted(limits=SHORT) as server:
+            reader, writer = await server.dial()
+            writer.write(sent)
             text = await read_to_end(reader)
 
             assert text == b"" or 400 <= int(text.split()[1]) < 500, text
-            assert (await door.http.get("/api/v1/stats")).status_code == 200
-            assert [type(verb) for verb in door.backend.seen] == [GetStats]
+            assert (await server.http.get("/api/v1/stats")).status_code == 200
+            assert [type(verb) for verb in server.backend.seen] == [GetStats]
 
     run(scenario())
 
 
-def test_an_answer_is_json_of_utf_8_and_not_to_be_guessed_at() -> None:
+def test_response_is_json_with_nosniff() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.get("/api/v1/stats")
+        async with scripted() as server:
+            answer = await server.http.get("/api/v1/stats")
 
         assert json.loads(answer.content)
         assert answer.headers["x-content-type-options"] == "nosniff"
@@ -369,8 +369,8 @@ def test_an_answer_is_json_of_utf_8_and_not_to_be_guessed_at() -> None:
 
 def test_a_body_in_a_million_pieces_is_refused_after_some_thousand() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             writer.write(request_bytes("POST", TASKS, b"", *CHUNKED) + chunk(b" ") * 100_000)
             answer = await read_response(reader)
             assert answer.status == 400
@@ -392,8 +392,8 @@ UNUSUAL_SUBMITS = {
 @pytest.mark.parametrize("name", UNUSUAL_SUBMITS)
 def test_unusual_valid_request_is_served_and_keeps_the_connection(name: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             for _ in range(2):
                 writer.write(UNUSUAL_SUBMITS[name])
                 assert (await read_response(reader)).status == 201
@@ -403,8 +403,8 @@ def test_unusual_valid_request_is_served_and_keeps_the_connection(name: str) -> 
 
 def test_continue_is_sent_before_the_body_arrives() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             writer.write(request_bytes("POST", TASKS, b"", "Expect: 100-continue", length=len(TASK)))
             assert (await read_response(reader)).status == 100
             writer.write(TASK)
@@ -415,22 +415,22 @@ def test_continue_is_sent_before_the_body_arrives() -> None:
 
 def test_pipelining_after_a_chunked_body_closes_after_the_first_response() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
-            writer.write(UNUSUAL_SUBMITS["chunked"] + SAID["get"])
+        async with scripted() as server:
+            reader, writer = await server.dial()
+            writer.write(UNUSUAL_SUBMITS["chunked"] + REQUESTS["get"])
             first = await read_response(reader)
 
             assert (first.status, first.headers["connection"]) == (201, "close")
             assert await read_to_end(reader) == b""
-            assert [type(request) for request in door.backend.seen] == [Submit]
+            assert [type(request) for request in server.backend.seen] == [Submit]
 
     run(scenario())
 
 
 def test_endless_trailer_is_rejected() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            reader, writer = await door.dial()
+        async with scripted() as server:
+            reader, writer = await server.dial()
             writer.write(CHUNKED_SUBMIT + b"0\r\nX-Filler: " + b"y" * 1_000_000)
             assert b"trailers are larger" in (await read_response(reader)).body
 

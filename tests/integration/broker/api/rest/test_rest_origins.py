@@ -1,4 +1,4 @@
-"""Pages whose name leads to the broker: without keys only names that no name server gives away."""
+"""Protection against DNS rebinding."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def page_at(host: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     "host", ["evil.example", "evil.example:8080", "localhost.evil.example", "127.0.0.1.evil.example"]
 )
-def test_a_name_that_was_made_to_lead_here_is_refused_and_told_what_to_do(host: str) -> None:
+def test_rebindable_host_name_is_rejected(host: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            refused = await door.http.post(PAUSE, headers=page_at(host))
-            assert door.backend.seen == []
-            program = await door.http.post(PAUSE, headers={"host": host})
+        async with scripted() as server:
+            refused = await server.http.post(PAUSE, headers=page_at(host))
+            assert server.backend.seen == []
+            program = await server.http.post(PAUSE, headers={"host": host})
 
         assert (refused.status_code, refused.json()["code"]) == (403, "PERMISSION_DENIED")
         assert "localhost" in refused.json()["error"] and "auth.enabled" in refused.json()["error"]
@@ -35,26 +35,26 @@ def test_a_name_that_was_made_to_lead_here_is_refused_and_told_what_to_do(host: 
 
 
 @pytest.mark.parametrize("host", ["localhost:8080", "tq.localhost", "127.0.0.1", "[::1]:8080", "LOCALHOST"])
-def test_a_name_that_can_only_be_this_machine_passes(host: str) -> None:
+def test_localhost_and_ip_addresses_are_accepted(host: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            assert (await door.http.post(PAUSE, headers=page_at(host))).status_code == 200
+        async with scripted() as server:
+            assert (await server.http.post(PAUSE, headers=page_at(host))).status_code == 200
 
     run(scenario())
 
 
 def test_with_keys_a_page_may_have_any_name() -> None:
     async def scenario() -> None:
-        async with scripted(access=Keys()) as door:
+        async with scripted(access=Keys()) as server:
             headers = page_at("tq.example") | {"authorization": f"Bearer {Permission.ADMIN}"}
-            assert (await door.http.post(PAUSE, headers=headers)).status_code == 200
+            assert (await server.http.post(PAUSE, headers=headers)).status_code == 200
 
     run(scenario())
 
 
 def test_an_origin_that_is_no_address_is_refused() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            assert (await door.http.post(PAUSE, headers={"origin": "http://["})).status_code == 403
+        async with scripted() as server:
+            assert (await server.http.post(PAUSE, headers={"origin": "http://["})).status_code == 403
 
     run(scenario())

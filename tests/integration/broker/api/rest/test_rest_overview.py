@@ -1,4 +1,4 @@
-"""Calls about the whole: who asks, the last hour, failures, dead letters, many tasks, draining; against a real broker."""
+"""Overview, bulk and drain endpoints against a real broker."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.task import Cause
 
 
 async def failed(broker: RunningBroker, error: str, count: int = 1) -> list[str]:
-    """Tasks that failed for good with this error."""
+    """Create dead letters with this error."""
     ids = [await broker.submit(queue="failing") for _ in range(count)]
     worker = await broker.dial()
     assert isinstance(await worker.ask(Register(new_id(), "w1", ("failing",), ("t",), count)), Registered)
@@ -38,7 +38,7 @@ async def get(broker: RunningBroker, path: str) -> Any:
 
 
 def known(minutes: list[int | None]) -> int:
-    """The sum of the last minutes of which something is known: the minute may have turned since it happened."""
+    """Sum the latest known minutes, since a minute may have rolled over."""
     return sum(minute or 0 for minute in minutes[-3:])
 
 
@@ -48,7 +48,7 @@ async def post(broker: RunningBroker, path: str, body: object = None) -> Any:
     return answer.json()
 
 
-def test_who_asks_may_do_everything_while_keys_are_off(tmp_path: Path) -> None:
+def test_caller_has_all_permissions_without_authentication(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             me = await get(broker, "/me")
@@ -119,9 +119,7 @@ def test_tasks_of_a_group_are_listed_retried_and_deleted_in_steps(tmp_path: Path
     ],
     ids=["nothing", "empty", "both", "cancel-dead", "limit", "status", "cursor", "unknown"],
 )
-def test_a_change_of_many_that_is_not_clear_is_refused(
-    tmp_path: Path, path: str, body: object, told: str
-) -> None:
+def test_ambiguous_bulk_request_is_rejected(tmp_path: Path, path: str, body: object, told: str) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             answer = await broker.http.post(f"/api/v1/tasks/bulk/{path}", json=body)
@@ -132,7 +130,7 @@ def test_a_change_of_many_that_is_not_clear_is_refused(
     run(scenario())
 
 
-def test_lists_go_the_other_way_and_by_worker(tmp_path: Path) -> None:
+def test_list_supports_oldest_first_and_a_worker_filter(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             ids = [await broker.submit() for _ in range(3)]

@@ -1,4 +1,4 @@
-"""Bodies with faults by the thousand cost no more than others: what is not told is not looked for."""
+"""Validation stops early on a body with thousands of errors."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ FULL_OF_FAULTS: dict[str, tuple[dict[str, object], str]] = {
 
 
 @pytest.mark.parametrize("name", FULL_OF_FAULTS)
-def test_of_faults_by_the_thousand_the_first_are_told_and_the_others_not_looked_for(name: str) -> None:
+def test_only_the_first_errors_are_collected(name: str) -> None:
     fields, first = FULL_OF_FAULTS[name]
     task = {"task_type": "t", **fields}
 
     async def scenario() -> None:
-        async with scripted() as door:
-            alone = await door.http.post(TASKS, json=task)
-            batch = await door.http.post(f"{TASKS}/batch", json={"tasks": [task] * 20})
+        async with scripted() as server:
+            alone = await server.http.post(TASKS, json=task)
+            batch = await server.http.post(f"{TASKS}/batch", json={"tasks": [task] * 20})
 
         assert (alone.status_code, batch.status_code) == (400, 400)
         assert alone.json()["error"].startswith(first)
@@ -40,10 +40,10 @@ def test_of_faults_by_the_thousand_the_first_are_told_and_the_others_not_looked_
 
 
 @pytest.mark.parametrize("item", [0, {}, {"task_type": "t"}])
-def test_tasks_beyond_the_most_of_a_batch_are_not_looked_at(item: object) -> None:
+def test_oversized_batch_is_rejected_before_validation(item: object) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.post(f"{TASKS}/batch", json={"tasks": [item] * 12_000})
+        async with scripted() as server:
+            answer = await server.http.post(f"{TASKS}/batch", json={"tasks": [item] * 12_000})
 
         assert (answer.status_code, answer.json()["error"]) == (
             400,

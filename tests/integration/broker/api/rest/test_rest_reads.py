@@ -1,4 +1,4 @@
-"""Calls that look: pages that hold still while tasks move, waits that a push ends, counts and members."""
+"""Pagination, long polls, statistics and probes."""
 
 from __future__ import annotations
 
@@ -125,8 +125,8 @@ def test_the_list_is_the_same_past_fastapi_and_through_it(tmp_path: Path) -> Non
 )
 def test_wrong_parameter_is_named(query: str, name: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.get(f"{TASKS}?{query}")
+        async with scripted() as server:
+            answer = await server.http.get(f"{TASKS}?{query}")
 
         assert (answer.status_code, answer.json()["code"]) == (400, "BAD_REQUEST")
         assert answer.json()["error"].startswith(f"{name}: ")
@@ -158,68 +158,68 @@ def test_a_wait_for_an_unknown_task_ends_at_once(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_wait_whose_time_is_up_shows_the_task_as_it_is() -> None:
+def test_timed_out_wait_returns_the_current_task() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[GetTask] = VIEW
-            answer = await door.http.get(f"{TASKS}/{to_text(new_id())}?wait=1")
+        async with scripted() as server:
+            server.backend.replies[GetTask] = VIEW
+            answer = await server.http.get(f"{TASKS}/{to_text(new_id())}?wait=1")
 
             assert answer.json()["status"] == "pending"
-            assert [type(verb) for verb in door.backend.seen] == [Watch, GetTask]
-            assert door.backend.gone == door.backend.peers[:1]
+            assert [type(verb) for verb in server.backend.seen] == [Watch, GetTask]
+            assert server.backend.gone == server.backend.peers[:1]
 
     run(scenario())
 
 
 def test_a_wait_is_woken_by_the_push_and_asks_only_then() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies[GetTask] = VIEW
-            waiting = asyncio.ensure_future(door.http.get(f"{TASKS}/{to_text(new_id())}?wait=60"))
-            await door.until(lambda: door.backend.peers)
-            assert [type(verb) for verb in door.backend.seen] == [Watch]
+        async with scripted() as server:
+            server.backend.replies[GetTask] = VIEW
+            waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60"))
+            await server.until(lambda: server.backend.peers)
+            assert [type(verb) for verb in server.backend.seen] == [Watch]
 
-            door.backend.peers[0].push(TaskEnded((VIEW,)))
+            server.backend.peers[0].push(TaskEnded((VIEW,)))
 
             assert (await waiting).status_code == 200
-            assert [type(verb) for verb in door.backend.seen] == [Watch, GetTask]
+            assert [type(verb) for verb in server.backend.seen] == [Watch, GetTask]
 
     run(scenario())
 
 
 def test_a_task_that_ended_before_the_wait_is_shown_at_once() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            door.backend.replies |= {GetTask: VIEW, Watch: Watching(ended=(VIEW,))}
+        async with scripted() as server:
+            server.backend.replies |= {GetTask: VIEW, Watch: Watching(ended=(VIEW,))}
 
-            assert (await door.http.get(f"{TASKS}/{to_text(new_id())}?wait=60")).status_code == 200
+            assert (await server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60")).status_code == 200
 
     run(scenario())
 
 
 def test_a_client_that_hangs_up_while_it_waits_leaves_nothing_behind() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            _, writer = await door.dial()
+        async with scripted() as server:
+            _, writer = await server.dial()
             writer.write(request_bytes("GET", f"{TASKS}/{to_text(new_id())}?wait=60"))
-            await door.until(lambda: door.backend.peers)
+            await server.until(lambda: server.backend.peers)
 
             writer.close()
 
-            await door.until(lambda: door.backend.gone == door.backend.peers)
-            await door.until(lambda: not door.door.state.tasks)
-            assert not door.observer.rejections, "nobody was refused"
+            await server.until(lambda: server.backend.gone == server.backend.peers)
+            await server.until(lambda: not server.server.state.tasks)
+            assert not server.observer.rejections, "nobody was refused"
 
     run(scenario())
 
 
-def test_a_broker_that_stops_lets_nobody_wait() -> None:
+def test_shutdown_ends_long_polls() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            waiting = asyncio.ensure_future(door.http.get(f"{TASKS}/{to_text(new_id())}?wait=60"))
-            await door.until(lambda: door.backend.peers)
+        async with scripted() as server:
+            waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60"))
+            await server.until(lambda: server.backend.peers)
 
-            door.door.stop_accepting()
+            server.server.stop_accepting()
 
             answer = await waiting
             assert (answer.status_code, answer.json()["code"]) == (503, "BROKER_UNAVAILABLE")
@@ -267,7 +267,7 @@ def test_a_queue_is_paused_with_its_reason_and_resumed(tmp_path: Path, queue: st
     run(scenario())
 
 
-def test_purge_forgets_tasks_of_one_status(tmp_path: Path) -> None:
+def test_purge_deletes_tasks_of_one_status(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             for _ in range(3):
@@ -284,13 +284,13 @@ def test_purge_forgets_tasks_of_one_status(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/health", "/api/v1/health", "/livez", "/readyz"])
-def test_probes_are_well_and_a_broker_that_stops_is_not(path: str) -> None:
+def test_probes_pass_until_shutdown(path: str) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            well = await door.http.get(path)
-            head = await door.http.head(path)
-            door.parts.stopping.set()
-            stopping = await door.http.get(path)
+        async with scripted() as server:
+            well = await server.http.get(path)
+            head = await server.http.head(path)
+            server.parts.stopping.set()
+            stopping = await server.http.get(path)
 
         assert (well.status_code, head.status_code, head.content) == (200, 200, b"")
         assert stopping.status_code == (200 if path == "/livez" else 503)
@@ -301,19 +301,19 @@ def test_probes_are_well_and_a_broker_that_stops_is_not(path: str) -> None:
 @pytest.mark.parametrize("takes_tasks", [True, False])
 def test_broker_that_is_degraded_is_ready_while_it_takes_tasks(takes_tasks: bool) -> None:
     async def scenario() -> None:
-        async with scripted() as door:
+        async with scripted() as server:
             found = Health("degraded", True, "n1", 0, 0, "strict", ("Redis is away",), takes_tasks)
-            door.backend.replies[GetHealth] = found
-            assert (await door.http.get("/health")).status_code == 503
-            assert (await door.http.get("/readyz")).status_code == (200 if takes_tasks else 503)
+            server.backend.replies[GetHealth] = found
+            assert (await server.http.get("/health")).status_code == 503
+            assert (await server.http.get("/readyz")).status_code == (200 if takes_tasks else 503)
 
     run(scenario())
 
 
 def test_metrics_are_what_the_exporter_renders() -> None:
     async def scenario() -> None:
-        async with scripted() as door:
-            answer = await door.http.get("/metrics")
+        async with scripted() as server:
+            answer = await server.http.get("/metrics")
 
         assert (answer.status_code, answer.text) == (200, "up 1\n")
 

@@ -1,4 +1,4 @@
-"""Calls that make tasks and change them, against a whole broker."""
+"""Submit, cancel and retry against a real broker."""
 
 from __future__ import annotations
 

@@ -58,3 +58,18 @@ def test_arguments_and_result_are_shown_decoded(tmp_path: Path) -> None:
         assert task["result_decoded"] == {"format": "text", "value": "done"}
 
     run(scenario())
+
+
+def test_ambiguous_result_is_decoded_by_the_kind_of_payload(tmp_path: Path) -> None:
+    async def scenario(directory: Path, payload: bytes, expected: object) -> None:
+        directory.mkdir()
+        async with running(directory) as broker:
+            task_id = await broker.submit(payload=encodebytes(payload).decode())
+            await broker.work(result=b"*")
+            task = (await broker.http.get(f"{TASKS}/{task_id}")).json()
+
+        assert task["result_decoded"]["value"] == expected
+        assert task["payload"] is task["payload_decoded"] is None
+
+    run(scenario(tmp_path / "call", msgpack.packb([[], {}]), 42))
+    run(scenario(tmp_path / "raw", b"plain text", "*"))

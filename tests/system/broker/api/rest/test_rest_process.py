@@ -1,4 +1,4 @@
-"""The REST door of a real broker process: where it listens, how it stops, and that it is as OpenAPI says."""
+"""The REST API of a broker process: ports, TLS, shutdown and OpenAPI conformance."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_task_submitted_over_rest_is_there_after_a_restart(tmp_path: Path) -> 
     assert shown["status"] == "pending"
 
 
-def test_a_null_port_closes_the_door(tmp_path: Path) -> None:
+def test_null_port_disables_rest(tmp_path: Path) -> None:
     config = tmp_path / "tq.yaml"
     config.write_text("api: {rest_port: null}\n")
     command = [program("tq-broker"), "--config", str(config), "--host", "127.0.0.1", "--port", "0"]
@@ -78,7 +78,7 @@ def test_a_broker_that_is_told_to_stop_ends_waits_and_stops_cleanly(tmp_path: Pa
 
 
 def _until_asked(rest: str) -> None:
-    """Return once the broker has seen the wait's verb: its counters say so."""
+    """Wait until the metrics show that the long poll has arrived."""
     for _ in range(1_000):
         if any(
             line.startswith("tq_requests") and "Watch" in line and not line.endswith(" 0.0")
@@ -88,7 +88,7 @@ def _until_asked(rest: str) -> None:
     raise AssertionError("the wait never arrived")
 
 
-def test_the_door_serves_tls_with_the_brokers_certificate(tmp_path: Path) -> None:
+def test_rest_serves_tls_with_the_broker_certificate(tmp_path: Path) -> None:
     authority = trustme.CA()
     issued = authority.issue_cert("127.0.0.1")
     certificate, key = tmp_path / "cert.pem", tmp_path / "key.pem"
@@ -105,7 +105,7 @@ def test_the_door_serves_tls_with_the_brokers_certificate(tmp_path: Path) -> Non
             httpx.get(f"https://{address}/livez")
 
 
-def test_schemathesis_finds_the_door_to_be_as_openapi_describes_it(tmp_path: Path) -> None:
+def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
     hooks = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     # 501 is what a broker without a cluster says to a call about one; everything else from 500 on is a finding.
     settings = tmp_path / "schemathesis.toml"

@@ -359,6 +359,7 @@ class HealthShown(BaseModel):
     durability: str
     problems: list[str]
     takes_tasks: bool
+    is_disk_full: bool
 
 
 class Alive(BaseModel):

@@ -70,7 +70,7 @@ from tq.messages import (
     Watch,
     Watching,
 )
-from tq.payloads import readable_payload, readable_result
+from tq.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
 from tq.task import STATE_OF_STATUS, STATUS_OF_STATE, TaskSpec, TaskView
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
@@ -209,12 +209,19 @@ def _status_response(ref: TaskRef) -> Response:
     return json_response({"task_id": ids.to_text(ref.task_id), "status": STATUS_OF_STATE[ref.state]})
 
 
-def _decoded_fields(task: TaskView) -> dict[str, object]:
-    payload = readable_payload(task.payload or b"")
+def _is_result_ambiguous(task: TaskView) -> bool:
+    """Whether only the payload can tell msgpack from text: the byte `*` is also the integer 42."""
+    if not task.result or not 0 < task.payload_bytes <= DISPLAY_BYTES_MAX:
+        return False
+    return readable_result(task.result) != readable_result(task.result, is_call=True)
+
+
+def _decoded_fields(task: TaskView, raw_payload: bytes | None) -> dict[str, object]:
+    payload = readable_payload(raw_payload or b"")
     is_call = payload is not None and payload.format in ("call", "json")
     result = readable_result(task.result or b"", is_call=is_call)
     return {
-        "payload_decoded": payload._asdict() if payload else None,
+        "payload_decoded": payload._asdict() if payload and task.payload else None,
         "result_decoded": result._asdict() if result else None,
     }
 
@@ -250,7 +257,11 @@ def add_read_routes(
             with_result=query.with_result,
         )
         view = await dispatcher.call(request, message, TaskView)
-        return json_response(json_views.of_task(view) | _decoded_fields(view))
+        payload = view.payload
+        if payload is None and _is_result_ambiguous(view):
+            message = message._replace(with_payload=True, with_result=False)
+            payload = (await dispatcher.call(request, message, TaskView)).payload
+        return json_response(json_views.of_task(view) | _decoded_fields(view, payload))
 
     router.get("/tasks", **route_spec(ListTasks, response=TaskList, text="A page"))(pages.list_tasks)
 
@@ -352,7 +363,7 @@ def add_bulk_routes(router: APIRouter, dispatcher: RestDispatcher, bodies: BodyR
 
     @router.post("/tasks/bulk/cancel", **_bulk_spec(CancelMany, CancelManyBody))
     async def cancel(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Cancel tasks, including running ones with `force`. Without a status, matches all unfinished tasks."""
+        """Cancel tasks, including running ones with `force`. The default is all unfinished tasks."""
         body = await bodies.model(request, CancelManyBody)
         if _fingerprint(body):
             raise BadRequest("filter.fingerprint: dead letters cannot be cancelled; retry or delete them")
