@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from tests.sim.consensus import Consensus, Environment
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.applier import Applier
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
@@ -157,7 +157,7 @@ class Broker:
 
     # ------------------------------------------------------------ what clients and workers ask
 
-    def submit(self, tasks: tuple[TaskSpec, ...], answer: Answer) -> None:
+    def submit(self, tasks: tuple[TaskSpec, ...], answer: ReplyCallback) -> None:
         if not self._may_take(answer):
             return
         size = sum(len(spec.payload) for spec in tasks)
@@ -167,15 +167,15 @@ class Broker:
         elif self._applied >= RAISE_INDEX:
             self._proposer.add(RaiseVersion(SUPPORTED_VERSION), ignore_reply)
 
-    def register(self, peer: Peer, request: Register, answer: Answer) -> None:
+    def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         if self._may_attend(answer):
             self._workers.register(peer, request, answer)
 
-    def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
+    def settle(self, peer: Peer, request: Settle, answer: ReplyCallback) -> None:
         if self._may_attend(answer):
             self._workers.settle(peer, request, answer)
 
-    def heartbeat(self, peer: Peer, answer: Answer) -> None:
+    def heartbeat(self, peer: Peer, answer: ReplyCallback) -> None:
         if self._may_attend(answer):
             self._workers.heartbeat(peer, Heartbeat(), answer)
 
@@ -187,14 +187,14 @@ class Broker:
         head = self.machine.state.live_tasks.get(task_id)
         return head.state if head is not None else self._applier.buffer.get(task_id)
 
-    def _may_attend(self, answer: Answer) -> bool:
+    def _may_attend(self, answer: ReplyCallback) -> bool:
         """Like `LeaderCheck`. Submits skip this, so that the log's own check is tested."""
         if self.is_live and not self._raft.is_leader:
             answer(NotLeader())
             return False
         return self._may_take(answer)
 
-    def _may_take(self, answer: Answer) -> bool:
+    def _may_take(self, answer: ReplyCallback) -> bool:
         if self.is_live:
             return True
         answer(BrokerUnavailable("the broker is starting"))

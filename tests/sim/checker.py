@@ -47,7 +47,7 @@ class Checker:
         self._workload.clients.is_stopped = True
         is_drained = self._drain()
         if not self._wait(self._are_equal, EQUAL_SECONDS):
-            self._violated("I16 nodes differ", "", self._standing())
+            self._violated("I16 nodes differ", "", self._stalled())
         elif not is_drained:
             self._violated("I16 work is left", "", f"{self._live()} tasks, none ended in {STUCK_SECONDS} s")
         self._look_at_tasks()

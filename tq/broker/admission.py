@@ -24,7 +24,7 @@ class Limits:
     queue_depth_max: int = 100_000
     """Waiting tasks in all queues. Each one uses memory until it finishes."""
     connections_max: int = 1_000
-    idlers_max: int = 0
+    idle_connections_max: int = 0
     """Extra connections allowed on a gRPC port, which cannot evict idle ones. Each takes 15 KB."""
     refusals_max: int = 128
     """Excess connections that may be receiving a rejection at once. Further ones are dropped."""

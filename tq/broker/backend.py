@@ -9,7 +9,7 @@ from tq.errors import TqError
 from tq.messages import Push, Reply, Request
 from tq.task import TaskSpec
 
-Answer: TypeAlias = Callable[[Reply | TqError], None]
+ReplyCallback: TypeAlias = Callable[[Reply | TqError], None]
 """Called exactly once per request, on the event loop."""
 
 
@@ -79,7 +79,7 @@ class Backend(Protocol):
         """The number of pending, scheduled, blocked and retrying tasks, including submits in flight."""
         ...
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         """Count the tasks that would not be deduplicated by id or unique key.
 
         May read the disk, so it is called only for a submit that would otherwise be rejected.
@@ -88,7 +88,7 @@ class Backend(Protocol):
 
     async def start(self) -> None: ...
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """Start a request. Never raises: errors are passed to `answer`, possibly before this returns."""
         ...
 

@@ -18,9 +18,9 @@ from typing import NamedTuple, Protocol
 from tq.broker.backend import Backend
 from tq.broker.engine.applier import yield_cpu
 from tq.broker.engine.backend import EngineSettings, NativeBackend
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 from tq.broker.lifecycle import EXIT_UNAVAILABLE, CannotStart, Fatal, opening
-from tq.broker.metrics.samples import LogMeasures, Measures, StoreMeasures
+from tq.broker.metrics.samples import BackendSamples, LogSamples, StoreSamples
 from tq.broker.replication.cluster.member import ClusterMember, MemberHooks, NodeStorage
 from tq.broker.replication.cluster.raft_log import RaftLog
 from tq.broker.replication.cluster.snapshots import finish_install, has_pending_install
@@ -58,11 +58,11 @@ SNAPSHOT_RECOVERY_PAUSE_S = 0.001
 class Measured(Protocol):
     """A source of backend metrics."""
 
-    def measures(self) -> Measures: ...
+    def measures(self) -> BackendSamples: ...
 
 
 class MeasuredLog(Protocol):
-    def measures(self) -> LogMeasures: ...
+    def measures(self) -> LogSamples: ...
 
 
 class BackendStack(NamedTuple):
@@ -77,7 +77,7 @@ class BackendStack(NamedTuple):
     forwarding: Backend
     log: MeasuredLog
     member: ClusterMember | None
-    stores: Callable[[], StoreMeasures] | None = None
+    stores: Callable[[], StoreSamples] | None = None
 
 
 class BootContext(NamedTuple):
@@ -86,7 +86,7 @@ class BootContext(NamedTuple):
     config: BrokerConfig
     clock: Clock
     fatal: Fatal
-    feed: Feed
+    feed: EventBus
     client_address: Callable[[], str]
     pause_s: float = 0.0
 

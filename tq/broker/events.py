@@ -28,7 +28,7 @@ EventType: TypeAlias = Literal["task_update", "worker_update", "stats"]
 Fields: TypeAlias = Mapping[str, object]
 
 
-class FeedEvent(NamedTuple):
+class BrokerEvent(NamedTuple):
     """One event. `at_ms` is wall time, and `fields` holds immutable JSON values under their REST names.
 
     task_update: task_id, task_type, queue, status, worker_id, attempt, error. One per task and log entry,
@@ -44,7 +44,7 @@ class FeedEvent(NamedTuple):
     fields: Fields
 
 
-Wanted: TypeAlias = Callable[[FeedEvent], bool]
+EventFilter: TypeAlias = Callable[[BrokerEvent], bool]
 
 
 class Subscription:
@@ -52,8 +52,8 @@ class Subscription:
 
     def __init__(
         self,
-        feed: Feed,
-        wanted: Wanted | None,
+        feed: EventBus,
+        wanted: EventFilter | None,
         task_id: str | None,
         on_ready: Callable[[], None],
         capacity: int,
@@ -65,7 +65,7 @@ class Subscription:
         self._wanted = wanted
         self._on_ready = on_ready
         self._capacity = capacity
-        self._waiting: deque[FeedEvent] = deque()
+        self._waiting: deque[BrokerEvent] = deque()
         self._is_closed = False
         self.task_id = task_id
         self.is_lagged = False
@@ -73,7 +73,7 @@ class Subscription:
         self.missed = False
         """Some events after `since` are no longer retained."""
 
-    def take(self, max_events: int) -> list[FeedEvent]:
+    def take(self, max_events: int) -> list[BrokerEvent]:
         """Remove and return up to `max_events`, oldest first."""
         waiting = self._waiting
         return [waiting.popleft() for _ in range(min(max_events, len(waiting)))]
@@ -89,7 +89,7 @@ class Subscription:
         self._waiting.clear()
         self._feed._unsubscribe(self)
 
-    def _offer(self, event: FeedEvent) -> None:
+    def _offer(self, event: BrokerEvent) -> None:
         if self.is_lagged or self._is_closed or (self._wanted is not None and not self._wanted(event)):
             return
         if event.type == "stats":
@@ -111,14 +111,14 @@ class Subscription:
                 return
 
 
-class Feed:
+class EventBus:
     """Retains recent events and passes each to its subscribers."""
 
     def __init__(self, capacity: int = EVENTS_MAX, *, first_seq: int = 1) -> None:
         """`capacity` limits both the retained events and each subscriber's queue."""
         self._capacity = capacity
         # One slot per sequence number; None for an event that is not retained.
-        self._ring: deque[FeedEvent | None] = deque(maxlen=capacity)
+        self._ring: deque[BrokerEvent | None] = deque(maxlen=capacity)
         self._next_seq = first_seq
         self._full_subscribers: dict[Subscription, None] = {}
         self._task_subscribers: dict[str, dict[Subscription, None]] = {}
@@ -170,7 +170,7 @@ class Feed:
         # Copy, because a subscriber may close from inside `on_ready`.
         full, by_task = tuple(self._full_subscribers), self._task_subscribers
         for fields in batch:
-            event = FeedEvent(self._next_seq, at_ms, kind, fields)
+            event = BrokerEvent(self._next_seq, at_ms, kind, fields)
             self._next_seq += 1
             if is_kept:
                 self._ring.append(event if kind != "stats" else None)
@@ -183,7 +183,7 @@ class Feed:
 
     def subscribe(
         self,
-        wanted: Wanted | None = None,
+        wanted: EventFilter | None = None,
         *,
         since: int | None = None,
         on_ready: Callable[[], None],

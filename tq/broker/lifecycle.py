@@ -21,7 +21,7 @@ EXIT_OK = 0
 EXIT_CONFIGURATION = 2
 EXIT_DAMAGED = 65
 EXIT_UNAVAILABLE = 69
-EXIT_DEFECT = 70
+EXIT_INTERNAL_ERROR = 70
 EXIT_DISK = 74
 EXIT_PERMISSION = 77
 
@@ -101,7 +101,7 @@ class Fatal:
             remedy=_remedy(error) if is_disk else getattr(error, "remedy", _REPORT),
             exc_info=error,
         )
-        self._exit(EXIT_DISK if is_disk else EXIT_DEFECT)
+        self._exit(EXIT_DISK if is_disk else EXIT_INTERNAL_ERROR)
 
     def on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The event loop's exception handler.

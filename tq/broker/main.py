@@ -117,7 +117,7 @@ async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[]
     import asyncio
 
     from tq.broker.auth.setup import is_open_to_all
-    from tq.broker.lifecycle import EXIT_DEFECT, EXIT_OK, CannotStart, Fatal, Signals
+    from tq.broker.lifecycle import EXIT_INTERNAL_ERROR, EXIT_OK, CannotStart, Fatal, Signals
     from tq.broker.node import Node
     from tq.broker.reload import reload_when_asked
     from tq.clock import SystemClock
@@ -137,7 +137,7 @@ async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[]
         return error.exit_code
     except Exception as error:  # noqa: BLE001  log an internal error in the usual format
         fatal(error)
-        return EXIT_DEFECT
+        return EXIT_INTERNAL_ERROR
     log.info("ready", f"serving at {addresses['tcp']}", addresses=addresses, **node.facts)
     if is_open_to_all(config):
         log.warning("open_to_all", OPEN_TO_ALL)

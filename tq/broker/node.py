@@ -24,10 +24,10 @@ from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
 from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged
 from tq.broker.disk_reserve import DiskReserve
-from tq.broker.events import EVENTS_MAX, Feed
+from tq.broker.events import EVENTS_MAX, EventBus
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.cluster.member import ClusterMember
 from tq.broker.reply_budget import ReplyBudget
 from tq.broker.service import STOPPING_RETRY_MS, Service
@@ -46,7 +46,7 @@ REDIS_PORT_REMEDY = (
     "Redis or another tq broker is probably using it; pass --port 6380 and set TQ_BROKER_ADDR=HOST:6380 "
     "for clients and workers"
 )
-IDLERS_MAX = 10_000
+IDLE_CONNECTIONS_MAX = 10_000
 """Extra idle connections per gRPC port, if the file limit allows: at most 150 MB."""
 RESERVED_FILES = 512
 """Descriptors that RocksDB, the log and the listeners may need."""
@@ -97,7 +97,7 @@ class Node:
         self._client_address = ""
         self._disk: DiskReserve | None = None
         self._output_gauges: list[Callable[[], int]] = []
-        self._feed = Feed(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
+        self._feed = EventBus(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
     async def start(self) -> dict[str, str]:
         """Recover the stored state, start listening, and return each listener's host:port by name.
@@ -118,8 +118,10 @@ class Node:
             backends = await open_backend(context, stack)
             self._member = backends.member
             native, log = backends.native, backends.log
-            admission = Admission(replace(limits_of(self._config), idlers_max=self._raise_file_limit()))
-            observer = Observer()
+            admission = Admission(
+                replace(limits_of(self._config), idle_connections_max=self._raise_file_limit())
+            )
+            observer = RequestCounters()
             disk = self._disk = self._open_disk_reserve()
             node_id = self._config.raft.node_id
             exporter = Exporter(
@@ -205,7 +207,7 @@ class Node:
                 remedy = "provide the certificate, its key and its CA as PEM files"
                 raise ConfigProblems([Problem("settings", 0, 0, "raft.tls_cert", text, remedy)]) from error
         use()
-        self._tcp.expel_strangers()
+        self._tcp.close_revoked()
 
     async def stop(self, hurry: asyncio.Event) -> None:
         """Shut down. Setting `hurry` stops waiting for peers.
@@ -224,7 +226,7 @@ class Node:
             service.drain()
         for server in servers:
             server.broadcast(Draining(STOPPING_RETRY_MS, "the broker is stopping"))
-        await self._unless_hurried(self._tcp.answered(DRAIN_MS))
+        await self._unless_hurried(self._tcp.wait_idle(DRAIN_MS))
         await self._stack.aclose()
         overdue.cancel()
 
@@ -232,7 +234,7 @@ class Node:
         """Runs after the backend has stopped, or after a start that failed."""
         server.close_connections(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
         await self._unless_hurried(server.wait_disconnected(DISCONNECT_MS))
-        await server.cut()
+        await server.abort()
 
     async def _close_server(self, server: ApiServer) -> None:
         await self._unless_hurried(server.close(DISCONNECT_MS))
@@ -246,7 +248,7 @@ class Node:
         await asyncio.gather(*waits, return_exceptions=True)
 
     def _services(
-        self, backends: BackendStack, admission: Admission, observer: Observer
+        self, backends: BackendStack, admission: Admission, observer: RequestCounters
     ) -> tuple[Service, Service]:
         """Return the service that redirects to the leader (TCP) and the one that forwards (REST, gRPC)."""
         security = self._security
@@ -278,7 +280,7 @@ class Node:
         limits = limits_of(self._config)
         # All of a peer's clients share this connection, so a lowered per-client limit must not apply.
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
-        admission, observer = Admission(limits), Observer()
+        admission, observer = Admission(limits), RequestCounters()
         service = Service(backends.backend, OpenAccess(), admission, observer, self._fatal, disk=self._disk)
         server = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_tcp, server)
@@ -306,7 +308,7 @@ class Node:
             return _address(*await server.open(host, port, None if tls is None else tls.context))
 
     def _create_listeners(
-        self, service: Service, admission: Admission, observer: Observer, exporter: Exporter
+        self, service: Service, admission: Admission, observer: RequestCounters, exporter: Exporter
     ) -> list[Listener]:
         """Create the configured REST and gRPC servers.
 
@@ -336,11 +338,11 @@ class Node:
             )
             listeners.append(Listener("rest", rest_server, api.rest_port))
         if api.grpc_port is not None or api.stackduck_port is not None:
-            from tq.broker.api.grpc.server import GrpcDoor
+            from tq.broker.api.grpc.server import GrpcServer
             from tq.broker.stackduck.grpc.servicer import StackDuck
 
             # One server on two ports, so that StackDuck clients can keep theirs.
-            grpc_server = GrpcDoor(
+            grpc_server = GrpcServer(
                 service, admission, observer, self._feed, additions=(StackDuck,), clock=self._clock
             )
             self._output_gauges.append(lambda: grpc_server.unread_bytes)
@@ -384,7 +386,7 @@ class Node:
             )
             _log.warning("files_limited", text, allowed=hard, needed=needed)
             needed = hard
-        idlers = IDLERS_MAX
+        idlers = IDLE_CONNECTIONS_MAX
         if hard != resource.RLIM_INFINITY:
             idlers = min(idlers, (hard - needed) // max(1, grpc_ports))
         wanted = needed + grpc_ports * idlers

@@ -36,14 +36,14 @@ _log = get_logger("broker")
 T = TypeVar("T")
 
 
-def takes_long(json: bytes | str) -> bool:
+def is_slow_to_parse(json: bytes | str) -> bool:
     """Estimate whether parsing is slow from the count of commas, arrays and objects; strings are cheap."""
     if isinstance(json, bytes):
         return json.count(b",") + json.count(b"[") + json.count(b"{") > PARTS_MAX
     return json.count(",") + json.count("[") + json.count("{") > PARTS_MAX
 
 
-class Offload:
+class ParserProcess:
     """Runs functions in the subprocess, in order. Use it only from the event loop."""
 
     def __init__(self, *, idle_s: float = IDLE_S, waiting_bytes_max: float = WAITING_BYTES_MAX) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import Reply, TaskPage
 from tq.task import TaskView
@@ -30,8 +30,8 @@ class _DeferredRead(NamedTuple):
     peer: Peer
     size: int
     deadline: float
-    repeat: Callable[[Answer], None]
-    answer: Answer
+    repeat: Callable[[ReplyCallback], None]
+    answer: ReplyCallback
 
 
 class ReplyBudget:
@@ -49,7 +49,11 @@ class ReplyBudget:
         self._loop = asyncio.get_running_loop()
 
     def deliver(
-        self, peer: Peer, repeat: Callable[[Answer], None], answer: Answer, reply: Reply | TqError
+        self,
+        peer: Peer,
+        repeat: Callable[[ReplyCallback], None],
+        answer: ReplyCallback,
+        reply: Reply | TqError,
     ) -> None:
         """Pass `reply` to `answer`, or call `repeat` for a new one when there is capacity."""
         size = _data_bytes(reply)
@@ -77,7 +81,7 @@ class ReplyBudget:
         self._reserved_bytes += size
         return True
 
-    def _send(self, size: int, answer: Answer, reply: Reply | TqError) -> None:
+    def _send(self, size: int, answer: ReplyCallback, reply: Reply | TqError) -> None:
         answer(reply)
         # The servers encode and write a reply in the next loop iteration.
         self._loop.call_later(POLL_S, self._release, size)

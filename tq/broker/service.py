@@ -11,12 +11,12 @@ from functools import partial
 from typing import NamedTuple, cast
 
 from tq.broker.admission import Admission
-from tq.broker.auth.permissions import PERMISSION_OF, Access, Principal, Verdict, denial
-from tq.broker.auth.rate_limit import Quota, Rates
+from tq.broker.auth.permissions import PERMISSION_OF, Access, AuthCallback, Principal, denial
+from tq.broker.auth.rate_limit import Quota, RateLimiter
 from tq.broker.awaiting import awaited
-from tq.broker.backend import Answer, Backend, Capabilities, Peer
+from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
 from tq.broker.disk_reserve import DiskReserve
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.reply_budget import ReplyBudget
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
 from tq.messages import (
@@ -50,11 +50,11 @@ class Caller(NamedTuple):
     peer: Peer
     principal: Principal
     address: str = ""
-    also: frozenset[type[Request]] = frozenset()
-    has_paid: bool = False
+    extra_requests: frozenset[type[Request]] = frozenset()
+    is_charged: bool = False
 
 
-class Silent:
+class NullPeer:
     """A peer that cannot receive pushes, such as an HTTP request."""
 
     def push(self, push: Push) -> None:
@@ -78,9 +78,9 @@ class Service:
         backend: Backend,
         access: Access,
         admission: Admission,
-        observer: Observer,
+        observer: RequestCounters,
         on_fatal: Callable[[BaseException], None],
-        rates: Rates | None = None,
+        rates: RateLimiter | None = None,
         *,
         disk: DiskReserve | None = None,
         replies: ReplyBudget | None = None,
@@ -103,16 +103,16 @@ class Service:
         return self._backend.capabilities
 
     @property
-    def asks_for_keys(self) -> bool:
+    def requires_auth(self) -> bool:
         return not self._access.is_open
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         """Resolve an API key and call `verdict` once. Concurrent key checks are limited per `address`."""
         self._access.authenticate(token, verdict, address)
 
-    def knows(self, caller: Caller) -> bool:
+    def is_key_valid(self, caller: Caller) -> bool:
         """False once the caller's key is revoked or changed; its connection should then be closed."""
-        return self._access.knows(caller.principal)
+        return self._access.is_key_valid(caller.principal)
 
     def quota(self, caller: Caller) -> Quota | None:
         """The caller's remaining rate limit, or None if it has none."""
@@ -130,12 +130,12 @@ class Service:
             1, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
         )
 
-    def handle(self, caller: Caller, request: Request, answer: Answer) -> None:
+    def handle(self, caller: Caller, request: Request, answer: ReplyCallback) -> None:
         """Start a request. `answer` is called exactly once with a reply or an error, possibly inline."""
         request_type = type(request)
         self._observer.requests[request_type] += 1
         rejection: TqError | None = None
-        if request_type not in caller.principal.verbs and request_type not in caller.also:
+        if request_type not in caller.principal.request_types and request_type not in caller.extra_requests:
             rejection = denial(caller.principal, request_type)
         elif self._is_guarded:
             rejection = self._guard(caller, request)
@@ -156,7 +156,7 @@ class Service:
         except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
             self._on_fatal(error)
 
-    def _handle_checked(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def _handle_checked(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """Start a request that the reply budget or the disk reserve affects."""
         if isinstance(request, (GetTask, ListTasks)):
             if self._replies is not None:
@@ -171,7 +171,7 @@ class Service:
                 return
         self._backend.handle(peer, request, answer)
 
-    def _repeat_read(self, peer: Peer, request: GetTask | ListTasks, answer: Answer) -> None:
+    def _repeat_read(self, peer: Peer, request: GetTask | ListTasks, answer: ReplyCallback) -> None:
         if self._stage is _Stage.CLOSED:
             answer(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
         elif isinstance(request, GetTask):
@@ -182,12 +182,12 @@ class Service:
     def _check_submit(self, request: Submit) -> TqError | None:
         tasks, depth = request.tasks, self._backend.depth
         if self._disk is not None and (no_space := self._disk.refuse_tasks()):
-            return no_space if self._backend.new_among(tasks) else None
+            return no_space if self._backend.count_new(tasks) else None
         rejection = self._admission.refuse_submit(len(tasks), depth)
         if rejection is None:
             return None
         # Duplicates add no tasks, and a client that resends must learn that they were accepted.
-        return self._admission.refuse_submit(self._backend.new_among(tasks), depth)
+        return self._admission.refuse_submit(self._backend.count_new(tasks), depth)
 
     async def call(self, caller: Caller, request: Request) -> Reply:
         """Await the reply to a request, or raise its TqError. Cancelling does not undo the request."""
@@ -225,11 +225,11 @@ class Service:
             )
         if PERMISSION_OF[request_type] is None:
             return None
-        if not self._access.knows(principal):
+        if not self._access.is_key_valid(principal):
             return AuthenticationFailed(
                 f"API key {principal.name!r} was revoked or changed; authenticate again"
             )
-        if self._rates is None or caller.has_paid:
+        if self._rates is None or caller.is_charged:
             return None
         return self._rates.refuse(
             request, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
@@ -239,5 +239,5 @@ class Service:
         return self._stage is _Stage.DRAINING and request_type in _WHILE_DRAINING
 
 
-def _report_disk(disk: DiskReserve, answer: Answer, reply: Reply | TqError) -> None:
+def _report_disk(disk: DiskReserve, answer: ReplyCallback, reply: Reply | TqError) -> None:
     answer(disk.add_to_health(reply) if isinstance(reply, Health) else reply)

@@ -12,8 +12,8 @@ from tq.broker.admission import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import OpenAccess
 from tq.broker.engine.backend import EngineSettings, NativeBackend
-from tq.broker.events import Feed
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.events import EventBus
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
 from tq.broker.storage.disk import DiskThread
@@ -98,12 +98,12 @@ class MemoryBroker:
     async def _serve(self) -> None:
         disk = DiskThread(self._loop, self._fatal)
         disk.start()
-        feed = Feed(FEED_EVENTS)
+        feed = EventBus(FEED_EVENTS)
         self._backend = backend = NativeBackend(
             MemoryStore(), MemoryLog(), disk, self.clock, self._loop, EngineSettings(), self._fatal, feed
         )
         # Connections use real time, so that advancing the clock does not trigger idle timeouts.
-        admission, observer = Admission(Limits()), Observer()
+        admission, observer = Admission(Limits()), RequestCounters()
         service = Service(backend, OpenAccess(), admission, observer, self._fatal)
         server = TcpServer(service, admission, observer, SystemClock(), node_id="memory")
         try:
@@ -116,7 +116,7 @@ class MemoryBroker:
             server.stop_accepting()
             await backend.stop()
             server.close_connections(BrokerUnavailable("the test is over"))
-            await server.cut()
+            await server.abort()
             await disk.stop()
 
     def _fatal(self, error: BaseException) -> None:

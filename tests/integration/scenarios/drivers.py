@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import grpc
 import httpx
 
-from tests.integration.broker.api.serving import Dialler
+from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.scenarios.responses import ApiResponse, Fields
 from tq import ids
 from tq.errors import BadRequest, TqError
@@ -67,7 +67,7 @@ def _seen(view: Any, status: str, result: bytes | None) -> dict[str, object]:
 
 
 class TcpDriver:
-    def __init__(self, peer: Dialler | None, refusal: TqError | None) -> None:
+    def __init__(self, peer: ProtocolClient | None, refusal: TqError | None) -> None:
         self._peer = peer
         self._refusal = refusal
 
@@ -162,7 +162,7 @@ def _done(reply: Any) -> ApiResponse:
 @asynccontextmanager
 async def tcp(address: str, token: str) -> AsyncIterator[ApiDriver]:
     host, _, port = address.rpartition(":")
-    peer = Dialler(*await asyncio.open_connection(host, int(port)))
+    peer = ProtocolClient(*await asyncio.open_connection(host, int(port)))
     peer.core.start_hello("client", token, "scenario")
     peer.flush()
     while not peer.events:

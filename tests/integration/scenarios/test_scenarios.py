@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.serving import Dialler, run
+from tests.integration.broker.api.serving import ProtocolClient, run
 from tests.integration.broker.auth.keyring import hash_of
 from tests.integration.scenarios.drivers import DRIVERS, LACKS, ApiDriver
 from tests.integration.scenarios.responses import ApiResponse
@@ -95,13 +95,13 @@ class Worker:
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._peer: Dialler | None = None
+        self._peer: ProtocolClient | None = None
         self._held: tuple[bytes, int] = (b"", 0)
 
     async def work(self) -> None:
         """Take the next task."""
         host, _, port = self._address.rpartition(":")
-        self._peer = peer = Dialler(*await asyncio.open_connection(host, int(port)))
+        self._peer = peer = ProtocolClient(*await asyncio.open_connection(host, int(port)))
         peer.core.start_hello("worker", "token-of-worker", "the-worker")
         peer.flush()
         await peer.next(Welcomed)

@@ -11,16 +11,16 @@ from prometheus_client.parser import text_string_to_metric_families as parse_pla
 
 from tests.integration.broker.engine.harness import Engine
 from tq.broker.metrics.exporter import Exporter
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogMeasures
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogSamples
 
 WAIT_SECONDS = 60.0
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
-def exporter_of(engine: Engine, observer: Observer | None = None) -> Exporter:
-    log = LogMeasures(3, True, 7, {"node2": 4}, Histogram(DISK_BOUNDS_NS))
-    return Exporter(engine.backend.measures, lambda: log, observer or Observer(), node_id="node1")
+def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Exporter:
+    log = LogSamples(3, True, 7, {"node2": 4}, Histogram(DISK_BOUNDS_NS))
+    return Exporter(engine.backend.measures, lambda: log, observer or RequestCounters(), node_id="node1")
 
 
 def families(exporter: Exporter) -> dict[str, Metric]:

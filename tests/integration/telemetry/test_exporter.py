@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
 from tests.integration.telemetry.scrapes import Values, exporter_of, families, value, values
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, Histogram
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
@@ -62,7 +62,7 @@ async def run_some(engine: Engine) -> list[bytes]:
 def test_required_metrics_have_their_types_and_labels() -> None:
     async def run(engine: Engine) -> None:
         await run_some(engine)
-        observer = Observer()
+        observer = RequestCounters()
         observer.rejections["BAD_REQUEST"] += 2
         found = families(exporter_of(engine, observer))
 
@@ -352,7 +352,7 @@ def test_odd_names_are_escaped() -> None:
 
 def test_request_counters_are_exported() -> None:
     async def run(engine: Engine) -> None:
-        observer = Observer()
+        observer = RequestCounters()
         observer.connections_open, observer.connections_total = 2, 5
         observer.connections_closed["idle"] = 3
         observer.requests[GetTask] += 4

@@ -21,8 +21,8 @@ from tests.static.sources import ROOT, text_of
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
 from tq.broker.metrics.exporter import Exporter
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogMeasures, StoreMeasures
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogSamples, StoreSamples
 from tq.messages import GetTask
 from tq.telemetry import metrics_server
 from tq.worker.metrics import WorkerMetrics
@@ -58,7 +58,7 @@ def described(registry: CollectorRegistry) -> dict[str, Described]:
 def exported_by_the_broker() -> dict[str, Described]:
     async def scenario(engine: Engine) -> dict[str, Described]:
         await run_some(engine)
-        observer = Observer()
+        observer = RequestCounters()
         observer.requests[GetTask] += 1
         observer.rejections["BAD_REQUEST"] += 1
         observer.connections_closed["idle"] += 1
@@ -69,10 +69,10 @@ def exported_by_the_broker() -> dict[str, Described]:
 
 def exported_on_foreign_stores() -> dict[str, Described]:
     async def scenario(engine: Engine) -> dict[str, Described]:
-        log = LogMeasures(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
-        stores = StoreMeasures({"redis": True}, {"redis": 1}, 0, 0, {"swept": 1})
+        log = LogSamples(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
+        stores = StoreSamples({"redis": True}, {"redis": 1}, 0, 0, {"swept": 1})
         measures = engine.backend.measures
-        exporter = Exporter(measures, lambda: log, Observer(), node_id="node1", stores=lambda: stores)
+        exporter = Exporter(measures, lambda: log, RequestCounters(), node_id="node1", stores=lambda: stores)
         return described(exporter.registry)
 
     return {name: each for name, each in with_engine(scenario).items() if name.startswith("tq_stackduck_")}

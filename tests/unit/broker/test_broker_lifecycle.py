@@ -16,8 +16,8 @@ import uvloop
 from tq.broker.lifecycle import (
     EXIT_CONFIGURATION,
     EXIT_DAMAGED,
-    EXIT_DEFECT,
     EXIT_DISK,
+    EXIT_INTERNAL_ERROR,
     EXIT_PERMISSION,
     EXIT_UNAVAILABLE,
     CannotStart,
@@ -56,8 +56,8 @@ def test_startup_failure_has_an_exit_code_and_a_remedy(error: Exception, code: i
         (OSError(errno.EIO, "Input/output error"), EXIT_DISK, "tq-admin verify"),
         (OSError(errno.ENOSPC, "No space left on device"), EXIT_DISK, "free some space"),
         (StoreDamaged("bad block"), EXIT_DISK, "tq-admin verify"),
-        (AssertionError("a leased task is in no session"), EXIT_DEFECT, "report this line"),
-        (AssertionError(), EXIT_DEFECT, "report this line"),
+        (AssertionError("a leased task is in no session"), EXIT_INTERNAL_ERROR, "report this line"),
+        (AssertionError(), EXIT_INTERNAL_ERROR, "report this line"),
     ],
 )
 def test_fatal_error_logs_one_line_and_exits(error: Exception, code: int, remedy: str) -> None:
@@ -87,7 +87,7 @@ def test_an_error_that_escapes_a_callback_is_fatal_and_one_in_a_connection_is_no
         assert codes == []
         loop.call_soon(lambda: 1 // 0)
         loop.run_until_complete(asyncio.sleep(0))
-        assert codes == [EXIT_DEFECT]
+        assert codes == [EXIT_INTERNAL_ERROR]
     finally:
         loop.close()
 

@@ -9,19 +9,19 @@ import pytest
 from tests.integration.broker.api.double import MemoryBackend
 from tq.broker.admission import Admission, Limits
 from tq.broker.auth.permissions import OpenAccess, Permission, principal
-from tq.broker.backend import Answer, Peer
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.service import Caller, Service, Silent
+from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import BrokerUnavailable, PermissionDenied, QueueFull, TaskNotFound, TqError
 from tq.ids import new_id
 from tq.messages import Cancel, Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
 from tq.task import TaskSpec
 
-ROOT = Caller(Silent(), principal("root", [Permission.ADMIN]))
+ROOT = Caller(NullPeer(), principal("root", [Permission.ADMIN]))
 
 
 def service(backend: MemoryBackend, *, depth: int = 100) -> Service:
-    return Service(backend, OpenAccess(), Admission(Limits(queue_depth_max=depth)), Observer(), _never)
+    return Service(backend, OpenAccess(), Admission(Limits(queue_depth_max=depth)), RequestCounters(), _never)
 
 
 def _never(error: BaseException) -> None:
@@ -48,7 +48,7 @@ def test_a_permitted_request_reaches_the_backend_and_its_reply_comes_back() -> N
 
 def test_denied_request_never_reaches_the_backend() -> None:
     backend = MemoryBackend()
-    reader = Caller(Silent(), principal("reader", [Permission.READ_TASKS]))
+    reader = Caller(NullPeer(), principal("reader", [Permission.READ_TASKS]))
 
     assert isinstance(send(service(backend), Cancel(new_id()), reader), PermissionDenied)
     assert backend.seen == []
@@ -92,7 +92,7 @@ def test_once_closed_nothing_reaches_the_backend() -> None:
     target.drain()
 
     assert isinstance(send(target, Heartbeat()), BrokerUnavailable)
-    target.disconnected(Silent())
+    target.disconnected(NullPeer())
     assert backend.seen == []
     assert backend.gone == []
 
@@ -122,7 +122,7 @@ def test_reply_to_a_cancelled_call_is_dropped() -> None:
 
 
 def test_requests_are_counted_by_type() -> None:
-    observer = Observer()
+    observer = RequestCounters()
     target = Service(MemoryBackend(), OpenAccess(), Admission(Limits()), observer, _never)
 
     for _ in range(3):
@@ -133,11 +133,11 @@ def test_requests_are_counted_by_type() -> None:
 
 def test_a_backend_that_raises_stops_the_broker() -> None:
     class Broken(MemoryBackend):
-        def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+        def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
             raise AssertionError("a leased task is in no session")
 
     fatal: list[BaseException] = []
-    target = Service(Broken(), OpenAccess(), Admission(Limits()), Observer(), fatal.append)
+    target = Service(Broken(), OpenAccess(), Admission(Limits()), RequestCounters(), fatal.append)
 
     target.handle(ROOT, Ping(), lambda reply: None)
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, run
 from tests.support.waiting import async_wait_until
-from tq.broker.parser_process import Offload
+from tq.broker.parser_process import ParserProcess
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.ids import from_text
 from tq.protocol.validate import check_tasks
@@ -25,7 +25,7 @@ async def wait_for_exit(process_id: int) -> None:
 
 def test_function_runs_in_a_subprocess_and_returns_or_raises() -> None:
     async def scenario() -> None:
-        offload = Offload()
+        offload = ParserProcess()
         calls: list[Callable[[], object]] = [partial(sorted, [3, 1, 2]), os.getpid, os.getpid]
         found = await asyncio.gather(*(offload.run(each) for each in calls))
         assert found[0] == [1, 2, 3]
@@ -41,7 +41,7 @@ def test_function_runs_in_a_subprocess_and_returns_or_raises() -> None:
 
 def test_crash_fails_pending_calls_and_the_next_call_starts_a_new_process() -> None:
     async def scenario() -> None:
-        offload = Offload()
+        offload = ParserProcess()
         first = await offload.run(os.getpid)
         answers = await asyncio.gather(
             offload.run(partial(os._exit, 1)), offload.run(os.getpid), return_exceptions=True
@@ -55,7 +55,7 @@ def test_crash_fails_pending_calls_and_the_next_call_starts_a_new_process() -> N
 
 def test_idle_process_exits() -> None:
     async def scenario() -> None:
-        offload = Offload(idle_s=0.01)
+        offload = ParserProcess(idle_s=0.01)
         await wait_for_exit(await offload.run(os.getpid))
         await wait_for_exit(await offload.run(os.getpid))
 
@@ -64,7 +64,7 @@ def test_idle_process_exits() -> None:
 
 def test_cancelled_call_does_not_affect_others() -> None:
     async def scenario() -> None:
-        offload = Offload()
+        offload = ParserProcess()
         leaving = asyncio.create_task(offload.run(os.getpid))
         staying = asyncio.create_task(offload.run(os.getppid))
         while not leaving.cancelled():
@@ -80,7 +80,7 @@ def test_failed_call_leaves_no_garbage_in_the_subprocess() -> None:
     """An exception's traceback forms a reference cycle that holds the input."""
 
     async def scenario() -> None:
-        offload = Offload()
+        offload = ParserProcess()
         with pytest.raises(BadRequest):
             await offload.run(partial(check_tasks, [TaskSpec(bytes(16), "t", priority=-1)] * 100))
         assert await offload.run(gc.collect) < 100
@@ -91,7 +91,7 @@ def test_failed_call_leaves_no_garbage_in_the_subprocess() -> None:
 
 def test_full_backlog_returns_a_retryable_error() -> None:
     async def scenario() -> None:
-        offload = Offload(waiting_bytes_max=1_000)
+        offload = ParserProcess(waiting_bytes_max=1_000)
         first, second = (asyncio.create_task(offload.run(partial(len, bytes(900)))) for _ in range(2))
         with pytest.raises(BrokerUnavailable, match="waiting to be parsed") as refusal:
             await second

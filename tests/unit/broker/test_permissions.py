@@ -18,7 +18,7 @@ def test_every_request_has_a_permission_entry() -> None:
 
 
 def test_admin_may_send_every_request() -> None:
-    assert principal("root", [Permission.ADMIN]).verbs == REQUEST_TYPES
+    assert principal("root", [Permission.ADMIN]).request_types == REQUEST_TYPES
 
 
 @pytest.mark.parametrize(
@@ -34,20 +34,20 @@ def test_admin_may_send_every_request() -> None:
 def test_permission_allows_only_its_requests(
     permission: Permission, may: type[Request], may_not: type[Request]
 ) -> None:
-    verbs = principal("key", [permission]).verbs
+    verbs = principal("key", [permission]).request_types
 
     assert may in verbs
     assert may_not not in verbs
 
 
 def test_key_without_permissions_may_only_check_health() -> None:
-    assert principal("key", []).verbs == {Ping, GetHealth}
+    assert principal("key", []).request_types == {Ping, GetHealth}
 
 
 def test_request_without_a_permission_entry_is_denied_even_to_admin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(PERMISSION_OF, Submit)
 
-    assert Submit not in principal("root", [Permission.ADMIN]).verbs
+    assert Submit not in principal("root", [Permission.ADMIN]).request_types
 
 
 def test_denial_names_the_request_and_the_missing_permission() -> None:

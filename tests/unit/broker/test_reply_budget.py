@@ -9,7 +9,7 @@ import pytest
 from tests.support.waiting import async_wait_until
 from tq.broker.admission import Limits
 from tq.broker.reply_budget import LARGE_BYTES, WAITING_MAX, ReplyBudget
-from tq.broker.service import Silent
+from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable
 from tq.messages import TaskPage
 from tq.task import TaskView
@@ -24,7 +24,7 @@ def test_large_replies_wait_in_order_while_small_ones_pass() -> None:
         unsent, sent = [LARGE_BYTES], []
         budget = ReplyBudget(LARGE_BYTES, lambda: sum(unsent))
         for reply in (PAGE, LARGE, SMALL):
-            budget.deliver(Silent(), lambda answer, reply=reply: answer(reply), sent.append, reply)
+            budget.deliver(NullPeer(), lambda answer, reply=reply: answer(reply), sent.append, reply)
         assert sent == [SMALL]
         unsent.clear()
         await async_wait_until(lambda: len(sent) == 3)
@@ -36,7 +36,7 @@ def test_large_replies_wait_in_order_while_small_ones_pass() -> None:
 def test_deferred_reads_fail_on_overflow_disconnect_and_timeout() -> None:
     async def scenario() -> None:
         budget = ReplyBudget(LARGE_BYTES, lambda: LARGE_BYTES, wait_s_max=0.01)
-        peers, sent = [Silent() for _ in range(WAITING_MAX + 1)], []
+        peers, sent = [NullPeer() for _ in range(WAITING_MAX + 1)], []
         for peer in peers:
             budget.deliver(peer, lambda _: pytest.fail("repeated without capacity"), sent.append, LARGE)
         assert len(sent) == 1

@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from io import StringIO
 
-from tq.broker.metrics.request_counters import DEPTH_CALM, DEPTH_WARNING, Observer
+from tq.broker.metrics.request_counters import DEPTH_CALM, DEPTH_WARNING, RequestCounters
 from tq.telemetry import logs
 
 
 def test_depth_warning_repeats_only_after_the_depth_has_dropped() -> None:
     out = StringIO()
     logs.configure("warning", "json", out)
-    observer = Observer()
+    observer = RequestCounters()
 
     for depth in (DEPTH_WARNING, DEPTH_WARNING + 1, DEPTH_WARNING + 2, DEPTH_CALM, DEPTH_WARNING + 3):
         observer.watch_depth(depth)

@@ -24,7 +24,7 @@ from tq.errors import TqError
 if TYPE_CHECKING:
     from tq.client.sync import Client
     from tq.client.task import Task
-    from tq.integrations.rustq.migration import Adoption
+    from tq.integrations.rustq.migration import QueueMigration
     from tq.task import EndedTask
 
 TYPES_SHOWN_MAX = 20
@@ -80,13 +80,13 @@ def adopt(
 
 def _adoption(
     client: Client, queue: str, redis_url: str, amqp_url: str, types: str, *, is_dry: bool
-) -> Adoption:
+) -> QueueMigration:
     with usage_errors():
         try:
             from asyncio import to_thread
 
-            from tq.integrations.rustq.migration import Adoption
-            from tq.integrations.rustq.rabbitmq.connection import Link
+            from tq.integrations.rustq.migration import QueueMigration
+            from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
         except ImportError as error:
             raise failure(f"{error}; adopting needs `pip install 'tq[rustq]'`") from error
         from tq.integrations.rustq.names import names_of
@@ -98,19 +98,19 @@ def _adoption(
         async def bring_in(tasks: Sequence[EndedTask]) -> int:
             return await to_thread(_count_existing if is_dry else _import, client, tasks)
 
-        return Adoption(
+        return QueueMigration(
             names=names_of(queue),
             storage=storage_of(redis_url),
-            link=Link(amqp_url, "tq-admin rustq adopt", random.Random()),
+            link=AmqpConnection(amqp_url, "tq-admin rustq adopt", random.Random()),
             submit=submit,
-            bring_in=bring_in,
+            import_finished=bring_in,
             now_ms=SystemClock().now_ms(),
             job_types=tuple(filter(None, types.split(","))),
             is_dry=is_dry,
         )
 
 
-async def _run(adoption: Adoption, *, allow_consumers: bool) -> None:
+async def _run(adoption: QueueMigration, *, allow_consumers: bool) -> None:
     try:
         consumers = await adoption.consumers()
         if consumers is None and not adoption.job_types:
@@ -151,7 +151,7 @@ def _count_existing(client: Client, tasks: Sequence[Task | EndedTask]) -> int:
     return sum(has_task(client, each.task_id) for each in specs)
 
 
-def _show(context: typer.Context, adoption: Adoption) -> None:
+def _show(context: typer.Context, adoption: QueueMigration) -> None:
     from tq.integrations.rustq.migration import COUNTS
 
     counts = {count.name: adoption.counts[count.name] for count in COUNTS}

@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 from tq.broker.api.errors import status_of
 from tq.broker.auth.permissions import Principal, denial
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.limits import TOKEN_CHARS_MAX
@@ -19,7 +19,7 @@ WAIT_S_MAX = 30.0
 """A key check can take seconds with many hashes and a long queue."""
 
 
-async def recognise(
+async def authenticate_token(
     service: Service, token: str, address: str, *, wait_s_max: float = WAIT_S_MAX
 ) -> Principal:
     """Return the token's principal. Raises AuthenticationFailed, or BrokerUnavailable under overload."""
@@ -72,17 +72,17 @@ _log = get_logger("metrics")
 class ScrapeGate:
     """Requires the read_tasks permission on the metrics port, as on the REST port."""
 
-    def __init__(self, service: Service, observer: Observer) -> None:
+    def __init__(self, service: Service, observer: RequestCounters) -> None:
         self._service = service
         self._observer = observer
 
     async def __call__(self, authorization: str, address: str) -> ScrapeRejection | None:
         try:
             # Reply before the metrics server's own timeout closes the connection.
-            who = await recognise(
+            who = await authenticate_token(
                 self._service, bearer_of(authorization), address, wait_s_max=REQUEST_WAIT_S / 2
             )
-            if GetStats not in who.verbs:
+            if GetStats not in who.request_types:
                 raise denial(who, GetStats)
         except TqError as error:
             self._observer.rejections[error.code] += 1

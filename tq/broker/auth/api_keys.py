@@ -25,7 +25,7 @@ from typing import NamedTuple, TypeAlias
 
 import bcrypt
 
-from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal, Verdict
+from tq.broker.auth.permissions import BUSY_RETRY_MS, AuthCallback, Principal
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.telemetry.logs import get_logger
 
@@ -40,7 +40,7 @@ WAITING_PER_HOST_MAX = 16
 _log = get_logger("broker")
 
 
-class Check(NamedTuple):
+class KeyCheck(NamedTuple):
     """A token to verify. `on_done` gets the matching hash's index, or -1, on the event loop."""
 
     token: bytes
@@ -48,18 +48,18 @@ class Check(NamedTuple):
     on_done: Callable[[int], None]
 
 
-class Checks:
+class KeyCheckQueue:
     """The queue of bcrypt checks. Use it only from the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._threads: ThreadPoolExecutor | None = None
-        self._waiting: OrderedDict[str, deque[Check]] = OrderedDict()
+        self._waiting: OrderedDict[str, deque[KeyCheck]] = OrderedDict()
         self._waiting_count = 0
         self._running = 0
         self._is_closed = threading.Event()
 
-    def add(self, check: Check, host: str) -> bool:
+    def add(self, check: KeyCheck, host: str) -> bool:
         """Queue a check, or return False if the queue is full."""
         host_queue = self._waiting.get(host)
         is_full = self._waiting_count >= WAITING_MAX or (
@@ -94,7 +94,7 @@ class Checks:
                 self._threads = ThreadPoolExecutor(THREADS, "key-check", initializer=_lower_thread_priority)
             self._threads.submit(self._verify, check)
 
-    def _verify(self, check: Check) -> None:
+    def _verify(self, check: KeyCheck) -> None:
         """Runs in the check thread."""
         found = -1
         for position, key_hash in enumerate(check.hashes):
@@ -106,7 +106,7 @@ class Checks:
         with suppress(RuntimeError):  # the loop has closed
             self._loop.call_soon_threadsafe(self._on_verified, check, found)
 
-    def _on_verified(self, check: Check, found: int) -> None:
+    def _on_verified(self, check: KeyCheck, found: int) -> None:
         self._running -= 1
         if not self._is_closed.is_set():
             check.on_done(found)
@@ -170,7 +170,7 @@ class KeyAccess:
     def __init__(
         self,
         keys: Sequence[Key],
-        checks: Checks,
+        checks: KeyCheckQueue,
         now_ms: Callable[[], int],
         *,
         secret: bytes,
@@ -184,10 +184,10 @@ class KeyAccess:
         self._secret = secret
         self._accepted: dict[bytes, Principal] = {}
         self._refused: OrderedDict[bytes, int] = OrderedDict()
-        self._waiting: dict[bytes, list[Verdict]] = {}
+        self._waiting: dict[bytes, list[AuthCallback]] = {}
         self._by_name = {key.who.name: key.who for key in self._keys}
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         if not token:
             text = "this broker requires an API key (--api-key, TQ_API_KEY)"
             self._failures.report(verdict, AuthenticationFailed(text), address)
@@ -196,7 +196,7 @@ class KeyAccess:
         else:
             self._find(token.encode(), verdict, address)
 
-    def knows(self, who: Principal) -> bool:
+    def is_key_valid(self, who: Principal) -> bool:
         return self._by_name.get(who.name) is who
 
     def replace(self, keys: Sequence[Key]) -> None:
@@ -207,7 +207,7 @@ class KeyAccess:
         self._accepted.clear()
         self._refused.clear()
 
-    def _find(self, token: bytes, verdict: Verdict, host: str) -> None:
+    def _find(self, token: bytes, verdict: AuthCallback, host: str) -> None:
         digest = hashlib.blake2b(token, key=self._secret, digest_size=16).digest()
         known = self._accepted.get(digest)
         if known is not None:
@@ -221,7 +221,7 @@ class KeyAccess:
         else:
             self._failures.report(verdict, _busy(), host)
 
-    def _check(self, token: bytes, digest: bytes, verdict: Verdict, host: str) -> None:
+    def _check(self, token: bytes, digest: bytes, verdict: AuthCallback, host: str) -> None:
         keys = self._keys
 
         def on_done(position: int) -> None:
@@ -238,7 +238,7 @@ class KeyAccess:
                 else:
                     each(found)
 
-        if self._checks.add(Check(token, [key.key_hash for key in keys], on_done), host):
+        if self._checks.add(KeyCheck(token, [key.key_hash for key in keys], on_done), host):
             self._waiting[digest] = [verdict]
         else:
             self._failures.report(verdict, _busy(), host)
@@ -263,7 +263,7 @@ class _FailureThrottle:
         """host -> (current second, failures in it)"""
         self._delayed = 0
 
-    def report(self, verdict: Verdict, error: TqError, host: str) -> None:
+    def report(self, verdict: AuthCallback, error: TqError, host: str) -> None:
         if self._count(host) <= REFUSALS_AT_ONCE or self._delayed >= DELAYED_MAX:
             verdict(error)
             return

@@ -19,7 +19,7 @@ class Principal(NamedTuple):
 
     name: str
     permissions: frozenset[Permission]
-    verbs: frozenset[type[Request]]
+    request_types: frozenset[type[Request]]
     rate_per_s: float | None = None
 
 
@@ -48,7 +48,7 @@ def denial(who: Principal, request_type: type[Request]) -> PermissionDenied:
     )
 
 
-Verdict: TypeAlias = Callable[[Principal | TqError], None]
+AuthCallback: TypeAlias = Callable[[Principal | TqError], None]
 """Receives a Principal, AuthenticationFailed, or BrokerUnavailable if the key check queue is full."""
 
 
@@ -64,11 +64,11 @@ class Access(Protocol):
         """Whether authentication is off."""
         ...
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         """Call `verdict` once, inline or after a bcrypt check. Checks are queued fairly by `address`."""
         ...
 
-    def knows(self, who: Principal) -> bool:
+    def is_key_valid(self, who: Principal) -> bool:
         """False once the principal's key has been revoked or changed."""
         ...
 
@@ -81,8 +81,8 @@ class OpenAccess:
     def __init__(self) -> None:
         self._anonymous = principal("anonymous", (Permission.ADMIN,))
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         verdict(self._anonymous)
 
-    def knows(self, who: Principal) -> bool:
+    def is_key_valid(self, who: Principal) -> bool:
         return True

@@ -73,7 +73,7 @@ class Bucket:
         return max(0, math.ceil((tokens - ROUNDING - self._tokens) * 1000 / self.rate_per_s))
 
 
-class Rates:
+class RateLimiter:
     """A broker's rate limits. Use it only from the event loop.
 
     `per_address` is the limit per second for callers without a key's limit, or None.

@@ -7,9 +7,9 @@ import secrets
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
-from tq.broker.auth.api_keys import Checks, Key, KeyAccess
+from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheckQueue
 from tq.broker.auth.permissions import Access, OpenAccess, Permission, principal
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext, TlsFiles, TlsUnusable
 from tq.clock import Clock
 from tq.config import ApiSection, AuthSection, BrokerConfig, ConfigProblems, Problem
@@ -25,7 +25,7 @@ class Security:
         self.rates = _rates_of(config.auth, clock)
         self.access: Access = OpenAccess()
         loop = asyncio.get_running_loop()
-        self._checks = Checks(loop)
+        self._checks = KeyCheckQueue(loop)
         self._keys: KeyAccess | None = None
         if config.auth.enabled:
             secret = secrets.token_bytes(SECRET_BYTES)
@@ -103,13 +103,13 @@ def _keys_of(auth: AuthSection) -> Sequence[Key]:
     ]
 
 
-def _rates_of(auth: AuthSection, clock: Clock) -> Rates | None:
+def _rates_of(auth: AuthSection, clock: Clock) -> RateLimiter | None:
     """None skips rate limiting entirely. With authentication on, a reload can add limits at any time."""
     if auth.enabled:
-        return Rates(clock.monotonic_ms)
+        return RateLimiter(clock.monotonic_ms)
     if auth.address_rate_limit_per_second is None:
         return None
-    return Rates(clock.monotonic_ms, auth.address_rate_limit_per_second)
+    return RateLimiter(clock.monotonic_ms, auth.address_rate_limit_per_second)
 
 
 def _problem(error: TlsUnusable) -> ConfigProblems:

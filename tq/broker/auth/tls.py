@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 from tq.telemetry.logs import get_logger
 
-COMPLAINTS_MAX = 20
+FAILURE_LOGS_MAX = 20
 """Failed handshakes logged per interval. The rest are only counted."""
-COMPLAINTS_MS = 1_000
+FAILURE_LOG_INTERVAL_MS = 1_000
 
 _PLAIN = "a client without TLS connected to a port where TLS is on"
 _HTTP_TEXT = b"TLS is on at this port; use https or, for tq, --tls\n"
@@ -228,11 +228,11 @@ class _FailureLog:
 
     def add(self, text: str) -> None:
         now_ms = self._now_ms()
-        if now_ms - self._since_ms >= COMPLAINTS_MS:
-            dropped = self._count - COMPLAINTS_MAX
+        if now_ms - self._since_ms >= FAILURE_LOG_INTERVAL_MS:
+            dropped = self._count - FAILURE_LOGS_MAX
             self._since_ms, self._count = now_ms, 0
             if dropped > 0:
                 _log.warning("complaints_dropped", f"{dropped} more TLS handshakes failed")
         self._count += 1
-        if self._count <= COMPLAINTS_MAX:
+        if self._count <= FAILURE_LOGS_MAX:
             _log.warning("handshake_failed", text)

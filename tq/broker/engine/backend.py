@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from tq.broker.backend import Answer, Capabilities, Peer
+from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.engine.admin.backups import BackupRunner
 from tq.broker.engine.admin.handlers import AdminHandlers
 from tq.broker.engine.admin.retention import Purger
@@ -28,12 +28,12 @@ from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.engine.worker_handlers import WorkerHandlers
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 from tq.broker.machine.commands import (
     Tick,
 )
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.metrics.samples import Measures
+from tq.broker.metrics.samples import BackendSamples
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.stall_detector import StallDetector
@@ -96,7 +96,7 @@ class NativeBackend:
         loop: AbstractEventLoop,
         settings: EngineSettings,
         on_fatal: Callable[[BaseException], None],
-        feed: Feed,
+        feed: EventBus,
         *,
         cluster: ClusterStatus | None = None,
         on_version: Callable[[int], None] | None = None,
@@ -151,7 +151,7 @@ class NativeBackend:
         self._build_query_components()
         self._handlers = self.handlers()
 
-    def _build_worker_components(self, feed: Feed) -> None:
+    def _build_worker_components(self, feed: EventBus) -> None:
         loop, clock, settings = self._loop, self._clock, self._settings
         self._registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         propose = partial(self._proposer.add, answer=ignore_reply)
@@ -229,7 +229,7 @@ class NativeBackend:
     def depth(self) -> int:
         return self._state.waiting + self._proposer.unapplied_tasks - self._limits.exempt_tasks
 
-    def measures(self) -> Measures:
+    def measures(self) -> BackendSamples:
         """Collect metrics, in time proportional to the number of kinds."""
         return self._counters.measures(
             now_ms=self._now_ms(),
@@ -237,7 +237,7 @@ class NativeBackend:
             commits=self._proposer.commits,
         )
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         return self._applier.count_new(tasks)
 
     async def start(self) -> None:
@@ -276,7 +276,7 @@ class NativeBackend:
         on_elected(self._state, self._workers, self._proposer, now_ms=self._now_ms())
         self._ticker.reschedule()
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self._handlers.get(type(request), _unsupported)(peer, request, answer)
 
     async def catch_up(self) -> None:
@@ -381,5 +381,5 @@ class NativeBackend:
         self._periodic_jobs.append(self._loop.call_later(seconds, run))
 
 
-def _unsupported(peer: Peer, request: Request, answer: Answer) -> None:
+def _unsupported(peer: Peer, request: Request, answer: ReplyCallback) -> None:
     answer(Unsupported(f"this broker does not support {type(request).__name__}"))

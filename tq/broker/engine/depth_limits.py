@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, QueueFull, TqError
 from tq.messages import Reply
@@ -47,7 +47,7 @@ class DepthLimits:
         """Scheduled tasks that have their own limit and do not count towards the broker's."""
         return self._depth(_SCHEDULE) if self._scheduled_max else 0
 
-    def admit(self, tasks: Sequence[TaskSpec], answer: Answer) -> Answer | TqError:
+    def admit(self, tasks: Sequence[TaskSpec], answer: ReplyCallback) -> ReplyCallback | TqError:
         """Reserve space for the whole batch and return `answer` wrapped to release it, or return an error."""
         batches: dict[str, list[TaskSpec]] = {}
         now_ms = self._now_ms()

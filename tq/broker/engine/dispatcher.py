@@ -9,7 +9,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Sequence
 
-from tq.broker.backend import Answer, Peer, is_behind
+from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
@@ -45,7 +45,7 @@ class TaskDispatcher:
         self._registry = registry
         self._clock = clock
         self._propose = propose
-        self._claims: dict[bytes, tuple[Answer, TimerHandle | None]] = {}
+        self._claims: dict[bytes, tuple[ReplyCallback, TimerHandle | None]] = {}
         # Leased but unsent tasks per peer, in order, by (task id, token). A peer has an entry exactly while
         # `_send_next` is scheduled for it.
         self._unsent: dict[Peer, dict[tuple[bytes, int], LiveTask]] = {}
@@ -66,7 +66,7 @@ class TaskDispatcher:
         for session_id, items in aborts.items():
             self._registry.push(session_id, Abort(tuple(items)))
 
-    def open_claim(self, session_id: bytes, answer: Answer, wait_ms: int) -> None:
+    def open_claim(self, session_id: bytes, answer: ReplyCallback, wait_ms: int) -> None:
         """Reply with the session's next leases, or empty after wait_ms. An earlier claim gets an empty reply.
 
         Call before the claim's command is applied, so that leases from the same entry find it.
@@ -101,7 +101,7 @@ class TaskDispatcher:
         answer(Claimed(deliveries))
         return True
 
-    def end_own_claim(self, session_id: bytes, answer: Answer) -> None:
+    def end_own_claim(self, session_id: bytes, answer: ReplyCallback) -> None:
         """Send an empty reply, unless this claim has been answered or replaced."""
         if session_id in self._claims and self._claims[session_id][0] is answer:
             self.end_claim(session_id)

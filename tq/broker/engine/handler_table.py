@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.messages import Request
 
-HandlerTable: TypeAlias = dict[type[Request], Callable[[Peer, Any, Answer], None]]
+HandlerTable: TypeAlias = dict[type[Request], Callable[[Peer, Any, ReplyCallback], None]]

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.machine.commands import GATED_COMMANDS, Command
 from tq.broker.machine.effects import ApplyResult
@@ -35,7 +35,7 @@ LINGERING_COMMANDS_MAX = 64
 """This many lingering commands are proposed at once."""
 
 Apply = Callable[[int, int, list[Command]], ApplyResult]
-_Waiting: TypeAlias = tuple[Command, Answer, int, int, int]
+_Waiting: TypeAlias = tuple[Command, ReplyCallback, int, int, int]
 """(command, reply callback, tasks touched, payload bytes, new tasks)"""
 
 
@@ -74,7 +74,7 @@ class Proposer:
         self._on_fatal = on_fatal
         self._linger_s = min(LINGER_SECONDS, wait_ms / 1000) if wait_ms else LINGER_SECONDS
         self._waiting: deque[_Waiting] = deque()
-        self._in_flight: tuple[bytes, int, list[Command], list[Answer]] | None = None
+        self._in_flight: tuple[bytes, int, list[Command], list[ReplyCallback]] | None = None
         self._is_due = False
         self._is_urgent = False
         self._timer: TimerHandle | None = None
@@ -92,7 +92,7 @@ class Proposer:
     def add(
         self,
         command: Command,
-        answer: Answer,
+        answer: ReplyCallback,
         *,
         tasks: int = 1,
         size: int = 0,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
@@ -19,7 +19,7 @@ class TaskHandlers:
     def handlers(self) -> HandlerTable:
         return {Submit: self._submit, Cancel: self._cancel, Retry: self._retry, UpdateTask: self._update}
 
-    def _submit(self, peer: Peer, request: Submit, answer: Answer) -> None:
+    def _submit(self, peer: Peer, request: Submit, answer: ReplyCallback) -> None:
         tasks, count = request.tasks, len(request.tasks)
         if self._limits.is_enabled:
             admitted = self._limits.admit(tasks, answer)
@@ -34,13 +34,13 @@ class TaskHandlers:
             touched += len(spec.dependencies)
         self._proposer.add(SubmitTasks(tasks), answer, tasks=touched, size=size, new=count)
 
-    def _cancel(self, peer: Peer, request: Cancel, answer: Answer) -> None:
+    def _cancel(self, peer: Peer, request: Cancel, answer: ReplyCallback) -> None:
         self._proposer.add(CancelTask(request.task_id, request.force), answer)
 
-    def _retry(self, peer: Peer, request: Retry, answer: Answer) -> None:
+    def _retry(self, peer: Peer, request: Retry, answer: ReplyCallback) -> None:
         self._proposer.add(RetryTask(request.task_id, request.max_retries), answer)
 
-    def _update(self, peer: Peer, request: UpdateTask, answer: Answer) -> None:
+    def _update(self, peer: Peer, request: UpdateTask, answer: ReplyCallback) -> None:
         if request.priority is None and not request.run_now:
             answer(BadRequest("nothing to update; set priority, run_now or both"))
         else:

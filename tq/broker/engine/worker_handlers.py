@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
@@ -105,7 +105,7 @@ class WorkerHandlers:
             DrainWorker: self.drain,
         }
 
-    def register(self, peer: Peer, request: Register, answer: Answer) -> None:
+    def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
         # An open claim may belong to the old connection; new leases must go to this one.
@@ -139,14 +139,14 @@ class WorkerHandlers:
         )
         self._proposer.add(command, registered)
 
-    def heartbeat(self, peer: Peer, request: Heartbeat, answer: Answer) -> None:
+    def heartbeat(self, peer: Peer, request: Heartbeat, answer: ReplyCallback) -> None:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             session = self._state.sessions.get(session_id)
             self._registry.record_heartbeat(session_id, request, session.held if session is not None else ())
             answer(Done())
 
-    def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
+    def settle(self, peer: Peer, request: Settle, answer: ReplyCallback) -> None:
         if request.is_by_id:
             self._settle_by_id(request.items[0], answer)
             return
@@ -157,7 +157,7 @@ class WorkerHandlers:
             size = sum([len(item.result) + len(item.error) for item in request.items])
             self._proposer.add(command, answer, tasks=len(request.items), size=size, may_linger=may_linger)
 
-    def _settle_by_id(self, item: SettleItem, answer: Answer) -> None:
+    def _settle_by_id(self, item: SettleItem, answer: ReplyCallback) -> None:
         """Settle without a token, on behalf of the session that holds the lease.
 
         Allowed only in the configured queue and for claim-only sessions (capacity 0).
@@ -187,12 +187,12 @@ class WorkerHandlers:
             return True
         return waiters.any() and any(waiters.is_awaited(item.task_id) for item in items)
 
-    def extend(self, peer: Peer, request: Extend, answer: Answer) -> None:
+    def extend(self, peer: Peer, request: Extend, answer: ReplyCallback) -> None:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             self._propose(ExtendLeases(session_id, request.items), answer)
 
-    def set_capacity(self, peer: Peer, request: SetCapacity, answer: Answer) -> None:
+    def set_capacity(self, peer: Peer, request: SetCapacity, answer: ReplyCallback) -> None:
         session_id = self._session_of(peer, answer)
         if session_id is None:
             return
@@ -204,7 +204,7 @@ class WorkerHandlers:
 
         self._propose(ChangeCapacity(session_id, request.capacity), changed)
 
-    def drain(self, peer: Peer, request: DrainWorker, answer: Answer) -> None:
+    def drain(self, peer: Peer, request: DrainWorker, answer: ReplyCallback) -> None:
         def drained(reply: Reply | TqError) -> None:
             if isinstance(reply, Drained):
                 for session_id in reply.session_ids:
@@ -213,7 +213,7 @@ class WorkerHandlers:
 
         self._propose(DrainSessions(request.worker), drained)
 
-    def claim(self, peer: Peer, request: Claim, answer: Answer) -> None:
+    def claim(self, peer: Peer, request: Claim, answer: ReplyCallback) -> None:
         session_id = self._session_of(peer, answer)
         if session_id is None:
             return
@@ -231,7 +231,7 @@ class WorkerHandlers:
 
         self._propose(ClaimTasks(session_id, request.limit), credited)
 
-    def deregister(self, peer: Peer, request: Deregister, answer: Answer) -> None:
+    def deregister(self, peer: Peer, request: Deregister, answer: ReplyCallback) -> None:
         session_id = self._session_of(peer, answer)
         if session_id is not None:
             self._dispatcher.end_claim(session_id)
@@ -289,7 +289,7 @@ class WorkerHandlers:
         if session_id not in self._registering:
             self._propose(ChangeCapacity(session_id, 0), ignore_reply)
 
-    def _close(self, session_id: bytes, cause: Cause, answer: Answer) -> None:
+    def _close(self, session_id: bytes, cause: Cause, answer: ReplyCallback) -> None:
         def closed(reply: Reply | TqError) -> None:
             if isinstance(reply, TqError):
                 self._registry.cancel_close(session_id)
@@ -299,10 +299,10 @@ class WorkerHandlers:
 
         self._propose(CloseSession(session_id, int(cause)), closed)
 
-    def _propose(self, command: Command, answer: Answer) -> None:
+    def _propose(self, command: Command, answer: ReplyCallback) -> None:
         self._proposer.add(command, answer)
 
-    def _session_of(self, peer: Peer, answer: Answer) -> bytes | None:
+    def _session_of(self, peer: Peer, answer: ReplyCallback) -> bytes | None:
         session_id = self._registry.session_of(peer)
         if session_id is None:
             answer(not_registered_error())

@@ -9,8 +9,8 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from tq.broker.metrics import families
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.metrics.samples import LogMeasures, Measures, StoreMeasures
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.metrics.samples import BackendSamples, LogSamples, StoreSamples
 from tq.telemetry import metrics_server
 from tq.version import VERSION
 
@@ -23,12 +23,12 @@ class Exporter(Collector):
 
     def __init__(
         self,
-        backend: Callable[[], Measures],
-        log: Callable[[], LogMeasures],
-        observer: Observer,
+        backend: Callable[[], BackendSamples],
+        log: Callable[[], LogSamples],
+        observer: RequestCounters,
         *,
         node_id: str,
-        stores: Callable[[], StoreMeasures] | None = None,
+        stores: Callable[[], StoreSamples] | None = None,
         disk: Callable[[], tuple[int, int]] | None = None,
     ) -> None:
         """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise."""

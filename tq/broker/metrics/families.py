@@ -7,20 +7,20 @@ from itertools import accumulate
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.metrics.samples import Histogram, LogMeasures, Measures, StoreMeasures
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.metrics.samples import BackendSamples, Histogram, LogSamples, StoreSamples
 
 MS = 1_000
 NS = 1_000_000_000
 """Units per second."""
 
 
-def of_backend(measures: Measures) -> Iterator[Metric]:
+def of_backend(measures: BackendSamples) -> Iterator[Metric]:
     yield _counters(
         "tq_tasks",
         "Tasks that reached a status: submitted, failed (a retry followed), or a final one.",
         ("status", "task_type"),
-        measures.came,
+        measures.transitions,
     )
     yield _gauge(
         "tq_tasks_pending",
@@ -65,7 +65,7 @@ def of_backend(measures: Measures) -> Iterator[Metric]:
     )
 
 
-def of_log(measures: LogMeasures) -> Iterator[Metric]:
+def of_log(measures: LogSamples) -> Iterator[Metric]:
     yield _gauge("tq_raft_term", "The term; 0 on a broker without a cluster.", measures.term)
     yield _gauge("tq_raft_leader", "1 on the leader.", int(measures.is_leader))
     yield _gauge("tq_raft_commit_index", "The last entry known to be committed.", measures.commit_index)
@@ -79,7 +79,7 @@ def of_log(measures: LogMeasures) -> Iterator[Metric]:
     yield _histogram("tq_fsync_seconds", "Syncs of the log, each with its write.", measures.syncs)
 
 
-def of_stores(measures: StoreMeasures) -> Iterator[Metric]:
+def of_stores(measures: StoreSamples) -> Iterator[Metric]:
     up = {store: int(is_up) for store, is_up in measures.up.items()}
     yield _gauges("tq_stackduck_store_up", "1 while the store is reachable.", "store", up)
     yield _counters(
@@ -91,7 +91,7 @@ def of_stores(measures: StoreMeasures) -> Iterator[Metric]:
     yield _gauge(
         "tq_stackduck_memory_jobs", "Jobs that wait in memory until Redis is back.", measures.in_memory
     )
-    yield _gauge("tq_stackduck_untold_ends", "Job results not yet written to Redis.", measures.untold)
+    yield _gauge("tq_stackduck_untold_ends", "Job results not yet written to Redis.", measures.pending_writes)
     yield _counters(
         "tq_stackduck_repairs",
         "Repairs: invalid queue entries, jobs of lost workers, and rows missing from their queue.",
@@ -105,7 +105,7 @@ def of_disk(free_bytes: int, reserve_bytes: int) -> Iterator[Metric]:
     yield _gauge("tq_disk_reserve_bytes", "Free space below which new tasks are rejected.", reserve_bytes)
 
 
-def of_observer(observer: Observer) -> Iterator[Metric]:
+def of_observer(observer: RequestCounters) -> Iterator[Metric]:
     connections = observer.connections_open + observer.http_connections_open
     yield _gauge("tq_connections", "Connections that are open at the TCP and REST ports.", connections)
     yield _counter("tq_connections_opened", "Connections accepted.", observer.connections_total)

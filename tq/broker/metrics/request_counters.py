@@ -15,7 +15,7 @@ DEPTH_CALM = 8_000
 _log = get_logger("broker")
 
 
-class Observer:
+class RequestCounters:
     """Use it only from the event loop.
 
     `requests` is keyed by request type, `rejections` by error code and `connections_closed` by reason.

@@ -58,7 +58,7 @@ class Labels:
         return name
 
 
-class Measures(NamedTuple):
+class BackendSamples(NamedTuple):
     """A backend's metrics. Counters start with the process, and labels are already capped.
 
     transitions: (REST status or `submitted`, task type) -> tasks that reached it.
@@ -66,7 +66,7 @@ class Measures(NamedTuple):
     runs: attempt durations by task type (ms). waits: queue waits by queue (ms). commits: latency (ns).
     """
 
-    came: Mapping[tuple[str, str], int]
+    transitions: Mapping[tuple[str, str], int]
     stored: Mapping[str, int]
     depths: Mapping[str, int]
     pending: Mapping[str, int]
@@ -78,7 +78,7 @@ class Measures(NamedTuple):
     cluster_version: int = 0
 
 
-class LogMeasures(NamedTuple):
+class LogSamples(NamedTuple):
     """A log's metrics. `term` is 0 when standalone, `follower_lag` is in entries, and `syncs` in ns."""
 
     term: int
@@ -89,13 +89,13 @@ class LogMeasures(NamedTuple):
     diverged_peers: int = 0
 
 
-class StoreMeasures(NamedTuple):
+class StoreSamples(NamedTuple):
     """The StackDuck backend's metrics: availability by store, buffered work, and repairs by kind."""
 
     up: Mapping[str, bool]
     outages: Mapping[str, int]
     in_memory: int
-    untold: int
+    pending_writes: int
     events: Mapping[str, int]
 
 

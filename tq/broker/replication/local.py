@@ -9,7 +9,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, Future, TimerHandle, get_running_loop
 from collections.abc import Callable
 
-from tq.broker.metrics.samples import LogMeasures
+from tq.broker.metrics.samples import LogSamples
 from tq.broker.replication.disk import Disk, run_on_disk
 from tq.broker.replication.journal.records import Entry, EntryId
 from tq.broker.replication.journal.rocks import Journal
@@ -54,9 +54,9 @@ class LocalLog:
         """True while the log is running."""
         return not self._refusal
 
-    def measures(self) -> LogMeasures:
+    def measures(self) -> LogSamples:
         under_way = 0 if self._in_flight is None else 1
-        return LogMeasures(0, self.is_leader, self.last_index - under_way, {}, self._journal.syncs)
+        return LogSamples(0, self.is_leader, self.last_index - under_way, {}, self._journal.syncs)
 
     async def start(self, after: int, on_commit: OnCommit) -> None:
         self._loop = get_running_loop()

@@ -7,7 +7,7 @@ from asyncio import Task
 from collections.abc import Callable, Coroutine
 from functools import partial
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import BrokerUnavailable, TqError
@@ -28,13 +28,13 @@ class ClusterAdmin:
         self._clients = clients
         self._tasks: set[Task[None]] = set()
 
-    def show(self, request: GetCluster, answer: Answer) -> None:
+    def show(self, request: GetCluster, answer: ReplyCallback) -> None:
         if request.own:
             answer(self._cluster.view())
         else:
             self._begin(self._gather, answer)
 
-    def change(self, request: AddNode | RemoveNode | TransferLeadership, answer: Answer) -> None:
+    def change(self, request: AddNode | RemoveNode | TransferLeadership, answer: ReplyCallback) -> None:
         if not self._cluster.is_leader:
             answer(self._cluster.not_leader())
         elif isinstance(request, AddNode):
@@ -66,7 +66,7 @@ class ClusterAdmin:
             await asyncio.sleep(LEADER_POLL_SECONDS)
         return cluster
 
-    def _begin(self, work: Callable[[], Coroutine[None, None, Cluster]], answer: Answer) -> None:
+    def _begin(self, work: Callable[[], Coroutine[None, None, Cluster]], answer: ReplyCallback) -> None:
         if len(self._tasks) >= TASKS_MAX:
             answer(BrokerUnavailable("too many concurrent cluster requests", retry_after_ms=100))
             return
@@ -125,7 +125,7 @@ def _with_lag(member: Member, lags: dict[str, int], last: int) -> Member:
     return member._replace(lag=max(0, last - member.last_index))
 
 
-async def _answered(work: Coroutine[None, None, Cluster], answer: Answer) -> None:
+async def _answered(work: Coroutine[None, None, Cluster], answer: ReplyCallback) -> None:
     try:
         answer(await work)
     except TqError as error:

@@ -15,7 +15,7 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Sequence
 from functools import partial
 
-from tq.broker.backend import Answer, Backend, Capabilities, Peer
+from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.leader_check import NODE_LOCAL, read_consistency
 from tq.broker.routing.peer_client import PeerClients
@@ -54,7 +54,7 @@ class ForwardedRequest:
 
     __slots__ = ("answer", "deadline", "doubt", "peer", "request")
 
-    def __init__(self, peer: Peer, request: Request, answer: Answer, deadline: float) -> None:
+    def __init__(self, peer: Peer, request: Request, answer: ReplyCallback, deadline: float) -> None:
         self.peer = peer
         self.request = request
         self.answer = answer
@@ -106,13 +106,13 @@ class ForwardingBackend:
     def depth(self) -> int:
         return self._own.depth
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
-        return self._own.new_among(tasks)
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
+        return self._own.count_new(tasks)
 
     async def start(self) -> None:
         await self._own.start()
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         request_type = type(request)
         if request_type in NODE_LOCAL or read_consistency(request) == LOCAL:
             self._own.handle(peer, request, answer)
@@ -160,7 +160,7 @@ class ForwardingBackend:
 
     def _try(self, forwarded: ForwardedRequest) -> None:
         leader = self._cluster.leader
-        answered: Answer = partial(self._answered, forwarded)
+        answered: ReplyCallback = partial(self._answered, forwarded)
         if needs_session(forwarded.request):
             self._sessions.send(forwarded.peer, forwarded.request, answered)
         elif self._cluster.is_leader:
@@ -204,5 +204,5 @@ class ForwardingBackend:
             else:
                 self._answered(forwarded, refusal)
 
-    def _watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
+    def _watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
         self._try(ForwardedRequest(peer, request, answer, self._loop.time() + self._timeout_s))

@@ -10,7 +10,7 @@ import asyncio
 from asyncio import Task
 from collections.abc import Sequence
 
-from tq.broker.backend import Answer, Backend, Capabilities, Peer
+from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
 from tq.broker.routing.cluster_admin import ClusterAdmin
 from tq.broker.routing.cluster_view import ClusterView
 from tq.errors import BrokerUnavailable, TqError
@@ -58,13 +58,13 @@ class LeaderCheck:
     def depth(self) -> int:
         return self._native.depth
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
-        return self._native.new_among(tasks)
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
+        return self._native.count_new(tasks)
 
     async def start(self) -> None:
         await self._native.start()
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         if type(request) in _SPECIALLY_ROUTED:
             self._route(peer, request, answer)
         elif self._cluster.is_leader:
@@ -82,7 +82,7 @@ class LeaderCheck:
             task.cancel()
         await asyncio.gather(*self._confirming, return_exceptions=True)
 
-    def _route(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def _route(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """Route the less common requests that need more than a leader check."""
         level = read_consistency(request)
         if isinstance(request, GetCluster):
@@ -98,7 +98,7 @@ class LeaderCheck:
         else:
             self._native.handle(peer, request, answer)
 
-    def _confirm(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def _confirm(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         if len(self._confirming) >= CONFIRMING_MAX:
             answer(BrokerUnavailable("too many linearizable reads wait to be confirmed", retry_after_ms=100))
             return
@@ -106,7 +106,7 @@ class LeaderCheck:
         self._confirming.add(task)
         task.add_done_callback(self._confirming.discard)
 
-    async def _read(self, peer: Peer, request: Request, answer: Answer) -> None:
+    async def _read(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         try:
             await self._cluster.read_index()
         except TqError as error:

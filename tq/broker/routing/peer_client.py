@@ -11,7 +11,7 @@ from asyncio import Future, Task
 from collections.abc import Callable
 from typing import cast
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
 from tq.messages import Ping, Push, Reply, Request
@@ -43,14 +43,14 @@ class PeerClient(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._core = Connection(Role.PEER)
         self._transport: asyncio.Transport | None = None
-        self._unsent: list[tuple[Request, Answer]] = []
-        self._awaited: dict[int, Answer] = {}
+        self._unsent: list[tuple[Request, ReplyCallback]] = []
+        self._awaited: dict[int, ReplyCallback] = {}
         self._ping_timer: asyncio.TimerHandle | None = None
         self._missed_pings = 0
         self._flush_due = False
         self._is_over = False
 
-    def request(self, request: Request, answer: Answer) -> None:
+    def request(self, request: Request, answer: ReplyCallback) -> None:
         """Send a request. On a disconnect it fails with BrokerUnavailable if unsent, else OutcomeUnknown."""
         if self._is_over:
             answer(self._gone())
@@ -120,7 +120,7 @@ class PeerClient(asyncio.Protocol):
         elif isinstance(event, Failed):
             self.fail(event.error)
 
-    def _send(self, request: Request, answer: Answer) -> None:
+    def _send(self, request: Request, answer: ReplyCallback) -> None:
         try:
             request_id = self._core.send_request(request)
         except TqError as error:
@@ -169,7 +169,7 @@ class PeerClients:
         self.on_ended: Callable[[str], None] = _ignore_end
         """Called when the shared connection to a peer ends."""
 
-    def request(self, peer: str, request: Request, answer: Answer) -> None:
+    def request(self, peer: str, request: Request, answer: ReplyCallback) -> None:
         """Send over the peer's shared connection; see `PeerClient.request`."""
         client = self._shared.get(peer)
         if client is None:

@@ -6,7 +6,7 @@ the worker is dismissed, and registers again with its leases within the grace pe
 
 from __future__ import annotations
 
-from tq.broker.backend import Answer, Backend, Peer
+from tq.broker.backend import Backend, Peer, ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClient, PeerClients
 from tq.errors import NotLeader
@@ -28,7 +28,7 @@ class ForwardedSessions:
         self._clients = clients
         self._client_of: dict[Peer, PeerClient] = {}
 
-    def send(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def send(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """Send to the node that has the peer's session. A registration goes to the current leader."""
         if isinstance(request, Register) and peer not in self._client_of:
             self._connect_to_leader(peer)

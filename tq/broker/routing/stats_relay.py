@@ -9,7 +9,7 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterator
 
 from tq import json_views
-from tq.broker.events import Feed, Fields
+from tq.broker.events import EventBus, Fields
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import TqError
@@ -22,7 +22,7 @@ RELAY_SECONDS = 1.0
 class StatsRelay:
     def __init__(
         self,
-        feed: Feed,
+        feed: EventBus,
         cluster: ClusterView,
         clients: PeerClients,
         loop: AbstractEventLoop,

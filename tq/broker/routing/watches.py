@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import islice
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.errors import TqError
 from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import Push, Reply, TaskEnded, Watch, Watching
@@ -15,7 +15,7 @@ from tq.task import TaskView
 class ForwardedWatches:
     """Acts as a single `Peer` towards the leader, whether local or remote."""
 
-    def __init__(self, *, send: Callable[[Peer, Watch, Answer], None]) -> None:
+    def __init__(self, *, send: Callable[[Peer, Watch, ReplyCallback], None]) -> None:
         """send: forwards a Watch to the leader, with retries."""
         self._send = send
         self._peers: dict[bytes, dict[Peer, None]] = {}
@@ -24,7 +24,7 @@ class ForwardedWatches:
         self._is_behind = False
         self._is_stopped = False
 
-    def watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
+    def watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
         for task_id in request.task_ids:
             self._peers.setdefault(task_id, {})[peer] = None
             self._tasks.setdefault(peer, {})[task_id] = None

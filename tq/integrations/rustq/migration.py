@@ -25,7 +25,7 @@ from tq.integrations.rustq.names import QueueNames
 from tq.integrations.rustq.rabbitmq.connection import (
     CONNECTION_ERRORS,
     RPC_SECONDS,
-    Link,
+    AmqpConnection,
     close_channel,
     guarded,
 )
@@ -145,7 +145,7 @@ COUNTS = (
 
 
 @dataclass
-class Adoption:
+class QueueMigration:
     """One migration run. In a dry run, the two broker callbacks must only count.
 
     rustq's documents do not name their queue, so they are selected by `job_types`, which defaults to the
@@ -154,9 +154,9 @@ class Adoption:
 
     names: QueueNames
     storage: JobStorage
-    link: Link
+    link: AmqpConnection
     submit: Submit
-    bring_in: Import
+    import_finished: Import
     now_ms: int
     job_types: Collection[str] = ()
     is_dry: bool = False
@@ -272,7 +272,7 @@ class Adoption:
 
     async def _move_ended(self, jobs: Sequence[Job], status: JobStatus) -> None:
         tasks = self._convert_valid(jobs, lambda job: ended_of(job, self.names.main, status))
-        existing = await self.bring_in(tasks) if tasks else 0
+        existing = await self.import_finished(tasks) if tasks else 0
         self.counts[status.value.lower()] += self._count(len(tasks), existing)
 
     def _convert_valid(self, jobs: Sequence[Job], task_for: Callable[[Job], Each]) -> list[Each]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from tq.broker.backend import Answer, Capabilities, Peer
+from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.errors import TaskNotFound, Unsupported
 from tq.messages import (
     Deliver,
@@ -47,7 +47,7 @@ class MemoryBackend:
     def depth(self) -> int:
         return sum(state == PENDING for state in self.states.values())
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         return sum(spec.task_id not in self.tasks for spec in tasks)
 
     @property
@@ -76,14 +76,14 @@ class MemoryBackend:
         """Send only the oldest held reply."""
         self._held.pop(0)()
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self.seen.append(request)
         if self.hold:
             self._held.append(lambda: self._execute(peer, request, answer))
         else:
             self._execute(peer, request, answer)
 
-    def _execute(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def _execute(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         match request:
             case Submit(tasks):
                 for task in tasks:

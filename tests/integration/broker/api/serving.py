@@ -16,7 +16,7 @@ from tests.support.waiting import async_wait_until
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import Access, OpenAccess
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.errors import TqError
@@ -45,13 +45,13 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
 class Serving:
     """The running server and its dependencies."""
 
-    door: TcpServer
+    server: TcpServer
     backend: MemoryBackend
     service: Service
-    observer: Observer
+    observer: RequestCounters
     host: str
     port: int
-    dialled: list[asyncio.StreamWriter]
+    writers: list[asyncio.StreamWriter]
 
     async def until(self, condition: Callable[[], object]) -> None:
         await async_wait_until(condition, WAIT_S)
@@ -60,13 +60,15 @@ class Serving:
         """Wait until the backend is holding `count` replies."""
         await self.until(lambda: self.backend.held_count >= count)
 
-    async def stranger(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def connect_raw(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open a connection without sending a hello."""
         return await self._connect(None)
 
-    async def dial(self, role: str = "client", token: str = "", tls: ssl.SSLContext | None = None) -> Dialler:
+    async def dial(
+        self, role: str = "client", token: str = "", tls: ssl.SSLContext | None = None
+    ) -> ProtocolClient:
         """Open a connection and complete the handshake."""
-        peer = Dialler(*await self._connect(tls))
+        peer = ProtocolClient(*await self._connect(tls))
         peer.core.start_hello(role, token, "test")
         peer.flush()
         await peer.next(Welcomed)
@@ -74,7 +76,7 @@ class Serving:
 
     async def _connect(self, tls: ssl.SSLContext | None) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await asyncio.open_connection(self.host, self.port, ssl=tls)
-        self.dialled.append(writer)
+        self.writers.append(writer)
         return reader, writer
 
 
@@ -83,7 +85,7 @@ async def serving(
     limits: Limits | None = None, access: Access | None = None, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[Serving]:
     """Run a server on a MemoryBackend. Fails on exit if any exception went unhandled."""
-    backend, observer = MemoryBackend(), Observer()
+    backend, observer = MemoryBackend(), RequestCounters()
     admission = Admission(limits or Limits())
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
@@ -94,14 +96,14 @@ async def serving(
     try:
         yield here
     finally:
-        for writer in here.dialled:
+        for writer in here.writers:
             writer.transport.abort()
         backend.release()
-        await door.cut()
+        await door.abort()
     assert unhandled == []
 
 
-class Dialler:
+class ProtocolClient:
     """The client side of the protocol over asyncio streams."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -147,7 +149,7 @@ class Dialler:
     async def next_push(self) -> Push:
         return (await self.next(PushReceived)).push
 
-    async def farewell(self) -> TqError | None:
+    async def close_reason(self) -> TqError | None:
         """Read to EOF and return the error in the broker's close frame."""
         closed = await self.next(CloseReceived)
         await self.read_to_end()
@@ -161,7 +163,7 @@ class Dialler:
         """Leave incoming data in the kernel's buffers."""
         cast(asyncio.Transport, self.writer.transport).pause_reading()
 
-    def read_again(self) -> None:
+    def resume_reading(self) -> None:
         cast(asyncio.Transport, self.writer.transport).resume_reading()
 
     async def hang_up(self) -> None:

@@ -15,8 +15,8 @@ from tests.integration.broker.api.grpc import serving as grpc_serving
 from tests.integration.broker.api.grpc.stackduck_calls import dequeue, enqueue
 from tests.integration.broker.api.rest.serving import JSON, TASKS, run, scripted
 from tq.broker.api.grpc import server
-from tq.broker.auth.rate_limit import Rates
-from tq.broker.parser_process import PARTS_MAX, Offload
+from tq.broker.auth.rate_limit import RateLimiter
+from tq.broker.parser_process import PARTS_MAX, ParserProcess
 from tq.errors import BrokerUnavailable
 from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck
@@ -29,14 +29,14 @@ class Gate:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.reached, self.open = asyncio.Event(), asyncio.Event()
-        run_at_once = Offload.run
+        run_at_once = ParserProcess.run
 
-        async def held(offload: Offload, function: Callable[[], Any]) -> Any:
+        async def held(offload: ParserProcess, function: Callable[[], Any]) -> Any:
             self.reached.set()
             await self.open.wait()
             return await run_at_once(offload, function)
 
-        monkeypatch.setattr(Offload, "run", held)
+        monkeypatch.setattr(ParserProcess, "run", held)
 
 
 def test_rest_serves_others_while_a_submit_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,15 +94,15 @@ def test_stackduck_serves_others_while_a_job_is_parsed(monkeypatch: pytest.Monke
 
 def test_job_is_requeued_when_the_parser_process_dies(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        run_as_usual = Offload.run
+        run_as_usual = ParserProcess.run
 
-        async def died(offload: Offload, function: Callable[[], Any]) -> Any:
-            monkeypatch.setattr(Offload, "run", run_as_usual)
+        async def died(offload: ParserProcess, function: Callable[[], Any]) -> Any:
+            monkeypatch.setattr(ParserProcess, "run", run_as_usual)
             raise BrokerUnavailable("it died")
 
         async with grpc_serving.serving() as here:
             job_id = await enqueue(here, payload=json.dumps(DENSE))
-            monkeypatch.setattr(Offload, "run", died)
+            monkeypatch.setattr(ParserProcess, "run", died)
             answer = await here.client.duck(duck.DequeueJobRequest(queue_name="mail", worker_id="w"))
             assert (answer.success, answer.error_message) == (False, "it died")
             job = await dequeue(here)
@@ -113,9 +113,9 @@ def test_job_is_requeued_when_the_parser_process_dies(monkeypatch: pytest.Monkey
 
 def test_rate_limited_request_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=1)) as rest:
+        async with scripted(rates=RateLimiter(lambda: 0, per_address=1)) as rest:
             assert (await rest.http.get("/api/v1/stats")).status_code == 200
-            monkeypatch.setattr(Offload, "run", None)
+            monkeypatch.setattr(ParserProcess, "run", None)
             answer = await rest.http.post(TASKS, json={"task_type": "t", "payload_json": DENSE})
             assert answer.status_code == 429
 

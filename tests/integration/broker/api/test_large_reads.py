@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.integration.broker.api.serving import Dialler
+from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.engine.harness import Engine, spec, with_engine
 from tq.broker.admission import MIB, Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import OpenAccess
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.messages import GetTask, Submit, Submitted
 from tq.protocol.events import Welcomed
@@ -21,10 +21,10 @@ READS = 20
 def test_pipelined_reads_beyond_the_send_buffer_limit_all_succeed() -> None:
     async def run(engine: Engine) -> None:
         [task_id] = await engine.submit(spec(payload=bytes(2 * MIB)))
-        admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), Observer()
+        admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), RequestCounters()
         service = Service(engine.backend, OpenAccess(), admission, observer, engine.fatal.append)
         door = TcpServer(service, admission, observer, engine.clock, node_id="node1")
-        peer = Dialler(*await asyncio.open_connection(*await door.open("127.0.0.1", 0)))
+        peer = ProtocolClient(*await asyncio.open_connection(*await door.open("127.0.0.1", 0)))
         try:
             peer.core.start_hello("client")
             peer.flush()
@@ -43,6 +43,6 @@ def test_pipelined_reads_beyond_the_send_buffer_limit_all_succeed() -> None:
                 assert isinstance(await peer.reply_to(read), TaskView)
         finally:
             peer.writer.transport.abort()
-            await door.cut()
+            await door.abort()
 
     with_engine(run)

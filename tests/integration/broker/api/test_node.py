@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.serving import Dialler, run
+from tests.integration.broker.api.serving import ProtocolClient, run
 from tq.broker.lifecycle import EXIT_DAMAGED, EXIT_UNAVAILABLE, CannotStart, Fatal
 from tq.broker.node import Node
 from tq.clock import SystemClock
@@ -41,9 +41,9 @@ def node(settings: BrokerConfig) -> Node:
     return Node(settings, SystemClock(), Fatal(die), tls=None)
 
 
-async def dial(addresses: dict[str, str], role: str = "client") -> Dialler:
+async def dial(addresses: dict[str, str], role: str = "client") -> ProtocolClient:
     host, port = addresses["tcp"].split(":")
-    peer = Dialler(*await asyncio.open_connection(host, int(port)))
+    peer = ProtocolClient(*await asyncio.open_connection(host, int(port)))
     peer.core.start_hello(role)
     peer.flush()
     await peer.next(Welcomed)
@@ -60,7 +60,7 @@ def test_acknowledged_task_survives_a_restart(tmp_path: Path, durability: str) -
         assert isinstance(await client.ask(Submit((task,))), Submitted)
         stopping = asyncio.ensure_future(first.stop(asyncio.Event()))
         assert isinstance(await client.next_push(), Draining)
-        assert isinstance(await client.farewell(), BrokerUnavailable)
+        assert isinstance(await client.close_reason(), BrokerUnavailable)
         await client.hang_up()
         await stopping
 

@@ -9,10 +9,10 @@ import pytest
 from tests.integration.broker.engine.harness import Engine, FakePeer, with_engine
 from tq.broker.admission import Admission, Limits
 from tq.broker.auth.permissions import OpenAccess, Principal
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
-from tq.broker.stackduck.grpc.completion import Endings
-from tq.broker.stackduck.grpc.leases import Holdings
+from tq.broker.stackduck.grpc.completion import JobFinisher
+from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.errors import OutcomeUnknown, TqError
 from tq.ids import new_id
 from tq.messages import Claim, GetTask, Register, Reply, Request, Settle
@@ -37,14 +37,18 @@ def test_failure_is_resent_but_never_applied_to_the_next_attempt(runs_again: boo
         [job_id] = await engine.submit(TaskSpec(new_id(), "echo", b"{}", queue="stackduck"))
         await engine.call(Register(new_id(), "w", ("stackduck",), ("echo",), 0), holder)
         await engine.call(Claim(1), holder)
-        service = Lossy(engine.backend, OpenAccess(), Admission(Limits()), Observer(), engine.fatal.append)
+        service = Lossy(
+            engine.backend, OpenAccess(), Admission(Limits()), RequestCounters(), engine.fatal.append
+        )
         verdict: asyncio.Future[Principal | TqError] = asyncio.Future()
         service.authenticate("", verdict.set_result, "")
         principal = await verdict
         assert isinstance(principal, Principal)
         done: asyncio.Future[bool | Exception] = asyncio.Future()
 
-        Endings(service, Holdings()).fail(Caller(FakePeer(), principal, ""), job_id, "no", done.set_result)
+        JobFinisher(service, LeaseTable()).fail(
+            Caller(FakePeer(), principal, ""), job_id, "no", done.set_result
+        )
 
         assert await done is True
         view = await engine.call(GetTask(job_id))

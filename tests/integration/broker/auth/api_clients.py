@@ -15,20 +15,20 @@ import grpc
 import httpx
 import websockets
 
-from tests.integration.broker.api.serving import Dialler
+from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.auth.samples import SAMPLES, TASK_ID
 from tq import ids
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.server import RestServer
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import Access
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext
-from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.events import Feed
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.backend import Capabilities, Peer, ReplyCallback
+from tq.broker.events import EventBus
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.errors import Unsupported
@@ -96,7 +96,7 @@ class Recorder:
     def disconnected(self, peer: Peer) -> None:
         return
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self.seen.append(type(request))
         answer(Unsupported("the recorder only records"))
 
@@ -106,20 +106,20 @@ class ServerParts(NamedTuple):
 
     service: Service
     admission: Admission
-    observer: Observer
-    feed: Feed
+    observer: RequestCounters
+    feed: EventBus
     tls: TlsContext | None = None
 
 
-def behind(
-    access: Access, recorder: Recorder, tls: TlsContext | None = None, rates: Rates | None = None
+def server_parts(
+    access: Access, recorder: Recorder, tls: TlsContext | None = None, rates: RateLimiter | None = None
 ) -> ServerParts:
     def never(error: BaseException) -> None:
         raise AssertionError("the broker would stop") from error
 
-    admission, observer = Admission(Limits()), Observer()
+    admission, observer = Admission(Limits()), RequestCounters()
     service = Service(recorder, access, admission, observer, never, rates)
-    return ServerParts(service, admission, observer, Feed(100), tls)
+    return ServerParts(service, admission, observer, EventBus(100), tls)
 
 
 class ApiClient(Protocol):
@@ -147,7 +147,7 @@ class TcpClient:
         self.address = address
 
     async def send(self, request_type: RequestType, token: str | None) -> str:
-        peer = Dialler(*await asyncio.open_connection(*self.address))
+        peer = ProtocolClient(*await asyncio.open_connection(*self.address))
         peer.core.start_hello("client", token or "", "test")
         peer.flush()
         try:
@@ -167,7 +167,7 @@ async def open_tcp(parts: ServerParts) -> AsyncIterator[ApiClient]:
     try:
         yield TcpClient(await server.open("127.0.0.1", 0, parts.tls.context if parts.tls else None))
     finally:
-        await server.cut()
+        await server.abort()
 
 
 # ---------------------------------------------------------------- REST
@@ -295,7 +295,7 @@ WORK_PARTS: dict[RequestType, dict[str, Any]] = {
 
 @asynccontextmanager
 async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
-    server = GrpcDoor(parts.service, parts.admission, parts.observer, parts.feed)
+    server = GrpcServer(parts.service, parts.admission, parts.observer, parts.feed)
     host, port = await server.open("127.0.0.1", 0, parts.tls)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import bcrypt
 
-from tq.broker.auth.api_keys import Checks, Key, KeyAccess
+from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheckQueue
 from tq.broker.auth.permissions import Permission, Principal, principal
 from tq.clock import Clock, ManualClock
 from tq.errors import TqError
@@ -33,9 +33,9 @@ def key(
     return Key(principal(name, permissions, rate), hash_of(token, cost).encode())
 
 
-def keyring(*keys: Key, clock: Clock | None = None, checks: Checks | None = None) -> KeyAccess:
+def keyring(*keys: Key, clock: Clock | None = None, checks: KeyCheckQueue | None = None) -> KeyAccess:
     """Requires a running event loop."""
-    checks = checks or Checks(asyncio.get_running_loop())
+    checks = checks or KeyCheckQueue(asyncio.get_running_loop())
     later = asyncio.get_running_loop().call_later
     return KeyAccess(keys, checks, (clock or ManualClock()).monotonic_ms, secret=SECRET, later=later)
 

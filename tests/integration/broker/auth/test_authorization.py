@@ -8,10 +8,18 @@ from tests.integration.broker.api.double import MemoryBackend
 from tests.integration.broker.api.serving import run, serving
 from tests.integration.broker.auth.keyring import key, keyring, verdict_of
 from tq.broker.admission import Admission, Limits
-from tq.broker.auth.permissions import Access, OpenAccess, Permission, Principal, Verdict, principal, prober
-from tq.broker.auth.rate_limit import Quota, Rates
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.service import Caller, Service, Silent
+from tq.broker.auth.permissions import (
+    Access,
+    AuthCallback,
+    OpenAccess,
+    Permission,
+    Principal,
+    principal,
+    prober,
+)
+from tq.broker.auth.rate_limit import Quota, RateLimiter
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.service import Caller, NullPeer, Service
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable, PermissionDenied, RateLimited, TqError
 from tq.ids import new_id
@@ -22,14 +30,14 @@ from tq.task import TaskSpec
 
 
 def make_service(
-    access: Access | None = None, rates: Rates | None = None, depth: int = 100
+    access: Access | None = None, rates: RateLimiter | None = None, depth: int = 100
 ) -> tuple[Service, MemoryBackend]:
     def never(error: BaseException) -> None:
         raise AssertionError("the broker would stop") from error
 
     backend = MemoryBackend()
     admission = Admission(Limits(queue_depth_max=depth))
-    return Service(backend, access or OpenAccess(), admission, Observer(), never, rates), backend
+    return Service(backend, access or OpenAccess(), admission, RequestCounters(), never, rates), backend
 
 
 def call(service: Service, caller: Caller, request: Request) -> Reply | TqError:
@@ -40,7 +48,7 @@ def call(service: Service, caller: Caller, request: Request) -> Reply | TqError:
 
 
 def caller(rate: float | None = None, *permissions: Permission, address: str = "") -> Caller:
-    return Caller(Silent(), principal("ci", permissions or (Permission.ADMIN,), rate), address)
+    return Caller(NullPeer(), principal("ci", permissions or (Permission.ADMIN,), rate), address)
 
 
 def submit(count: int = 1) -> Submit:
@@ -48,7 +56,7 @@ def submit(count: int = 1) -> Submit:
 
 
 def test_a_request_beyond_the_rate_never_reaches_the_backend() -> None:
-    service, backend = make_service(rates=Rates(ManualClock().monotonic_ms))
+    service, backend = make_service(rates=RateLimiter(ManualClock().monotonic_ms))
     who = caller(2)
 
     answers = [call(service, who, submit()) for _ in range(3)]
@@ -58,7 +66,7 @@ def test_a_request_beyond_the_rate_never_reaches_the_backend() -> None:
 
 
 def test_denied_request_uses_no_quota() -> None:
-    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms))
+    service, _ = make_service(rates=RateLimiter(ManualClock().monotonic_ms))
     who = caller(1, Permission.READ_TASKS)
 
     for _ in range(3):
@@ -67,7 +75,7 @@ def test_denied_request_uses_no_quota() -> None:
 
 
 def test_submits_to_a_full_queue_still_use_quota() -> None:
-    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms), depth=1)
+    service, _ = make_service(rates=RateLimiter(ManualClock().monotonic_ms), depth=1)
     who = caller(3)
 
     codes = [answer.code for _ in range(5) if isinstance(answer := call(service, who, submit()), TqError)]
@@ -76,7 +84,7 @@ def test_submits_to_a_full_queue_still_use_quota() -> None:
 
 
 def test_a_throttled_worker_keeps_its_leases() -> None:
-    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms))
+    service, _ = make_service(rates=RateLimiter(ManualClock().monotonic_ms))
     who = caller(1)
     while not isinstance(call(service, who, GetTask(new_id())), RateLimited):
         pass
@@ -86,7 +94,7 @@ def test_a_throttled_worker_keeps_its_leases() -> None:
 
 
 def test_rate_limit_applies_per_address_without_keys() -> None:
-    service, _ = make_service(rates=Rates(ManualClock().monotonic_ms, per_address=1))
+    service, _ = make_service(rates=RateLimiter(ManualClock().monotonic_ms, per_address=1))
     one, other = caller(address="10.0.0.1"), caller(address="10.0.0.2")
 
     assert isinstance(call(service, one, submit()), Submitted)
@@ -108,12 +116,12 @@ def test_revoked_key_is_refused() -> None:
         for token in ("one", "two"):
             found = await verdict_of(access, token)
             assert isinstance(found, Principal)
-            callers.append(Caller(Silent(), found))
+            callers.append(Caller(NullPeer(), found))
         assert [type(call(service, who, submit())) for who in callers] == [Submitted, Submitted]
 
         access.replace([kept])
 
-        assert [service.knows(who) for who in callers] == [True, False]
+        assert [service.is_key_valid(who) for who in callers] == [True, False]
         answers = [call(service, who, submit()) for who in callers]
         assert [type(each) for each in answers] == [Submitted, AuthenticationFailed]
         assert len(backend.tasks) == 3
@@ -125,12 +133,12 @@ def test_authentication_timeout_is_retryable() -> None:
     class Busy(OpenAccess):
         is_open = False
 
-        def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+        def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
             return
 
     async def scenario() -> None:
         async with serving(Limits(handshake_ms=60), Busy()) as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client", "a-key")
             writer.write(core.data_to_send())
@@ -147,7 +155,7 @@ def test_authentication_timeout_is_retryable() -> None:
 def test_health_probe_may_ping_but_not_read_tasks() -> None:
     async def scenario() -> None:
         service, _ = make_service(keyring(key("ops", "one")))
-        probe = Caller(Silent(), prober())
+        probe = Caller(NullPeer(), prober())
 
         assert call(service, probe, Ping()) == Done()
         assert isinstance(call(service, probe, GetTask(new_id())), PermissionDenied)
@@ -161,7 +169,7 @@ def test_draining_with_keys_allows_ping_and_refuses_submits() -> None:
         await asyncio.sleep(0)
         service.drain()
 
-        assert isinstance(call(service, Caller(Silent(), prober()), Ping()), Done)
+        assert isinstance(call(service, Caller(NullPeer(), prober()), Ping()), Done)
         assert isinstance(call(service, caller(), submit()), BrokerUnavailable)
 
     run(scenario())

@@ -19,10 +19,10 @@ from tq.broker.auth.api_keys import (
     THREADS,
     WAITING_MAX,
     WAITING_PER_HOST_MAX,
-    Check,
-    Checks,
     Key,
     KeyAccess,
+    KeyCheck,
+    KeyCheckQueue,
     Later,
 )
 from tq.broker.auth.permissions import Permission, Principal
@@ -30,15 +30,15 @@ from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable
 
 
-class ManualChecks(Checks):
+class ManualChecks(KeyCheckQueue):
     """Hash checks that complete when the test calls `decide`. `seen` lists the tokens in order."""
 
     def __init__(self) -> None:
         self.seen: list[bytes] = []
-        self.pending: list[Check] = []
+        self.pending: list[KeyCheck] = []
         self.has_capacity = True
 
-    def add(self, check: Check, host: str) -> bool:
+    def add(self, check: KeyCheck, host: str) -> bool:
         if self.has_capacity:
             self.seen.append(check.token)
             self.pending.append(check)
@@ -81,7 +81,7 @@ def test_valid_token_yields_the_keys_principal() -> None:
         assert isinstance(found, Principal)
         assert (found.name, found.rate_per_s) == ("ci", 5)
         assert found.permissions == {Permission.READ_TASKS}
-        assert access.knows(found)
+        assert access.is_key_valid(found)
 
     run(scenario())
 
@@ -185,7 +185,7 @@ def test_replaced_key_is_revoked_and_evicted_from_the_cache() -> None:
 
     access.replace([key("ops", "three")])
 
-    assert not access.knows(gone)
+    assert not access.is_key_valid(gone)
     assert isinstance(authenticate(access, "one", checks)[0], AuthenticationFailed)
     assert isinstance(authenticate(access, "three", checks)[0], Principal)
 
@@ -199,7 +199,7 @@ def test_a_key_that_stayed_the_same_keeps_its_principal() -> None:
 
     access.replace([again])
 
-    assert access.knows(before)
+    assert access.is_key_valid(before)
     assert authenticate(access, "one", checks)[0] is before
 
 
@@ -264,13 +264,15 @@ def held(monkeypatch: pytest.MonkeyPatch) -> BlockingBcrypt:
     return made
 
 
-def fill(checks: Checks, host: str, tokens: Sequence[str], results: Callable[[int], None]) -> list[bool]:
-    return [checks.add(Check(token.encode(), [b"hash"], results), host) for token in tokens]
+def fill(
+    checks: KeyCheckQueue, host: str, tokens: Sequence[str], results: Callable[[int], None]
+) -> list[bool]:
+    return [checks.add(KeyCheck(token.encode(), [b"hash"], results), host) for token in tokens]
 
 
 def test_checks_are_scheduled_fairly_between_hosts(held: BlockingBcrypt) -> None:
     async def scenario() -> None:
-        checks, results = Checks(asyncio.get_running_loop()), list[int]()
+        checks, results = KeyCheckQueue(asyncio.get_running_loop()), list[int]()
         flood = fill(checks, "bad", [f"bad{n}" for n in range(100)], results.append)
         other_host = fill(checks, "good", ["good"], results.append)
         assert flood.count(True) == THREADS + WAITING_PER_HOST_MAX
@@ -288,7 +290,7 @@ def test_checks_are_scheduled_fairly_between_hosts(held: BlockingBcrypt) -> None
 
 def test_check_queue_is_bounded_across_hosts(held: BlockingBcrypt) -> None:
     async def scenario() -> None:
-        checks = Checks(asyncio.get_running_loop())
+        checks = KeyCheckQueue(asyncio.get_running_loop())
         taken = [fill(checks, f"host{n}", ["x"], lambda _: None)[0] for n in range(2 * WAITING_MAX)]
 
         assert taken.count(True) == THREADS + WAITING_MAX
@@ -316,7 +318,7 @@ def test_checks_do_not_block_the_event_loop(held: BlockingBcrypt) -> None:
 def test_closed_pool_starts_no_checks_and_runs_no_callbacks(held: BlockingBcrypt) -> None:
     async def scenario() -> None:
         others = threading.enumerate()  # includes threads left by earlier tests
-        checks, results = Checks(asyncio.get_running_loop()), list[int]()
+        checks, results = KeyCheckQueue(asyncio.get_running_loop()), list[int]()
         fill(checks, "h", ["one"], results.append)
 
         checks.close()

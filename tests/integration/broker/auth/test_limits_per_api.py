@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.broker.api.serving import run
-from tests.integration.broker.auth.api_clients import APIS, Recorder, behind
+from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.keyring import key, keyring
 from tq.broker.auth.permissions import OpenAccess, Permission
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.clock import ManualClock
 from tq.messages import GetStats
 
@@ -17,8 +17,8 @@ from tq.messages import GetStats
 def test_without_keys_an_address_is_limited_over_all_its_connections(name: str) -> None:
     async def scenario() -> None:
         clock, recorder = ManualClock(), Recorder()
-        rates = Rates(clock.monotonic_ms, per_address=2)
-        async with APIS[name].open(behind(OpenAccess(), recorder, rates=rates)) as client:
+        rates = RateLimiter(clock.monotonic_ms, per_address=2)
+        async with APIS[name].open(server_parts(OpenAccess(), recorder, rates=rates)) as client:
             codes = [await client.send(GetStats, None) for _ in range(3)]
             assert codes == ["UNSUPPORTED", "UNSUPPORTED", "RATE_LIMIT_EXCEEDED"]
             assert recorder.seen == [GetStats] * 2
@@ -32,7 +32,7 @@ def test_without_keys_an_address_is_limited_over_all_its_connections(name: str) 
 def test_revoked_key_is_refused(name: str) -> None:
     async def scenario() -> None:
         access = keyring(key("ops", "token"))
-        async with APIS[name].open(behind(access, Recorder())) as client:
+        async with APIS[name].open(server_parts(access, Recorder())) as client:
             assert await client.send(GetStats, "token") == "UNSUPPORTED"
             access.replace([key("ops", "another", [Permission.READ_TASKS])])
             assert await client.send(GetStats, "token") == "AUTHENTICATION_FAILED"

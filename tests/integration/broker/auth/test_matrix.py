@@ -14,7 +14,7 @@ from tests.integration.broker.auth.api_clients import (
     WORK_PARTS,
     Recorder,
     RequestType,
-    behind,
+    server_parts,
 )
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.integration.broker.auth.samples import SAMPLES
@@ -139,7 +139,7 @@ def test_request_requires_exactly_its_permission(name: str, request_type: Reques
     async def scenario() -> None:
         keys = [key(permission, f"token-of-{permission}", [permission]) for permission in Permission]
         recorder, found = Recorder(), dict[str, str]()
-        async with APIS[name].open(behind(keyring(*keys), recorder)) as client:
+        async with APIS[name].open(server_parts(keyring(*keys), recorder)) as client:
             for holder, token in HOLDERS.items():
                 recorder.seen.clear()
                 code = await client.send(request_type, token)

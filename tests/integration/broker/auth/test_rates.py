@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.support.logged import logged
 from tq.broker.auth.permissions import PERMISSION_OF, Permission
-from tq.broker.auth.rate_limit import BUCKETS_MAX, UNMETERED, Bucket, Quota, Rates
+from tq.broker.auth.rate_limit import BUCKETS_MAX, UNMETERED, Bucket, Quota, RateLimiter
 from tq.clock import ManualClock
 from tq.errors import RateLimited
 from tq.ids import new_id
@@ -23,18 +23,18 @@ def submit(count: int) -> Submit:
 
 
 def check_key(
-    rates: Rates, request: Request, rate: float | None = 10, name: str = "ci"
+    rates: RateLimiter, request: Request, rate: float | None = 10, name: str = "ci"
 ) -> RateLimited | None:
     return rates.refuse(request, name=name, rate_per_s=rate, address="10.0.0.1")
 
 
-def check_address(rates: Rates, address: str, request: Request | None = None) -> RateLimited | None:
+def check_address(rates: RateLimiter, address: str, request: Request | None = None) -> RateLimited | None:
     return rates.refuse(request or GetStats(), name="anonymous", rate_per_s=None, address=address)
 
 
 def test_burst_of_one_second_passes_and_the_next_request_gets_a_retry_delay() -> None:
     clock = ManualClock()
-    rates = Rates(clock.monotonic_ms)
+    rates = RateLimiter(clock.monotonic_ms)
     assert [check_key(rates, GetStats()) for _ in range(10)] == [None] * 10
 
     refusal = check_key(rates, GetStats())
@@ -50,7 +50,7 @@ def test_burst_of_one_second_passes_and_the_next_request_gets_a_retry_delay() ->
 
 
 def test_throttling_names_the_setting_and_is_logged_once_per_interval():
-    rates = Rates(ManualClock().monotonic_ms)
+    rates = RateLimiter(ManualClock().monotonic_ms)
     check_key(rates, submit(1_000))
 
     with logged() as log:
@@ -61,7 +61,7 @@ def test_throttling_names_the_setting_and_is_logged_once_per_interval():
 
 
 def test_batch_costs_one_token_per_task() -> None:
-    rates = Rates(ManualClock().monotonic_ms)
+    rates = RateLimiter(ManualClock().monotonic_ms)
 
     assert check_key(rates, submit(8)) is None
     assert check_key(rates, submit(3)) is not None
@@ -71,7 +71,7 @@ def test_batch_costs_one_token_per_task() -> None:
 
 def test_oversized_batch_needs_a_full_bucket_and_leaves_a_deficit() -> None:
     clock = ManualClock()
-    rates = Rates(clock.monotonic_ms)
+    rates = RateLimiter(clock.monotonic_ms)
     assert check_key(rates, GetStats()) is None
     early = check_key(rates, submit(1000))
     assert early is not None
@@ -89,7 +89,7 @@ def test_oversized_batch_needs_a_full_bucket_and_leaves_a_deficit() -> None:
 
 def test_a_limit_below_one_a_second_lets_one_pass() -> None:
     clock = ManualClock()
-    rates = Rates(clock.monotonic_ms)
+    rates = RateLimiter(clock.monotonic_ms)
 
     assert check_key(rates, GetStats(), 0.1) is None
     refusal = check_key(rates, GetStats(), 0.1)
@@ -121,7 +121,7 @@ def test_throughput_never_exceeds_rate_plus_burst_plus_one_batch(
 def test_worker_requests_are_not_metered() -> None:
     worker_requests = {kind for kind in get_args(Request) if PERMISSION_OF[kind] is Permission.WORK_TASKS}
     free = {kind for kind in get_args(Request) if PERMISSION_OF[kind] is None}
-    rates = Rates(ManualClock().monotonic_ms)
+    rates = RateLimiter(ManualClock().monotonic_ms)
 
     assert worker_requests | free == UNMETERED
     while check_key(rates, GetStats()) is None:
@@ -131,7 +131,7 @@ def test_worker_requests_are_not_metered() -> None:
 
 
 def test_each_key_has_one_bucket_across_addresses() -> None:
-    rates = Rates(ManualClock().monotonic_ms)
+    rates = RateLimiter(ManualClock().monotonic_ms)
     while check_key(rates, GetTask(new_id())) is None:
         pass
 
@@ -141,14 +141,14 @@ def test_each_key_has_one_bucket_across_addresses() -> None:
 
 
 def test_a_key_without_a_limit_is_not_limited() -> None:
-    rates = Rates(ManualClock().monotonic_ms)
+    rates = RateLimiter(ManualClock().monotonic_ms)
 
     assert all(check_key(rates, submit(10), None) is None for _ in range(1_000))
     assert rates.quota(name="ci", rate_per_s=None, address="10.0.0.1") is None
 
 
 def test_changed_limit_applies_immediately() -> None:
-    rates = Rates(ManualClock().monotonic_ms)
+    rates = RateLimiter(ManualClock().monotonic_ms)
     while check_key(rates, GetStats(), 2) is None:
         pass
 
@@ -168,20 +168,20 @@ def test_changed_limit_applies_immediately() -> None:
     ],
 )
 def test_addresses_share_a_bucket_per_ipv4_host_or_ipv6_prefix(one: str, other: str, shared: bool) -> None:
-    rates = Rates(ManualClock().monotonic_ms, per_address=1)
+    rates = RateLimiter(ManualClock().monotonic_ms, per_address=1)
     assert check_address(rates, one) is None
 
     assert (check_address(rates, other) is not None) == shared
 
 
 def test_a_caller_whose_address_is_not_known_is_not_limited_by_it() -> None:
-    rates = Rates(ManualClock().monotonic_ms, per_address=1)
+    rates = RateLimiter(ManualClock().monotonic_ms, per_address=1)
 
     assert [check_address(rates, "") for _ in range(5)] == [None] * 5
 
 
 def test_a_refusal_by_address_names_it() -> None:
-    rates = Rates(ManualClock().monotonic_ms, per_address=1)
+    rates = RateLimiter(ManualClock().monotonic_ms, per_address=1)
     check_address(rates, "10.0.0.1")
 
     refusal = check_address(rates, "10.0.0.1")
@@ -192,7 +192,7 @@ def test_a_refusal_by_address_names_it() -> None:
 
 def test_quota_reports_remaining_tokens_and_time_to_refill() -> None:
     clock = ManualClock()
-    rates = Rates(clock.monotonic_ms)
+    rates = RateLimiter(clock.monotonic_ms)
     assert rates.quota(name="ci", rate_per_s=10, address="") == Quota(10, 10, 0)
 
     check_key(rates, submit(4))
@@ -207,7 +207,7 @@ def test_quota_reports_remaining_tokens_and_time_to_refill() -> None:
 
 
 def test_buckets_are_bounded_and_recently_used_ones_are_kept() -> None:
-    rates = Rates(ManualClock().monotonic_ms, per_address=2)
+    rates = RateLimiter(ManualClock().monotonic_ms, per_address=2)
     assert check_address(rates, "10.0.0.1") is None
     for number in range(BUCKETS_MAX - 1):
         check_address(rates, f"host{number}")

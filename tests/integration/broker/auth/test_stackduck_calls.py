@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from tests.integration.broker.api.serving import run
-from tests.integration.broker.auth.api_clients import Recorder, behind
+from tests.integration.broker.auth.api_clients import Recorder, server_parts
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.integration.broker.auth.samples import TASK_ID
 from tq import ids
-from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Permission
 from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.proto import stackduck_pb2 as pb
@@ -64,8 +64,8 @@ def test_a_call_takes_its_permission_and_all_others_do_not_open_it(name: str) ->
 @asynccontextmanager
 async def opened(recorder: Recorder, keys: dict[str, list[Permission]]) -> AsyncIterator[Any]:
     """The service over a recorder. keys: token -> its permissions."""
-    parts = behind(keyring(*(key(token, token, held) for token, held in keys.items())), recorder)
-    door = GrpcDoor(parts.service, parts.admission, parts.observer, parts.feed, additions=(StackDuck,))
+    parts = server_parts(keyring(*(key(token, token, held) for token, held in keys.items())), recorder)
+    door = GrpcServer(parts.service, parts.admission, parts.observer, parts.feed, additions=(StackDuck,))
     host, port = await door.open("127.0.0.1", 0)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:

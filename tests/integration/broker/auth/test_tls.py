@@ -14,7 +14,7 @@ import pytest
 
 from tests.integration.broker.api.serving import Serving, run, serving
 from tests.integration.broker.auth.certificates import Authority
-from tq.broker.auth.tls import COMPLAINTS_MAX, COMPLAINTS_MS, TlsContext, TlsFiles, TlsUnusable
+from tq.broker.auth.tls import FAILURE_LOG_INTERVAL_MS, FAILURE_LOGS_MAX, TlsContext, TlsFiles, TlsUnusable
 from tq.clock import ManualClock
 from tq.messages import Done, Ping
 from tq.protocol.connection import Connection, Role
@@ -238,7 +238,7 @@ def test_unusable_file_is_reported_and_its_reload_changes_nothing(
 def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> None:
     async def scenario() -> None:
         async with serving(tls=make_tls(ours.broker()).context) as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client")
             writer.write(core.data_to_send())
@@ -258,7 +258,7 @@ def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> None:
 def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None:
     async def scenario() -> None:
         async with serving(tls=make_tls(ours.broker()).context) as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
             head = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
@@ -277,13 +277,13 @@ def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None
 def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(ours: Authority) -> None:
     async def scenario() -> None:
         async with serving(tls=make_tls(ours.broker(), clock).context) as here:
-            for _ in range(COMPLAINTS_MAX + 5):
-                reader, writer = await here.stranger()
+            for _ in range(FAILURE_LOGS_MAX + 5):
+                reader, writer = await here.connect_raw()
                 writer.write(b"\0\0\0\x10 this is no handshake")
                 await reader.read(100)
                 writer.close()
-            clock.advance(COMPLAINTS_MS)
-            reader, writer = await here.stranger()
+            clock.advance(FAILURE_LOG_INTERVAL_MS)
+            reader, writer = await here.connect_raw()
             writer.write(b"\0\0\0\x10 this is no handshake")
             await reader.read(100)
             writer.close()
@@ -291,8 +291,8 @@ def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(ours: 
 
     clock, out = ManualClock(), logged()
     run(scenario())
-    assert events(out)[COMPLAINTS_MAX] == "5 more TLS handshakes failed"
-    assert len(events(out)) == COMPLAINTS_MAX + 2
+    assert events(out)[FAILURE_LOGS_MAX] == "5 more TLS handshakes failed"
+    assert len(events(out)) == FAILURE_LOGS_MAX + 2
 
 
 def test_key_and_certificate_may_share_a_file(ours: Authority, tmp_path: Path) -> None:

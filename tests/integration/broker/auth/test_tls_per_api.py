@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, run
-from tests.integration.broker.auth.api_clients import APIS, Recorder, behind
+from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.integration.broker.auth.test_tls import logged, make_tls
@@ -92,7 +92,7 @@ def test_reloaded_certificate_applies_only_to_new_connections(
 ) -> None:
     async def scenario() -> None:
         tls, probe = make_tls(ours.broker()), PROBES[name]
-        async with APIS[name].open(behind(keyring(key("ops", "token")), Recorder(), tls)) as server:
+        async with APIS[name].open(server_parts(keyring(key("ops", "token")), Recorder(), tls)) as server:
             before = await connect(server.address, probe, ours.trusting())
             assert before is not None
             assert await connect(server.address, probe, theirs.trusting()) is None
@@ -115,7 +115,7 @@ def test_reloaded_client_ca_is_enforced(name: str, ours: Authority, theirs: Auth
     async def scenario() -> None:
         files, probe = ours.broker(clients=ours), PROBES[name]
         tls = make_tls(files)
-        async with APIS[name].open(behind(keyring(key("ops", "token")), Recorder(), tls)) as server:
+        async with APIS[name].open(server_parts(keyring(key("ops", "token")), Recorder(), tls)) as server:
 
             async def accepted() -> list[bool]:
                 presented = [ours.issue("client"), theirs.issue("client"), None]

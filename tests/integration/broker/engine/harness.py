@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from tq.broker.backend import Backend, Peer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.stackduck.model.names import QUEUE as STACKDUCK_QUEUE
 from tq.broker.storage.disk import DiskThread
@@ -65,7 +65,7 @@ class Engine:
         loop = asyncio.get_running_loop()
         self.disk = DiskThread(loop, self.fatal.append)
         self.disk.start()
-        self.feed = Feed(FEED_EVENTS)
+        self.feed = EventBus(FEED_EVENTS)
         settings = settings._replace(settle_by_id_queue=STACKDUCK_QUEUE)
         self.backend = NativeBackend(
             store, log, self.disk, clock, loop, settings, self.fatal.append, self.feed, **options

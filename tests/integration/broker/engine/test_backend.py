@@ -81,7 +81,7 @@ def test_tasks_that_exist_by_id_or_unique_key_are_not_new() -> None:
         [delivery] = await worker.delivered(1)
         await engine.call(Settle((SettleItem(ends.task_id, delivery.token, Cause.DONE),)), worker)
         await engine.submit(keyed, waits)
-        assert engine.backend.new_among([waits, ends, keyed, spec(unique_key="k"), spec()]) == 1
+        assert engine.backend.count_new([waits, ends, keyed, spec(unique_key="k"), spec()]) == 1
 
     with_engine(run)
 
@@ -99,7 +99,7 @@ def test_task_that_ended_came_back_and_ended_again_counts_as_one_that_exists() -
                 # The read flushes the first ending; the second stays buffered.
                 await engine.call(GetTask(task.task_id))
                 await engine.call(Retry(task.task_id))
-        assert engine.backend.new_among([task, spec(), spec()]) == 2
+        assert engine.backend.count_new([task, spec(), spec()]) == 2
 
     with_engine(run)
 

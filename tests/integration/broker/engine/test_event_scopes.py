@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from tests.integration.broker.engine.test_events import CallCounter, name
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 
 
-def publish_one(feed: Feed, kind: str, **fields: object) -> None:
+def publish_one(feed: EventBus, kind: str, **fields: object) -> None:
     feed.publish(0, kind, [fields])  # type: ignore[arg-type]
 
 
 def test_no_task_events_are_built_for_such_subscribers() -> None:
-    feed, bell = Feed(10), CallCounter()
+    feed, bell = EventBus(10), CallCounter()
     listener = feed.subscribe(on_ready=bell, leaves_tasks_out=True)
 
     assert not feed.is_wanted(0)
@@ -24,7 +24,7 @@ def test_no_task_events_are_built_for_such_subscribers() -> None:
 
 
 def test_they_get_no_task_events_beside_a_full_subscriber() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
     everything = feed.subscribe(on_ready=CallCounter())
 
@@ -38,7 +38,7 @@ def test_they_get_no_task_events_beside_a_full_subscriber() -> None:
 
 
 def test_their_events_are_a_gap_for_a_later_resume() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
     before = feed.last_seq
     publish_one(feed, "stats")
@@ -49,7 +49,7 @@ def test_their_events_are_a_gap_for_a_later_resume() -> None:
 
 
 def test_closed_subscription_receives_nothing() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)
     listener.close()
 
@@ -59,7 +59,7 @@ def test_closed_subscription_receives_nothing() -> None:
 
 
 def test_new_subscription_inherits_unread_events() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     before = feed.subscribe(on_ready=CallCounter())
     publish_one(feed, "task_update", task_id=name(1))
     after = feed.subscribe(on_ready=CallCounter(), leaves_tasks_out=True)

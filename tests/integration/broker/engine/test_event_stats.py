@@ -6,21 +6,21 @@ import gc
 import weakref
 
 from tests.integration.broker.engine.test_events import CallCounter, name
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 
 
 class Document(dict[str, object]):
     """A dict that supports weak references."""
 
 
-def publish_stats(feed: Feed) -> weakref.ref[Document]:
+def publish_stats(feed: EventBus) -> weakref.ref[Document]:
     fields = Document(pending_count=1)
     feed.publish(0, "stats", [fields])
     return weakref.ref(fields)
 
 
 def test_consumed_statistics_are_freed() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(on_ready=CallCounter())
     fields = publish_stats(feed)
 
@@ -30,7 +30,7 @@ def test_consumed_statistics_are_freed() -> None:
 
 
 def test_slow_subscriber_gets_only_the_latest_statistics() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(on_ready=CallCounter())
     old = [publish_stats(feed) for _ in range(3)]
     feed.publish(0, "task_update", [{"task_id": name(1)}])
@@ -42,7 +42,7 @@ def test_slow_subscriber_gets_only_the_latest_statistics() -> None:
 
 
 def test_resume_skips_old_statistics_without_a_gap() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     feed.subscribe(on_ready=CallCounter())
     for number in (1, 2, 3):
         feed.publish(0, "task_update", [{"task_id": name(number)}])

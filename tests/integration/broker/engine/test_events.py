@@ -7,13 +7,13 @@ import random
 import pytest
 
 from tests.integration.broker.engine.harness import FEED_EVENTS, Engine, FakePeer, spec, with_engine
-from tq.broker.events import LINGER_MS, Feed, FeedEvent, Subscription
+from tq.broker.events import LINGER_MS, BrokerEvent, EventBus, Subscription
 from tq.ids import to_text
 from tq.messages import Cancel, Deregister, Extend, SetCapacity, Settle, SettleItem, Submit
 from tq.task import Cause
 
 
-def publish(feed: Feed, *numbers: int) -> None:
+def publish(feed: EventBus, *numbers: int) -> None:
     if feed.is_wanted(0):
         feed.publish(0, "task_update", [{"task_id": name(number)} for number in numbers])
     elif feed.watched:
@@ -25,7 +25,7 @@ def name(number: int) -> str:
     return to_text(number.to_bytes(16))
 
 
-def number_of(event: FeedEvent) -> int:
+def number_of(event: BrokerEvent) -> int:
     return int(str(event.fields["task_id"]).replace("-", ""), 16)
 
 
@@ -42,7 +42,7 @@ class CallCounter:
 
 
 def test_events_are_numbered_one_after_the_other_and_come_in_order() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(on_ready=CallCounter())
 
     publish(feed, 1, 2)
@@ -53,7 +53,7 @@ def test_events_are_numbered_one_after_the_other_and_come_in_order() -> None:
 
 
 def test_a_subscriber_is_called_once_for_what_it_has_not_taken_yet() -> None:
-    feed, bell = Feed(10), CallCounter()
+    feed, bell = EventBus(10), CallCounter()
     listener = feed.subscribe(on_ready=bell)
 
     publish(feed, 1, 2)
@@ -68,7 +68,7 @@ def test_a_subscriber_is_called_once_for_what_it_has_not_taken_yet() -> None:
 
 
 def test_a_subscriber_receives_only_what_it_wants() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter())
     one = feed.subscribe(task_id=name(3), on_ready=CallCounter())
 
@@ -79,7 +79,7 @@ def test_a_subscriber_receives_only_what_it_wants() -> None:
 
 
 def test_a_subscriber_that_reconnects_receives_what_it_missed() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(on_ready=CallCounter())
     publish(feed, 1, 2, 3)
     listener.close()
@@ -97,7 +97,7 @@ def test_a_subscriber_that_reconnects_receives_what_it_missed() -> None:
 
 @pytest.mark.parametrize(("since", "missed"), [(0, True), (6, True), (7, False), (10, False), (11, True)])
 def test_resuming_from_an_evicted_event_reports_a_gap(since: int, missed: bool) -> None:
-    feed = Feed(3)
+    feed = EventBus(3)
     feed.subscribe(on_ready=CallCounter())
     publish(feed, *range(1, 11))
 
@@ -109,7 +109,7 @@ def test_resuming_from_an_evicted_event_reports_a_gap(since: int, missed: bool) 
 
 
 def test_a_subscriber_that_falls_behind_is_dropped_and_the_others_are_not() -> None:
-    feed, bell = Feed(3), CallCounter()
+    feed, bell = EventBus(3), CallCounter()
     slow = feed.subscribe(on_ready=bell)
     quick = feed.subscribe(on_ready=CallCounter())
 
@@ -126,7 +126,7 @@ def test_a_subscriber_that_falls_behind_is_dropped_and_the_others_are_not() -> N
 
 
 def test_no_events_are_built_without_subscribers() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
 
     assert not feed.is_wanted(0)
     feed.publish(0, "stats", [{}])
@@ -135,7 +135,7 @@ def test_no_events_are_built_without_subscribers() -> None:
 
 
 def test_the_feed_continues_for_a_while_after_its_last_subscriber_and_then_shows_the_gap() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     first = feed.subscribe(on_ready=CallCounter())
     publish(feed, 1)
     first.close()
@@ -153,7 +153,7 @@ def test_the_feed_continues_for_a_while_after_its_last_subscriber_and_then_shows
 
 
 def test_a_subscriber_may_close_when_it_is_called() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listeners: list[Subscription] = []
     for _ in range(2):
         listeners.append(feed.subscribe(on_ready=lambda: [each.close() for each in listeners]))
@@ -164,7 +164,7 @@ def test_a_subscriber_may_close_when_it_is_called() -> None:
 
 
 def test_single_task_subscriber_causes_no_other_events() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
 
     assert not feed.is_wanted(0)
@@ -176,7 +176,7 @@ def test_single_task_subscriber_causes_no_other_events() -> None:
 
 
 def test_single_task_events_are_a_gap_for_other_subscribers() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
     publish(feed, 3)
     [event] = listener.take(10)
@@ -189,7 +189,7 @@ def test_single_task_events_are_a_gap_for_other_subscribers() -> None:
 
 
 def test_resuming_an_unwatched_task_reports_a_gap() -> None:
-    feed = Feed(10)
+    feed = EventBus(10)
     listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
     publish(feed, 3)
     [event] = listener.take(10)
@@ -308,7 +308,7 @@ def test_worker_lifecycle_is_published() -> None:
 
 def test_subscribers_receive_statistics() -> None:
     async def run(engine: Engine) -> None:
-        heard: list[FeedEvent] = []
+        heard: list[BrokerEvent] = []
         engine.backend._publish_stats()
         listener = engine.feed.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
         await engine.submit(spec(), spec())
@@ -338,8 +338,8 @@ def test_a_subscriber_that_resumes_gets_each_event_once_or_learns_of_a_gap(seed:
     """A reader that goes and comes back at random, against the list of all that was published."""
     print(f"seed {seed}")
     rng = random.Random(seed)
-    feed, capacity = Feed(8), 8
-    published: list[FeedEvent] = []
+    feed, capacity = EventBus(8), 8
+    published: list[BrokerEvent] = []
     witness = feed.subscribe(on_ready=CallCounter())
     reader, last = feed.subscribe(on_ready=CallCounter()), 0
     for _ in range(400):

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, start_request
 from tests.integration.broker.replication.live import until
-from tq.broker.backend import Answer, Capabilities, Peer
+from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.routing.forwarding import ForwardingBackend
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import (
@@ -162,7 +162,7 @@ class Own:
     def __init__(self) -> None:
         self.asked: list[Request] = []
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         return len(tasks)
 
     async def start(self) -> None: ...
@@ -171,7 +171,7 @@ class Own:
 
     def disconnected(self, peer: Peer) -> None: ...
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self.asked.append(request)
         answer(HEALTH if isinstance(request, GetHealth) else Done())
 

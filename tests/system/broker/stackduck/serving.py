@@ -16,11 +16,11 @@ from tests.integration.broker.api.grpc.serving import Client, run
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import OpenAccess, Permission, principal
-from tq.broker.events import Feed
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.service import Caller, Service, Silent
+from tq.broker.events import EventBus
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.service import Caller, NullPeer, Service
 from tq.broker.stackduck.backend.backend import Settings, StackDuckBackend
 from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.grpc.servicer import StackDuck
@@ -47,7 +47,7 @@ class Broker:
 
     backend: StackDuckBackend
     service: Service
-    door: GrpcDoor
+    door: GrpcServer
     channel: grpc.aio.Channel
     defects: list[object]
 
@@ -58,7 +58,7 @@ class Broker:
     async def ask(self, request: Request, caller: Caller | None = None) -> Reply:
         """Send a request to the service."""
         return await self.service.call(
-            caller or Caller(Silent(), principal("tests", (Permission.ADMIN,))), request
+            caller or Caller(NullPeer(), principal("tests", (Permission.ADMIN,))), request
         )
 
     async def enqueue(self, **fields: Any) -> str:
@@ -117,12 +117,12 @@ class Deployment:
 
     async def broker(self, intervals: Intervals = PACE, clock: Clock | None = None) -> Broker:
         defects: list[object] = []
-        feed = Feed()
+        feed = EventBus()
         settings = Settings(self.redis_url, self.database_url, grace_ms=GRACE_MS, intervals=intervals)
         backend = StackDuckBackend(settings, clock or SystemClock(), feed, defects.append, new_id=new_id)
-        admission, observer = Admission(Limits()), Observer()
+        admission, observer = Admission(Limits()), RequestCounters()
         service = Service(backend, OpenAccess(), admission, observer, defects.append)
-        door = GrpcDoor(service, admission, observer, feed, additions=(StackDuck,))
+        door = GrpcServer(service, admission, observer, feed, additions=(StackDuck,))
         host, port = await door.open("127.0.0.1", 0, None)
         await backend.start()
         options = [("grpc.use_local_subchannel_pool", 1)]

@@ -8,10 +8,10 @@ from typing import cast
 
 from tq.broker.auth.permissions import Permission, principal
 from tq.broker.awaiting import awaited
-from tq.broker.service import Caller, Service, Silent
+from tq.broker.service import Caller, NullPeer, Service
 from tq.broker.stackduck.backend.backend import CAPABILITIES
-from tq.broker.stackduck.grpc.completion import Endings
-from tq.broker.stackduck.grpc.leases import Holdings
+from tq.broker.stackduck.grpc.completion import JobFinisher
+from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.ids import new_id
 from tq.messages import SETTLED_LEASE_LOST, GetTask, Reply, Request, Settle, Settled
 from tq.task import IN_PROGRESS, TaskView
@@ -35,10 +35,10 @@ class Lagging:
 
 def test_job_completed_twice_while_postgres_returns_is_not_cancelled() -> None:
     service = Lagging()
-    caller = Caller(Silent(), principal("tests", (Permission.ADMIN,)))
+    caller = Caller(NullPeer(), principal("tests", (Permission.ADMIN,)))
 
     async def complete() -> bool:
-        endings = Endings(cast(Service, service), Holdings())
+        endings = JobFinisher(cast(Service, service), LeaseTable())
         return await awaited(partial(endings.complete, caller, new_id(), ""))
 
     assert asyncio.run(complete())

@@ -8,7 +8,7 @@ import pytest
 
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.serving import Broker, Servers, deployed, run, until
-from tq.broker.service import Silent
+from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import new_id
 from tq.messages import GetTask, Reply, Submit, Submitted
@@ -33,7 +33,7 @@ def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Servers)
                 asked += 1
                 before = len(answers)
                 submit = Submit((TaskSpec(new_id(), "mail", b"{}", "stackduck"),))
-                broker.backend.handle(Silent(), submit, answers.append)
+                broker.backend.handle(NullPeer(), submit, answers.append)
                 return len(answers) > before
 
             async def stop() -> None:

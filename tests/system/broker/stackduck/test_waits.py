@@ -6,7 +6,7 @@ import asyncio
 
 from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, run
 from tq.broker.auth.permissions import Permission, principal
-from tq.broker.service import Caller, Silent
+from tq.broker.service import Caller, NullPeer
 from tq.ids import from_text
 from tq.messages import GetTask, Watch
 
@@ -16,7 +16,7 @@ def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Servers) ->
         async with deployed(servers) as here:
             broker = await here.broker()
             job_id = from_text(await broker.enqueue())
-            gone, stays = (Caller(Silent(), principal("tests", (Permission.ADMIN,))) for _ in range(2))
+            gone, stays = (Caller(NullPeer(), principal("tests", (Permission.ADMIN,))) for _ in range(2))
             over, other = asyncio.Event(), asyncio.Event()
             broker.service.handle(stays, GetTask(job_id, 60_000), lambda _: other.set())
             broker.service.handle(gone, GetTask(job_id, 60_000), lambda _: over.set())

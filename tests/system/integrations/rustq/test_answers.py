@@ -13,7 +13,7 @@ from tests.system.broker.stackduck.cutting import cutter
 from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.integrations.rustq import AsyncQueue, Claim, JobStatus, Verdict, WorkerOptions
 from tq.integrations.rustq.names import names_of
-from tq.integrations.rustq.rabbitmq.connection import Link
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.consumer import Delivery, Subscription
 from tq.integrations.rustq.redis_storage import RedisStorage
 
@@ -60,7 +60,7 @@ def test_what_is_handed_back_is_not_acknowledged_with_later_ones(deployment: Dep
             for body in bodies:
                 await channel.default_exchange.publish(aio_pika.Message(body), deployment.name)
             came: asyncio.Queue[Delivery] = asyncio.Queue()
-            link = Link(deployment.amqp_url, "tests", random.Random(1))
+            link = AmqpConnection(deployment.amqp_url, "tests", random.Random(1))
             names = names_of(deployment.name)
             subscription = Subscription(link, names, "tests", (len(bodies),), came.put_nowait)
             source = await subscription.connect()

@@ -13,7 +13,7 @@ from pamqp.common import FieldTable
 
 from lab.servers import RabbitServer
 from tests.system.integrations.rustq.places import Deployment
-from tq.integrations.rustq.rabbitmq.connection import Link, close_channel
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection, close_channel
 from tq.integrations.rustq.rabbitmq.publisher import CONTENT_TYPE, PERSISTENT, ConfirmChannel
 
 FULL: FieldTable = {"x-max-length": 1, "x-overflow": "reject-publish"}
@@ -23,7 +23,7 @@ WAIT_S = 30.0
 @asynccontextmanager
 async def confirming(deployment: Deployment) -> AsyncIterator[ConfirmChannel]:
     """A channel to RabbitMQ on which nobody else publishes, and the deployment's queue."""
-    link = Link(deployment.amqp_url, "tests", random.Random(1))
+    link = AmqpConnection(deployment.amqp_url, "tests", random.Random(1))
     channel = await link.channel(confirms=True)
     await channel.queue_declare(deployment.name, durable=True)
     try:

@@ -9,7 +9,7 @@ import aio_pika
 
 from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment
 from tq.integrations.rustq.names import names_of
-from tq.integrations.rustq.rabbitmq.connection import Link
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.consumer import Delivery, Subscription
 
 
@@ -25,7 +25,7 @@ def test_bodies_come_from_rabbitmq_as_they_were_published_and_calls_are_answered
         arrived.set()
 
     async def scene() -> None:
-        link = Link(deployment.amqp_url, "tests", random.Random(1))
+        link = AmqpConnection(deployment.amqp_url, "tests", random.Random(1))
         subscription = Subscription(link, names_of(deployment.name), "worker", [10], receive)
         source = await subscription.connect()
         async with asyncio.timeout(WAIT_SECONDS_MAX), deployment.stores() as (_, channel):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_admin import ClusterAdmin
 from tq.errors import TqError
 from tq.messages import Cluster, GetCluster, Member, Reply
@@ -50,7 +50,7 @@ class Around:
 def test_who_votes_is_the_leaders_word_even_where_a_node_asks_itself() -> None:
     async def ask() -> Cluster:
         answered: asyncio.Future[Reply | TqError] = asyncio.get_running_loop().create_future()
-        answer: Answer = answered.set_result
+        answer: ReplyCallback = answered.set_result
         ClusterAdmin(Around(), Around()).show(GetCluster(), answer)
         cluster = await answered
         assert isinstance(cluster, Cluster)

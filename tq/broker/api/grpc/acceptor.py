@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 import grpc
 
-from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, Calls
+from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, GrpcDispatcher
 from tq.broker.api.grpc.runtime.call import Call, Handler
 from tq.broker.api.grpc.runtime.interfaces import Listener, Options, Runtime, Stream
 from tq.broker.api.grpc.runtime.response_limit import ResponseLimit
@@ -22,7 +22,9 @@ class Acceptor:
 
     _listener: Listener
 
-    def __init__(self, runtime: Runtime, calls: Calls, *, calls_max: int, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self, runtime: Runtime, calls: GrpcDispatcher, *, calls_max: int, now_s: Callable[[], float]
+    ) -> None:
         """`calls_max` limits concurrent calls, and `now_s` returns wall time."""
         self.runtime = runtime
         self._shared = calls
@@ -34,7 +36,7 @@ class Acceptor:
         self._calls: dict[Call, None] = {}
         """in arrival order"""
         self._responses = ResponseLimit(
-            calls.limits.out_max_bytes, take=calls.take, give_back=calls.give_back
+            calls.limits.out_max_bytes, take=calls.reserve_bytes, give_back=calls.release_bytes
         )
         self.reserve_response = self._responses.add
         self._stalled: dict[Call, tuple[bool, int]] = {}

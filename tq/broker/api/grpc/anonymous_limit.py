@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, Calls
+from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, GrpcDispatcher
 from tq.errors import RateLimited, TqError
 
 
-class Strangers:
-    def __init__(self, calls: Calls, count_max: int) -> None:
+class AnonymousStreamLimit:
+    def __init__(self, calls: GrpcDispatcher, count_max: int) -> None:
         self._calls = calls
         self._count_max = count_max
         self._count = 0
@@ -21,7 +21,7 @@ class Strangers:
             text = f"the limit of {self._count_max} unauthenticated streams is reached"
             raise RateLimited(text, retry_after_ms=OVERLOAD_RETRY_MS)
         stream = _OpenStream()
-        self._calls.hold(stream, None)
+        self._calls.register_stream(stream, None)
         self._count += 1
         working = asyncio.ensure_future(work())
         try:
@@ -31,7 +31,7 @@ class Strangers:
             await working
         finally:
             self._count -= 1
-            self._calls.release(stream)
+            self._calls.unregister_stream(stream)
             stream.ended.cancel()
             working.cancel()
             await asyncio.gather(working, return_exceptions=True)

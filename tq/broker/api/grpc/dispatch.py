@@ -19,21 +19,21 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from tq.broker.admission import Admission
-from tq.broker.api.auth import bearer_of, recognise
+from tq.broker.api.auth import authenticate_token, bearer_of
 from tq.broker.api.errors import status_of, with_task_ids
 from tq.broker.api.grpc.runtime.call import (
     INTERNAL_ERROR,
+    BidirectionalHandler,
     Call,
-    CallOver,
+    CallbackHandler,
+    CallEnded,
     Handler,
-    Prompt,
-    TwoWay,
     UnaryRequestHandler,
 )
 from tq.broker.auth.permissions import Principal, denial
 from tq.broker.backend import Peer
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.service import Caller, Service, Silent
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -52,7 +52,7 @@ MESSAGE_BYTES_MAX = FRAME_BYTES_MAX
 """The same limit as for a TCP frame."""
 DETAILS_CHARS_MAX = 1_000
 """The status text is sent in a header, so it must be short."""
-IDS_TOLD_MAX = 100
+REPORTED_IDS_MAX = 100
 """Task ids reported for an unknown outcome. Clients may drop a status with over 8 KiB of metadata."""
 OVERLOAD_RETRY_MS = 1_000
 
@@ -61,7 +61,7 @@ M = TypeVar("M", bound=Message)
 Unary = Callable[[Context, bytes], Awaitable[Message]]
 
 
-class Ending(Protocol):
+class LongLivedCall(Protocol):
     """A stream or long poll, which must end at shutdown."""
 
     def end(self, error: TqError) -> None:
@@ -69,20 +69,20 @@ class Ending(Protocol):
         ...
 
 
-class Unread(Exception):
+class ClientNotReading(Exception):
     """The client has stopped reading the stream."""
 
 
-class Calls:
+class GrpcDispatcher:
     """The state shared by the server's services. Use it only on the event loop."""
 
-    def __init__(self, service: Service, admission: Admission, observer: Observer) -> None:
+    def __init__(self, service: Service, admission: Admission, observer: RequestCounters) -> None:
         self.service = service
         self.limits = admission.limits
         self.observer = observer
-        self.silent = Silent()
+        self.null_peer = NullPeer()
         self._bytes_in_flight = 0
-        self._open_calls: dict[Ending, Caller | None] = {}
+        self._open_calls: dict[LongLivedCall, Caller | None] = {}
         self._ended: TqError | None = None
 
     # Authentication
@@ -95,11 +95,11 @@ class Calls:
             if isinstance(principal, TqError):
                 self.refuse(context, principal)
             else:
-                context.caller = Caller(self.silent, principal, address)
+                context.caller = Caller(self.null_peer, principal, address)
                 then()
 
         try:
-            self.check_room()
+            self.check_capacity()
             context.headers = headers_of(context)
             token = token_of(context.headers)
         except TqError as error:
@@ -113,15 +113,15 @@ class Calls:
         Raises AuthenticationFailed, or BrokerUnavailable if the key check queue is full.
         """
         if context.caller is not None:
-            return context.caller._replace(peer=peer or self.silent)
+            return context.caller._replace(peer=peer or self.null_peer)
         address = address_of(context)
-        principal = await recognise(self.service, token_of(headers_of(context)), address)
-        return Caller(peer or self.silent, principal, address)
+        principal = await authenticate_token(self.service, token_of(headers_of(context)), address)
+        return Caller(peer or self.null_peer, principal, address)
 
     async def permit(self, context: Context, request: type[Request], peer: Peer | None = None) -> Caller:
         """Like `caller`, but raises PermissionDenied unless it may send this type of request."""
         caller = await self.caller(context, peer)
-        if request not in caller.principal.verbs:
+        if request not in caller.principal.request_types:
             raise denial(caller.principal, request)
         return caller
 
@@ -131,15 +131,15 @@ class Calls:
         """A handler that answers with what the method returns, or with the error it raises."""
 
         async def serve(context: Context, data: bytes) -> None:
-            self.take(len(data))
+            self.reserve_bytes(len(data))
             try:
                 context.answer((await method(context, data)).SerializeToString())
             except TqError as error:
                 self.refuse(context, error)
             except Exception as error:  # noqa: BLE001  fail only this call
-                self.confess(context, error)
+                self.fail_internally(context, error)
             finally:
-                self.give_back(len(data))
+                self.release_bytes(len(data))
 
         return UnaryRequestHandler(serve)
 
@@ -153,25 +153,25 @@ class Calls:
 
         return UnaryRequestHandler(serve, needs_key)
 
-    def two_way(self, method: Callable[[Context], Awaitable[None]]) -> Handler:
+    def bidirectional(self, method: Callable[[Context], Awaitable[None]]) -> Handler:
         """A bidirectional streaming handler."""
 
         async def serve(context: Context) -> None:
             await self.guard(context, method(context))
 
-        return TwoWay(serve)
+        return BidirectionalHandler(serve)
 
     async def guard(self, context: Context, work: Awaitable[None]) -> None:
         """Await `work` and convert its exception to the call's status."""
         try:
             await work
-        except Unread as error:
+        except ClientNotReading as error:
             self.note_unread(context, str(error))
-            raise CallOver from error
+            raise CallEnded from error
         except TqError as error:
             self.refuse(context, error)
         except Exception as error:  # noqa: BLE001  fail only this call
-            self.confess(context, error)
+            self.fail_internally(context, error)
 
     async def write(self, context: Context, data: bytes) -> None:
         """Write a message. Raises if the client does not read it within `unread_ms`."""
@@ -180,7 +180,7 @@ class Calls:
             async with asyncio.timeout(seconds):
                 await context.write(data)
         except TimeoutError:
-            raise Unread(f"a message of {len(data)} bytes was not read in {seconds:g} s") from None
+            raise ClientNotReading(f"a message of {len(data)} bytes was not read in {seconds:g} s") from None
 
     def note_unread(self, context: Context, text: str) -> None:
         """Count and log a call that is reset because its client does not read."""
@@ -194,18 +194,18 @@ class Calls:
         status = grpc.StatusCode[status_of(error).grpc]
         context.end(status, error.text[:DETAILS_CHARS_MAX], trailing_metadata_of(error))
 
-    def confess(self, context: Context, error: Exception) -> None:
+    def fail_internally(self, context: Context, error: Exception) -> None:
         """Log an internal error and end the call without details."""
-        if isinstance(error, CallOver):
+        if isinstance(error, CallEnded):
             raise error
         _log.error("call_failed", f"a gRPC handler raised {type(error).__name__}", exc_info=error)
         self.refuse(context, TqError(INTERNAL_ERROR))
 
-    def take(self, size: int) -> None:
+    def reserve_bytes(self, size: int) -> None:
         """Count bytes against the in-flight limit."""
         self._bytes_in_flight += size
 
-    def give_back(self, size: int) -> None:
+    def release_bytes(self, size: int) -> None:
         self._bytes_in_flight -= size
 
     @property
@@ -213,7 +213,7 @@ class Calls:
         """Whether the bytes in flight exceed their limit."""
         return self._bytes_in_flight > self.limits.bytes_in_flight_total_max
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise BrokerUnavailable if the in-flight limit is exceeded."""
         if self.is_full:
             raise BrokerUnavailable(
@@ -229,7 +229,7 @@ class Calls:
 
     # Streams and long polls
 
-    def hold(self, open_call: Ending, caller: Caller | None) -> None:
+    def register_stream(self, open_call: LongLivedCall, caller: Caller | None) -> None:
         """Register a call to be ended at shutdown or when its key is revoked.
 
         `caller` is None if it needs no key. Raises BrokerUnavailable during shutdown.
@@ -238,18 +238,18 @@ class Calls:
             raise self._ended
         self._open_calls[open_call] = caller
 
-    def release(self, open_call: Ending) -> None:
+    def unregister_stream(self, open_call: LongLivedCall) -> None:
         self._open_calls.pop(open_call, None)
 
     @property
-    def lasting_count(self) -> int:
+    def open_stream_count(self) -> int:
         """Streams and waits that are open."""
         return len(self._open_calls)
 
     def sweep(self) -> None:
         """End the calls whose key has been revoked."""
         for open_call, caller in list(self._open_calls.items()):
-            if caller is not None and not self.service.knows(caller):
+            if caller is not None and not self.service.is_key_valid(caller):
                 name = caller.principal.name
                 open_call.end(
                     AuthenticationFailed(f"API key {name!r} was revoked or changed; call again with another")
@@ -268,10 +268,10 @@ class Calls:
             open_call.end(error)
 
 
-def parse(kind: type[M], data: bytes, calls: Calls | None = None) -> M:
+def parse(kind: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
     """Parse a message, or raise BadRequest. With `calls`, first check the in-flight limit."""
     if calls is not None:
-        calls.check_room()
+        calls.check_capacity()
     try:
         return kind.FromString(data)
     except DecodeError as error:
@@ -288,7 +288,7 @@ def trailing_metadata_of(error: TqError) -> tuple[tuple[str, str], ...]:
         ]
     if error.leader:
         found.append(("tq-leader", error.leader))
-    if isinstance(error, OutcomeUnknown) and 0 < len(error.task_ids) <= IDS_TOLD_MAX:
+    if isinstance(error, OutcomeUnknown) and 0 < len(error.task_ids) <= REPORTED_IDS_MAX:
         found.append(("tq-task-ids", ",".join(error.task_ids)))
     return tuple(found)
 
@@ -310,32 +310,32 @@ def address_of(context: Context) -> str:
     return unquote(host).strip("[]") if "%" in host or "[" in host else host
 
 
-class Errand(NamedTuple):
+class CompoundOperation(NamedTuple):
     """A call that needs more than one request. `begin` reports the result once and must not raise."""
 
     begin: Callable[[Caller, Callable[[Any], None]], None]
 
 
-R = TypeVar("R", bound="Request | Errand")
+R = TypeVar("R", bound="Request | CompoundOperation")
 
-Known: TypeAlias = "R | Message"
-Late: TypeAlias = "Known[R] | TqError"
+Decoded: TypeAlias = "R | Message"
+DecodedOrError: TypeAlias = "Decoded[R] | TqError"
 """Errors are returned, because a raised one would keep the task and the call alive until collected."""
-Asked: TypeAlias = "Known[R] | asyncio.Future[Late[R]]"
-Decoder: TypeAlias = "Callable[[M, Mapping[str, str]], Asked[R]]"
+DecodeResult: TypeAlias = "Decoded[R] | asyncio.Future[DecodedOrError[R]]"
+Decoder: TypeAlias = "Callable[[M, Mapping[str, str]], DecodeResult[R]]"
 Encoder: TypeAlias = "Callable[[R, Any], Message]"
 ErrorMapper: TypeAlias = Callable[[TqError], "Message | TqError | None"]
 
 
-def exchange(
-    calls: Calls,
+def unary_handler(
+    calls: GrpcDispatcher,
     kind: type[M],
     decode: Decoder[M, R],
     encode: Encoder[R],
     *,
     needs: type[Request] | None = None,
-    excuse: ErrorMapper | None = None,
-) -> Prompt:
+    map_error: ErrorMapper | None = None,
+) -> CallbackHandler:
     """Build a callback-based handler for a unary method.
 
     decode: maps the message and metadata to a request, an operation or the final response, or to a future of
@@ -346,9 +346,9 @@ def exchange(
     """
 
     def begin(call: Call, data: bytes) -> None:
-        _UnaryCall(calls, call, len(data), decode, encode, needs, excuse).begin(kind, data)
+        _UnaryCall(calls, call, len(data), decode, encode, needs, map_error).begin(kind, data)
 
-    return Prompt(begin)
+    return CallbackHandler(begin)
 
 
 class _UnaryCall(Generic[M, R]):
@@ -358,22 +358,22 @@ class _UnaryCall(Generic[M, R]):
 
     def __init__(
         self,
-        calls: Calls,
+        calls: GrpcDispatcher,
         call: Call,
         size: int,
         decode: Decoder[M, R],
         encode: Encoder[R],
         needs: type[Request] | None,
-        excuse: ErrorMapper | None,
+        map_error: ErrorMapper | None,
     ) -> None:
         self._calls, self._call, self._size = calls, call, size
-        self._decode, self._encode, self._needs, self._map_error = decode, encode, needs, excuse
+        self._decode, self._encode, self._needs, self._map_error = decode, encode, needs, map_error
         self._request: R
 
     def begin(self, kind: type[M], data: bytes) -> None:
-        self._calls.take(self._size)
+        self._calls.reserve_bytes(self._size)
         try:
-            self._calls.check_room()
+            self._calls.check_capacity()
         except TqError as error:
             self._refuse(error)
             return
@@ -381,12 +381,12 @@ class _UnaryCall(Generic[M, R]):
         assert caller is not None, "the request is read only after authentication"
         self._execute(caller, partial(self._read, kind, data, caller.principal))
 
-    def _read(self, kind: type[M], data: bytes, principal: Principal) -> Asked[R]:
-        if self._needs is not None and self._needs not in principal.verbs:
+    def _read(self, kind: type[M], data: bytes, principal: Principal) -> DecodeResult[R]:
+        if self._needs is not None and self._needs not in principal.request_types:
             raise denial(principal, self._needs)
         return self._decode(parse(kind, data), self._call.headers)
 
-    def _execute(self, caller: Caller, decoded: Callable[[], Asked[R] | TqError]) -> None:
+    def _execute(self, caller: Caller, decoded: Callable[[], DecodeResult[R] | TqError]) -> None:
         """Execute the decoded request."""
         try:
             request = decoded()
@@ -408,7 +408,7 @@ class _UnaryCall(Generic[M, R]):
             )
             return
         self._request = request
-        if isinstance(request, Errand):
+        if isinstance(request, CompoundOperation):
             request.begin(caller, self._replied)
         else:
             self._calls.service.handle(caller, request, self._replied)
@@ -432,13 +432,13 @@ class _UnaryCall(Generic[M, R]):
 
     def _answer(self, message: Message) -> None:
         data = message.SerializeToString()
-        self._calls.give_back(self._size)
+        self._calls.release_bytes(self._size)
         self._call.answer(data)
 
     def _refuse(self, error: TqError) -> None:
-        self._calls.give_back(self._size)
+        self._calls.release_bytes(self._size)
         self._calls.refuse(self._call, error)
 
     def _fail(self, error: Exception) -> None:
-        self._calls.give_back(self._size)
-        self._calls.confess(self._call, error)
+        self._calls.release_bytes(self._size)
+        self._calls.fail_internally(self._call, error)

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 import grpc
 from grpc_health.v1 import health_pb2 as pb
 
-from tq.broker.api.grpc.anonymous_limit import Strangers
-from tq.broker.api.grpc.dispatch import Calls, Context, parse
+from tq.broker.api.grpc.anonymous_limit import AnonymousStreamLimit
+from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse
 from tq.broker.api.grpc.runtime.call import Handler
 
 NAME = pb.DESCRIPTOR.services_by_name["Health"].full_name
@@ -21,7 +21,7 @@ NAME = pb.DESCRIPTOR.services_by_name["Health"].full_name
 class Health:
     name = NAME
 
-    def __init__(self, calls: Calls, limit: Strangers) -> None:
+    def __init__(self, calls: GrpcDispatcher, limit: AnonymousStreamLimit) -> None:
         self._calls = calls
         self._limit = limit
         self._statuses: dict[str, pb.HealthCheckResponse.ServingStatus] = {}

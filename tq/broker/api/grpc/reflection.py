@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Sequence
 
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from tq.broker.api.grpc.anonymous_limit import Strangers
-from tq.broker.api.grpc.dispatch import Calls, Context, parse
+from tq.broker.api.grpc.anonymous_limit import AnonymousStreamLimit
+from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse
 from tq.broker.api.grpc.runtime.call import EOF, Handler
 
 
@@ -16,14 +16,14 @@ class Reflection:
 
     name = reflection.SERVICE_NAME
 
-    def __init__(self, calls: Calls, limit: Strangers, services: Sequence[str]) -> None:
+    def __init__(self, calls: GrpcDispatcher, limit: AnonymousStreamLimit, services: Sequence[str]) -> None:
         self._calls = calls
         self._limit = limit
         self._servicer = reflection.aio.ReflectionServicer((*services, self.name))
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
-        return {"ServerReflectionInfo": self._calls.two_way(self._serve)}
+        return {"ServerReflectionInfo": self._calls.bidirectional(self._serve)}
 
     async def _serve(self, context: Context) -> None:
         await self._limit.serve(lambda: self._answer(context))

@@ -14,8 +14,8 @@ from grpc_health.v1.health_pb2 import HealthCheckResponse
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.grpc import GRPCIO_RELEASE
 from tq.broker.api.grpc.acceptor import Acceptor
-from tq.broker.api.grpc.anonymous_limit import Strangers
-from tq.broker.api.grpc.dispatch import MESSAGE_BYTES_MAX, Calls
+from tq.broker.api.grpc.anonymous_limit import AnonymousStreamLimit
+from tq.broker.api.grpc.dispatch import MESSAGE_BYTES_MAX, GrpcDispatcher
 from tq.broker.api.grpc.health import Health
 from tq.broker.api.grpc.reflection import Reflection
 from tq.broker.api.grpc.runtime.aio import AioRuntime
@@ -25,8 +25,8 @@ from tq.broker.api.grpc.task_service import TaskQueue, Updates
 from tq.broker.api.grpc.work_stream import Work
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.auth.tls import TlsContext
-from tq.broker.events import Feed
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.events import EventBus
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import Clock, SystemClock
 from tq.errors import BrokerUnavailable
@@ -40,9 +40,9 @@ CORE_RELEASES = ("1.85", "1.86")
 """The grpcio releases whose internals `runtime.cygrpc` is tested with. Others use the public API."""
 CALLS_MAX = 10_000
 """Concurrent calls and streams. Further ones get RESOURCE_EXHAUSTED."""
-STRANGERS_MAX = 1_000
+HEALTH_WATCHES_MAX = 1_000
 """Health watches need no key, so they may use only a fraction of CALLS_MAX."""
-DESCRIBED_MAX = 32
+REFLECTION_STREAMS_MAX = 32
 """Reflection streams need no key, and each can hold a large partial message indefinitely."""
 STREAMS_PER_CONNECTION_MAX = 1_000
 """Calls at a time on one connection; more wait on the client's side."""
@@ -60,7 +60,7 @@ PINGS_MS_MIN = 10_000
 """A client that pings more often without sending data is disconnected."""
 
 
-class Addition(Protocol):
+class ExtraService(Protocol):
     """One more service on the same port."""
 
     name: str
@@ -74,23 +74,23 @@ class Addition(Protocol):
         ...
 
 
-class GrpcDoor:
+class GrpcServer:
     """Every gRPC connection of a broker. All methods run on the event loop."""
 
     def __init__(
         self,
         service: Service,
         admission: Admission,
-        observer: Observer,
-        feed: Feed,
+        observer: RequestCounters,
+        feed: EventBus,
         *,
-        additions: Sequence[Callable[[Calls], Addition]] = (),
+        additions: Sequence[Callable[[GrpcDispatcher], ExtraService]] = (),
         new_id: Callable[[], bytes] = new_id,
         clock: Clock | None = None,
     ) -> None:
         """`additions` create further services, and `new_id` the ids of tasks submitted without one."""
         self._clock = clock or SystemClock()
-        self._calls = calls = Calls(service, admission, observer)
+        self._calls = calls = GrpcDispatcher(service, admission, observer)
         self._additions = tuple(make(calls) for make in additions)
         task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls, feed), Work(calls))
         services = {
@@ -98,8 +98,10 @@ class GrpcDoor:
             **{addition.name: addition.handlers() for addition in self._additions},
         }
         self._names = ("", *services)
-        self._health = Health(calls, Strangers(calls, STRANGERS_MAX))
-        reflection = Reflection(calls, Strangers(calls, DESCRIBED_MAX), (*services, self._health.name))
+        self._health = Health(calls, AnonymousStreamLimit(calls, HEALTH_WATCHES_MAX))
+        reflection = Reflection(
+            calls, AnonymousStreamLimit(calls, REFLECTION_STREAMS_MAX), (*services, self._health.name)
+        )
         self._services = services | {each.name: each.handlers() for each in (self._health, reflection)}
         self._runtime: Runtime | None = None
         self._acceptors: list[Acceptor] = []
@@ -134,9 +136,9 @@ class GrpcDoor:
         return server
 
     @property
-    def lasting_count(self) -> int:
+    def open_stream_count(self) -> int:
         """Streams and waits that are open."""
-        return self._calls.lasting_count
+        return self._calls.open_stream_count
 
     @property
     def calls_count(self) -> int:
@@ -197,7 +199,7 @@ def _options(limits: Limits, handshake_ms: int) -> list[tuple[str, int]]:
         ("grpc.max_send_message_length", PEER_FRAME_BYTES_MAX),
         ("grpc.max_concurrent_streams", STREAMS_PER_CONNECTION_MAX),
         # Further connections are closed at once.
-        ("grpc.max_allowed_incoming_connections", limits.connections_max + limits.idlers_max),
+        ("grpc.max_allowed_incoming_connections", limits.connections_max + limits.idle_connections_max),
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", LOOKAHEAD_BYTES),
         ("grpc.max_metadata_size", HEADERS_BYTES_MAX),

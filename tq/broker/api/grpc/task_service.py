@@ -8,9 +8,16 @@ from collections.abc import Callable, Mapping
 from tq import ids
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.decode import read_id
-from tq.broker.api.grpc.dispatch import Asked, Calls, Context, Late, exchange, parse
+from tq.broker.api.grpc.dispatch import (
+    Context,
+    DecodedOrError,
+    DecodeResult,
+    GrpcDispatcher,
+    parse,
+    unary_handler,
+)
 from tq.broker.api.grpc.runtime.call import Handler
-from tq.broker.events import EVENTS_MAX, Feed, Subscription
+from tq.broker.events import EVENTS_MAX, EventBus, Subscription
 from tq.broker.service import Caller
 from tq.errors import TaskNotFound, TqError
 from tq.messages import (
@@ -41,7 +48,7 @@ DEADLINE_MARGIN_S = 0.1
 class TaskQueue:
     """The unary methods. `new_id` generates ids for tasks submitted without one."""
 
-    def __init__(self, calls: Calls, *, new_id: Callable[[], bytes]) -> None:
+    def __init__(self, calls: GrpcDispatcher, *, new_id: Callable[[], bytes]) -> None:
         self._calls = calls
         self._new_id = new_id
 
@@ -49,38 +56,42 @@ class TaskQueue:
         """method name -> handler"""
         calls = self._calls
         return {
-            "SubmitTask": exchange(
+            "SubmitTask": unary_handler(
                 calls,
                 pb.SubmitTaskRequest,
                 self._submit_of_one,
                 _submitted_one,
                 needs=Submit,
-                excuse=decode.of_one,
+                map_error=decode.of_one,
             ),
-            "SubmitTasks": exchange(
+            "SubmitTasks": unary_handler(
                 calls, pb.SubmitTasksRequest, self._submit_of_many, _submitted_many, needs=Submit
             ),
             "GetTaskStatus": calls.unary(self.get_task_status),
-            "CancelTask": exchange(calls, pb.CancelTaskRequest, _cancel_of, _cancelled, needs=Cancel),
-            "UpdateTask": exchange(calls, pb.UpdateTaskRequest, _update_of, _updated, needs=UpdateTask),
-            "ListTasks": exchange(calls, pb.ListTasksRequest, _list_of, _page, needs=ListTasks),
-            "GetStats": exchange(calls, pb.GetStatsRequest, _get_stats_of, _stats, needs=GetStats),
+            "CancelTask": unary_handler(calls, pb.CancelTaskRequest, _cancel_of, _cancelled, needs=Cancel),
+            "UpdateTask": unary_handler(calls, pb.UpdateTaskRequest, _update_of, _updated, needs=UpdateTask),
+            "ListTasks": unary_handler(calls, pb.ListTasksRequest, _list_of, _page, needs=ListTasks),
+            "GetStats": unary_handler(calls, pb.GetStatsRequest, _get_stats_of, _stats, needs=GetStats),
         }
 
     def _submit_of_one(self, message: pb.SubmitTaskRequest, headers: Mapping[str, str]) -> Submit:
         return decode.traced(decode.submit_of((message.task,), new_id=self._new_id, batch=False), headers)
 
-    def _submit_of_many(self, message: pb.SubmitTasksRequest, headers: Mapping[str, str]) -> Asked[Submit]:
+    def _submit_of_many(
+        self, message: pb.SubmitTasksRequest, headers: Mapping[str, str]
+    ) -> DecodeResult[Submit]:
         if len(message.tasks) > decode.TASKS_PER_TURN:
             return asyncio.ensure_future(self._submit_later(message, headers))
         return decode.traced(decode.submit_of(message.tasks, new_id=self._new_id, batch=True), headers)
 
-    async def _submit_later(self, message: pb.SubmitTasksRequest, headers: Mapping[str, str]) -> Late[Submit]:
+    async def _submit_later(
+        self, message: pb.SubmitTasksRequest, headers: Mapping[str, str]
+    ) -> DecodedOrError[Submit]:
         submit = await decode.submit_of_many(message.tasks, new_id=self._new_id)
         return submit if isinstance(submit, TqError) else decode.traced(submit, headers)
 
     async def get_task_status(self, context: Context, data: bytes) -> pb.Task:
-        self._calls.check_room()
+        self._calls.check_capacity()
         caller = await self._calls.permit(context, GetTask)
         try:
             message = parse(pb.GetTaskStatusRequest, data)
@@ -93,12 +104,12 @@ class TaskQueue:
             caller = caller._replace(peer=wait)
             until_ended = self._wait_locally if level == LOCAL else self._wait
             await until_ended(wait, caller, task_id, _seconds_to_wait(context, wait_ms))
-            caller = caller._replace(has_paid=True)
+            caller = caller._replace(is_charged=True)
         return encode.task(await self.view(caller, GetTask(task_id, 0, message.with_payload, level)))
 
     async def _wait(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
         """Wait until the task finishes or the time is up."""
-        self._calls.hold(wait, caller)
+        self._calls.register_stream(wait, caller)
         try:
             watching = await self._calls.service.call(caller, Watch((task_id,)))
             assert isinstance(watching, Watching)
@@ -108,22 +119,22 @@ class TaskQueue:
         except TimeoutError:
             pass
         finally:
-            self._calls.release(wait)
+            self._calls.unregister_stream(wait)
             self._calls.service.disconnected(wait)
 
     async def _wait_locally(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
         """Wait on this node's own state, or ask the leader if the task has not been replicated here yet."""
-        self._calls.hold(wait, caller)
+        self._calls.register_stream(wait, caller)
         try:
             request = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
             self._calls.service.handle(caller, request, wait.answer)
             await wait.over.wait()
         finally:
-            self._calls.release(wait)
+            self._calls.unregister_stream(wait)
             self._calls.service.disconnected(wait)
         if isinstance(wait.reply, TaskNotFound):
             watch = _Wait()
-            await self._wait(watch, caller._replace(peer=watch, has_paid=True), task_id, seconds)
+            await self._wait(watch, caller._replace(peer=watch, is_charged=True), task_id, seconds)
         elif isinstance(wait.reply, TqError):
             raise wait.reply
 
@@ -205,7 +216,7 @@ def _seconds_to_wait(context: Context, wait_ms: int) -> float:
 class Updates:
     """StreamTaskUpdates: one message for each observed change of a task."""
 
-    def __init__(self, calls: Calls, feed: Feed) -> None:
+    def __init__(self, calls: GrpcDispatcher, feed: EventBus) -> None:
         self._calls = calls
         self._feed = feed
 
@@ -215,7 +226,7 @@ class Updates:
 
     async def stream(self, context: Context, data: bytes) -> None:
         """Stream the task's current state and each change, until it finishes."""
-        self._calls.check_room()
+        self._calls.check_capacity()
         caller = await self._calls.permit(context, GetTask)
         try:
             task_id = read_id(parse(pb.StreamTaskUpdatesRequest, data).task_id, "task_id")
@@ -224,7 +235,7 @@ class Updates:
         watched = _Watched()
         # Subscribe before the first read, so that no change is missed.
         subscription = self._subscribe(task_id, watched)
-        self._calls.hold(watched, caller)
+        self._calls.register_stream(watched, caller)
         shown: object = None
         try:
             while True:
@@ -233,7 +244,7 @@ class Updates:
                 subscription.take(EVENTS_MAX)
                 view = await self._calls.service.call(caller, GetTask(task_id))
                 assert isinstance(view, TaskView)
-                caller = caller._replace(has_paid=True)
+                caller = caller._replace(is_charged=True)
                 if _fingerprint(view) != shown:
                     shown = _fingerprint(view)
                     await self._calls.write(context, encode.task(view).SerializeToString())
@@ -246,7 +257,7 @@ class Updates:
                     subscription.close()
                     subscription = self._subscribe(task_id, watched)
         finally:
-            self._calls.release(watched)
+            self._calls.unregister_stream(watched)
             subscription.close()
 
     def _subscribe(self, task_id: bytes, watched: _Watched) -> Subscription:

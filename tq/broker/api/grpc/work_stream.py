@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from tq.broker.api.grpc import decode
-from tq.broker.api.grpc.dispatch import Calls, Context, parse
+from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse
 from tq.broker.api.grpc.encode import stamp
 from tq.broker.api.grpc.runtime.call import EOF, Handler
 from tq.broker.service import Caller
@@ -205,22 +205,22 @@ _OPEN, _ANSWERING, _LEAVING = range(3)
 REQUESTS_MAX = 1_000
 """Unanswered requests at which reading from a stream pauses."""
 
-FIRST_WORD_S = 1.0
+FIRST_MESSAGE_S = 1.0
 """How long a rejected stream waits for its first message."""
-HEARD_MAX = 32
+REJECTING_MAX = 32
 """Rejected streams that may wait at once, since the first message can be large."""
 
 
 class Work:
     """Opens and serves the streams."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: GrpcDispatcher) -> None:
         self._calls = calls
         self._rejecting = 0
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
-        return {"Work": self._calls.two_way(self.serve)}
+        return {"Work": self._calls.bidirectional(self.serve)}
 
     async def serve(self, context: Context) -> None:
         stream = WorkStream(self._calls, context)
@@ -229,11 +229,11 @@ class Work:
         except TqError:
             await self._read_first_message(context)
             raise
-        self._calls.hold(stream, stream.caller)
+        self._calls.register_stream(stream, stream.caller)
         try:
             await stream.run()
         finally:
-            self._calls.release(stream)
+            self._calls.unregister_stream(stream)
             self._calls.service.disconnected(stream)
 
     async def _read_first_message(self, context: Context) -> None:
@@ -241,11 +241,11 @@ class Work:
 
         Otherwise grpcio's client reports its failed write instead of our status.
         """
-        if self._rejecting >= HEARD_MAX:
+        if self._rejecting >= REJECTING_MAX:
             return
         self._rejecting += 1
         try:
-            async with asyncio.timeout(FIRST_WORD_S):
+            async with asyncio.timeout(FIRST_MESSAGE_S):
                 await context.read()
         except TimeoutError:
             return
@@ -258,7 +258,7 @@ class WorkStream:
 
     caller: Caller  # set after authentication
 
-    def __init__(self, calls: Calls, context: Context) -> None:
+    def __init__(self, calls: GrpcDispatcher, context: Context) -> None:
         self._calls = calls
         self._context = context
         self._outbox = Outbox(calls.limits.out_max_bytes)
@@ -340,7 +340,7 @@ class WorkStream:
     async def _take(self, request: pb.WorkRequest, size: int) -> None:
         self._unanswered += 1
         self._unanswered_bytes += size
-        self._calls.take(size)
+        self._calls.reserve_bytes(size)
         parts = PendingAnswer(request.request_id, partial(self._answer, size))
         try:
             if request.HasField("register"):
@@ -376,7 +376,7 @@ class WorkStream:
     def _answer(self, size: int, answer: pb.WorkAnswer | None) -> None:
         self._unanswered -= 1
         self._unanswered_bytes -= size
-        self._calls.give_back(size)
+        self._calls.release_bytes(size)
         self._can_read.set()
         if answer is not None:
             self._outbox.answer(answer)

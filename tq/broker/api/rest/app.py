@@ -40,9 +40,9 @@ from tq.broker.api.rest.routes.tasks import (
     add_task_routes,
 )
 from tq.broker.auth.permissions import PERMISSION_OF
-from tq.broker.events import Feed
-from tq.broker.metrics.request_counters import Observer
-from tq.broker.parser_process import Offload
+from tq.broker.events import EventBus
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.parser_process import ParserProcess
 from tq.broker.service import Service
 from tq.clock import Clock
 from tq.errors import TqError
@@ -62,14 +62,14 @@ class RestContext:
     """
 
     service: Service
-    observer: Observer
-    feed: Feed
+    observer: RequestCounters
+    feed: EventBus
     clock: Clock
     new_id: Callable[[], bytes]
     render_metrics: RenderMetrics | None = None
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     bodies: BodyReader = field(default_factory=BodyReader)
-    offload: Offload = field(default_factory=Offload)
+    offload: ParserProcess = field(default_factory=ParserProcess)
     call_s_max: float = CALL_S_MAX
     check_s: float = KEY_CHECK_S
     site: DashboardFiles = field(default_factory=load_dashboard)

@@ -7,12 +7,12 @@ from typing import TypeVar, cast
 
 from starlette.requests import HTTPConnection
 
-from tq.broker.api.auth import bearer_of, recognise
+from tq.broker.api.auth import authenticate_token, bearer_of
 from tq.broker.api.errors import with_task_ids
 from tq.broker.api.rest.errors import HttpError, write_timeout
 from tq.broker.auth.permissions import PERMISSION_OF, Permission, denial
 from tq.broker.backend import Peer
-from tq.broker.service import Caller, Service, Silent
+from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
 from tq.messages import GetTask, Reply, Request
 
@@ -22,7 +22,7 @@ CALLER = "tq.caller"
 """ASGI scope key of the authenticated caller."""
 DISPATCHED = "tq.dispatched"
 """ASGI scope key, set once the request has reached the service."""
-NULL_PEER = Silent()
+NULL_PEER = NullPeer()
 
 _READ_PERMISSIONS = (Permission.READ_TASKS, None)
 """Permissions of read-only requests. Any other request has an unknown outcome after a timeout."""
@@ -49,7 +49,7 @@ class RestDispatcher:
         """
         caller = await self.caller(request)
         if DISPATCHED in request.scope:
-            caller = caller._replace(has_paid=True)
+            caller = caller._replace(is_charged=True)
         request.scope[DISPATCHED] = True
         return await self.send(caller if peer is NULL_PEER else caller._replace(peer=peer), message, kind)
 
@@ -86,7 +86,7 @@ class RestDispatcher:
         address = request.client.host if request.client else ""
         if token is None:
             token = parse_authorization(request.headers.getlist("authorization"))
-        principal = await recognise(self._service, token, address, wait_s_max=self._call_s_max)
+        principal = await authenticate_token(self._service, token, address, wait_s_max=self._call_s_max)
         caller = request.scope[CALLER] = Caller(NULL_PEER, principal, address)
         return caller
 
@@ -95,7 +95,7 @@ class RestDispatcher:
     ) -> Caller:
         """Check a permission without calling the service. Raises AuthenticationFailed or PermissionDenied."""
         caller = await self.caller(request, token=token)
-        if message not in caller.principal.verbs:
+        if message not in caller.principal.request_types:
             raise denial(caller.principal, message)
         return caller
 
@@ -108,11 +108,11 @@ class RestDispatcher:
 
     @property
     def asks_for_keys(self) -> bool:
-        return self._service.asks_for_keys
+        return self._service.requires_auth
 
     def is_key_valid(self, caller: Caller) -> bool:
         """False once the key is revoked."""
-        return self._service.knows(caller)
+        return self._service.is_key_valid(caller)
 
     def disconnect(self, peer: Peer) -> None:
         """Release the peer's watches."""

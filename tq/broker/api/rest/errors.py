@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from tq import json_views
 from tq.broker.api.errors import status_of
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.clock import Clock
 from tq.errors import (
     AuthenticationFailed,
@@ -91,7 +91,7 @@ def error_headers(error: TqError | HttpError, status: int) -> dict[str, str]:
 class ErrorResponder:
     """Builds error responses and counts them."""
 
-    def __init__(self, clock: Clock, observer: Observer) -> None:
+    def __init__(self, clock: Clock, observer: RequestCounters) -> None:
         self._now_ms = clock.now_ms
         self._rejections = observer.rejections
 

@@ -95,7 +95,7 @@ class RootMiddleware:
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope["method"]
         if method not in SAFE_METHODS:
-            check_origin(scope, asks_for_keys=self._service.asks_for_keys)
+            check_origin(scope, asks_for_keys=self._service.requires_auth)
         shortcut = self._shortcuts.get((method, scope["path"]))
         if shortcut is not None and (pending := shortcut(Request(scope, receive))) is not None:
             response = await pending

@@ -18,7 +18,7 @@ from typing import Protocol, cast
 
 from tq.broker.admission import Limits
 from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
 from tq.messages import Push, Reply
@@ -44,7 +44,7 @@ class ConnectionOwner(Protocol):
 
     service: Service
     limits: Limits
-    observer: Observer
+    observer: RequestCounters
     encoder: Encoder
     node_id: str
     now_ms: Callable[[], int]
@@ -366,7 +366,7 @@ class TcpConnection(asyncio.Protocol):
 
     def close_if_revoked(self) -> None:
         """Close the connection if its API key was revoked or changed."""
-        if self._caller is not None and not self._server.service.knows(self._caller):
+        if self._caller is not None and not self._server.service.is_key_valid(self._caller):
             self.close(AuthenticationFailed("the API key was revoked or changed; reconnect"), "key_withdrawn")
 
     def reject_partial_frame(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from tq.broker.admission import Admission
 from tq.broker.api.tcp.connection import TcpConnection
 from tq.broker.api.timeouts import Sweeper
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import Clock
 from tq.errors import TqError
@@ -40,7 +40,7 @@ class TcpServer:
     """
 
     def __init__(
-        self, service: Service, admission: Admission, observer: Observer, clock: Clock, *, node_id: str
+        self, service: Service, admission: Admission, observer: RequestCounters, clock: Clock, *, node_id: str
     ) -> None:
         self.service = service
         self.limits = admission.limits
@@ -227,12 +227,12 @@ class TcpServer:
         for connection in self._connections:
             connection.push(push)
 
-    def expel_strangers(self) -> None:
+    def close_revoked(self) -> None:
         """Close connections whose API key was revoked or changed."""
         for connection in list(self._connections):
             connection.close_if_revoked()
 
-    async def answered(self, timeout_ms: int) -> bool:
+    async def wait_idle(self, timeout_ms: int) -> bool:
         """Wait until every request's reply has been written. Returns False on timeout."""
         return await self._watch(self._is_quiet, timeout_ms)
 
@@ -246,7 +246,7 @@ class TcpServer:
         """Wait until every socket has closed. Returns False on timeout."""
         return await self._watch(self._is_empty, timeout_ms)
 
-    async def cut(self) -> None:
+    async def abort(self) -> None:
         """Abort the remaining connections and stop. Idempotent, and safe without `open`."""
         self.stop_accepting()
         if self._connections:

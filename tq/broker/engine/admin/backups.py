@@ -17,7 +17,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from tq.broker.awaiting import awaited
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.rocksdb.files import write_durably
 from tq.errors import BadRequest, BrokerUnavailable, TqError
@@ -50,7 +50,7 @@ class BackupRunner:
     def handlers(self) -> HandlerTable:
         return {Backup: lambda peer, request, answer: self.begin(request.directory, answer)}
 
-    def begin(self, directory: str, answer: Answer) -> None:
+    def begin(self, directory: str, answer: ReplyCallback) -> None:
         """Copy the store to a new directory, with a manifest of file hashes.
 
         Files are hard-linked where possible. The manifest is written last, and a failed backup is removed.
@@ -67,7 +67,7 @@ class BackupRunner:
             await asyncio.wait(self._running)
         self._thread.shutdown(wait=False)
 
-    async def _answer(self, directory: str, answer: Answer) -> None:
+    async def _answer(self, directory: str, answer: ReplyCallback) -> None:
         reply: BackedUp | TqError
         try:
             async with self._lock:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
@@ -51,21 +51,21 @@ class BulkOperations:
         self._proposer = proposer
         self._dead_letters = dead_letters
 
-    def cancel(self, peer: Peer, request: CancelMany, answer: Answer) -> None:
+    def cancel(self, peer: Peer, request: CancelMany, answer: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             commands = [CancelTask(task_id, request.force) for task_id in task_ids]
             self._propose(commands, next_cursor, answer)
 
         self._select(peer, request, LIVE_STATES, change, answer)
 
-    def retry(self, peer: Peer, request: RetryMany, answer: Answer) -> None:
+    def retry(self, peer: Peer, request: RetryMany, answer: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             commands = [RetryTask(task_id, request.max_retries) for task_id in task_ids]
             self._propose(commands, next_cursor, self._updating_groups(request, answer))
 
         self._select(peer, request, RETRIABLE_STATES, change, answer)
 
-    def delete(self, peer: Peer, request: ForgetMany, answer: Answer) -> None:
+    def delete(self, peer: Peer, request: ForgetMany, answer: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             def on_deleted(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
@@ -90,7 +90,7 @@ class BulkOperations:
         request: BulkRequest,
         states: tuple[int, ...],
         change: Callable[[Sequence[bytes], int], None],
-        answer: Answer,
+        answer: ReplyCallback,
     ) -> None:
         """Select this request's tasks and pass them to `change` with the next cursor."""
         if request.task_ids:
@@ -130,7 +130,7 @@ class BulkOperations:
             peer, chosen, request.fingerprint, limit=request.limit, cursor=request.cursor, done=paged
         )
 
-    def _updating_groups(self, request: RetryMany | ForgetMany, answer: Answer) -> Answer:
+    def _updating_groups(self, request: RetryMany | ForgetMany, answer: ReplyCallback) -> ReplyCallback:
         """Wrap the callback so that the cached dead-letter groups are updated before the reply."""
         if not request.fingerprint:
             return answer
@@ -144,7 +144,7 @@ class BulkOperations:
 
     # ------------------------------------------------------------ proposing
 
-    def _propose(self, commands: Sequence[Command], next_cursor: int, answer: Answer) -> None:
+    def _propose(self, commands: Sequence[Command], next_cursor: int, answer: ReplyCallback) -> None:
         """Propose the commands. Rejected ones count as skipped; any other error becomes the reply."""
         left, done, skipped = len(commands), 0, 0
         failure: TqError | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.admin.bulk import BulkOperations
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
@@ -108,13 +108,13 @@ class AdminHandlers:
         """Return the series for the current minute only."""
         return self._time_series.series(1)
 
-    def _import(self, peer: Peer, request: Import, answer: Answer) -> None:
+    def _import(self, peer: Peer, request: Import, answer: ReplyCallback) -> None:
         tasks = request.tasks
         size = sum(len(task.payload) + len(task.result) for task in tasks)
         self._proposer.add(ImportTasks(tasks), answer, tasks=len(tasks), size=size)
 
-    def _pause(self, peer: Peer, request: PauseQueue, answer: Answer) -> None:
+    def _pause(self, peer: Peer, request: PauseQueue, answer: ReplyCallback) -> None:
         self._proposer.add(SetPause(request.queue, True, request.reason), answer)
 
-    def _resume(self, peer: Peer, request: ResumeQueue, answer: Answer) -> None:
+    def _resume(self, peer: Peer, request: ResumeQueue, answer: ReplyCallback) -> None:
         self._proposer.add(SetPause(request.queue, False, ""), answer)

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
@@ -219,7 +219,7 @@ class Purger:
     def handlers(self) -> HandlerTable:
         return {Purge: lambda peer, request, answer: self.purge(request, answer)}
 
-    def purge(self, request: Purge, answer: Answer) -> None:
+    def purge(self, request: Purge, answer: ReplyCallback) -> None:
         if request.state not in STATES or request.state == IN_PROGRESS:
             answer(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
             return
@@ -282,7 +282,7 @@ class Purger:
         before_ms = self._now_ms() - request.older_than_ms
         return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
 
-    def _advance(self, search: AgeSearch, answer: Answer, *, pause_s: float) -> None:
+    def _advance(self, search: AgeSearch, answer: ReplyCallback, *, pause_s: float) -> None:
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         if search.is_done:
             self._delete(search.state, search.found[: search.limit], search.has_more, answer)
@@ -299,7 +299,7 @@ class Purger:
         search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
         self._reads.call(lambda: self._old_tasks.step(search), stepped)
 
-    def _delete(self, state: int, task_ids: list[bytes], more: bool, answer: Answer) -> None:
+    def _delete(self, state: int, task_ids: list[bytes], more: bool, answer: ReplyCallback) -> None:
         """Delete tasks in chunks, cancelling waiting ones first."""
         is_waiting = state < COMPLETED
         if is_waiting:

@@ -17,7 +17,7 @@ from heapq import merge
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.pagination import SEQ_MAX, scan_newest_first
@@ -190,10 +190,10 @@ class DeadLetterGrouper:
         self._elapsed_ms = elapsed_ms
         self._call_later = call_later
         self._cache: dict[GroupDeadLetters, _CachedReply] = {}
-        self._waiting: dict[GroupDeadLetters, list[Answer]] = {}
+        self._waiting: dict[GroupDeadLetters, list[ReplyCallback]] = {}
         self._full_scan: _FullScan | None = None
 
-    def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: Answer) -> None:
+    def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: ReplyCallback) -> None:
         """Reply from the cache or start a scan, which concurrent identical requests share."""
         cached = self._cache.get(request)
         is_fresh = cached is not None and self._elapsed_ms() < cached.until_ms
@@ -386,7 +386,7 @@ class DeadLetterReader:
         """elapsed_ms: a monotonic clock."""
         self._rows = DeadLetterScanner(store, reads, state)
         self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, call_later)
-        self.groups: Callable[[Peer, GroupDeadLetters, Answer], None] = self._groups.get_groups
+        self.groups: Callable[[Peer, GroupDeadLetters, ReplyCallback], None] = self._groups.get_groups
         self.on_removed: Callable[[str, int], None] = self._groups.on_removed
         """Call with a fingerprint and the number of its tasks that were retried or deleted."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
@@ -53,14 +53,14 @@ class TaskReader:
     def handlers(self) -> HandlerTable:
         return {GetTask: self.get, Watch: self.watch, ListTasks: self.page}
 
-    def get(self, peer: Peer, request: GetTask, answer: Answer) -> None:
+    def get(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
         task = self._state.live_tasks.get(request.task_id)
         if task is not None and request.wait_ms:
             self._long_polls.add(peer, request, answer)
         else:
             self._get_now(peer, request, answer)
 
-    def _get_now(self, peer: Peer, request: GetTask, answer: Answer) -> None:
+    def _get_now(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
         task_id, with_payload, with_result = request.task_id, request.with_payload, request.with_result
         task = self._state.live_tasks.get(task_id)
         if task is None:
@@ -90,7 +90,9 @@ class TaskReader:
         self._long_polls.release(peer)
         self._finished_sender.release(peer)
 
-    def _read(self, job: Callable[[], TaskView | None], peer: Peer, task_id: bytes, answer: Answer) -> None:
+    def _read(
+        self, job: Callable[[], TaskView | None], peer: Peer, task_id: bytes, answer: ReplyCallback
+    ) -> None:
         def read(result: TaskView | None | Exception) -> None:
             if result is None:
                 answer(
@@ -110,7 +112,7 @@ class TaskReader:
 
     # ------------------------------------------------------------ watching
 
-    def watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
+    def watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
         tasks = self._state.live_tasks
         not_live = []
         for task_id in request.task_ids:
@@ -166,7 +168,7 @@ class TaskReader:
 
     # ------------------------------------------------------------ lists
 
-    def page(self, peer: Peer, request: ListTasks, answer: Answer) -> None:
+    def page(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
         if request.fingerprint:
             self._page_of_group(peer, request, answer)
             return
@@ -180,7 +182,7 @@ class TaskReader:
 
         self._reads.call(lambda: read_page(self._store, self._state, plan, request), read, peer)
 
-    def _page_of_group(self, peer: Peer, request: ListTasks, answer: Answer) -> None:
+    def _page_of_group(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
         def found(result: GroupPage | TqError) -> None:
             if isinstance(result, TqError):
                 answer(result)
@@ -199,7 +201,7 @@ class TaskReader:
         total: int,
         rows: list[tuple[int, bytes]],
         next_cursor: int,
-        answer: Answer,
+        answer: ReplyCallback,
     ) -> None:
         with_result = request.with_result
         tasks = self._state.live_tasks

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.backend import Answer, Peer, is_behind
+from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.pagination import variable_size
 from tq.broker.engine.queries.views import ViewReader
@@ -27,7 +27,7 @@ from tq.task import TaskView
 
 class _Poll(NamedTuple):
     request: GetTask
-    answer: Answer
+    answer: ReplyCallback
     timer: TimerHandle
     unregister: Callable[[], None]
 
@@ -42,7 +42,7 @@ class LongPolls:
         loop: AbstractEventLoop,
         waiters: Waiters,
         live_ids: Container[bytes],
-        reply_now: Callable[[Peer, GetTask, Answer], None],
+        reply_now: Callable[[Peer, GetTask, ReplyCallback], None],
     ) -> None:
         """live_ids: the unfinished tasks. reply_now: replies with a task's current state."""
         self._loop = loop
@@ -51,7 +51,7 @@ class LongPolls:
         self._reply_now = reply_now
         self._open: dict[Peer, dict[object, _Poll]] = {}
 
-    def add(self, peer: Peer, request: GetTask, answer: Answer) -> None:
+    def add(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
         """Reply when the task finishes or `wait_ms` elapses."""
         key = object()
         unregister = self._waiters.add_callback(request.task_id, partial(self._on_finished, peer, key))
@@ -130,7 +130,7 @@ class FinishedTaskSender:
         # Unsent task ids per peer, in order. A missing entry means that the peer has disconnected.
         self._unsent: dict[Peer, dict[bytes, None]] = {}
 
-    def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: Answer) -> None:
+    def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: ReplyCallback) -> None:
         """task_ids: the watched ids that are not live."""
         self._unsent.setdefault(peer, {})
 

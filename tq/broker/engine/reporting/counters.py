@@ -16,7 +16,7 @@ from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.metrics.samples import TASK_BOUNDS_MS, Histogram, Labels, Measures
+from tq.broker.metrics.samples import TASK_BOUNDS_MS, BackendSamples, Histogram, Labels
 from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE
 
 SUBMITTED = "submitted"
@@ -120,7 +120,7 @@ class TaskCounters:
                 notable.append(task)
         return notable
 
-    def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> Measures:
+    def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> BackendSamples:
         """Collect all metrics, in time proportional to the number of kinds. now_ms: the entry clock."""
         pending: Counter[str] = Counter()
         oldest: dict[str, int] = {}
@@ -133,8 +133,8 @@ class TaskCounters:
             live[self._type_labels.of(kind.task_type)] += sum(kind.counts[_LIVE])
         totals = self._state.totals
         low, normal, high = self._state.tiers
-        return Measures(
-            came=self._status_counts(live),
+        return BackendSamples(
+            transitions=self._status_counts(live),
             stored={word: totals[state] for state, word in STATUS_OF_STATE.items()},
             depths={"high": high, "normal": normal, "low": low},
             pending=pending,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.machine.state import MachineState
 from tq.broker.replication.log import ReplicatedLog
@@ -76,7 +76,7 @@ class HealthReporter:
             TransferLeadership: self.change_cluster,
         }
 
-    def health(self, peer: Peer, request: GetHealth, answer: Answer) -> None:
+    def health(self, peer: Peer, request: GetHealth, answer: ReplyCallback) -> None:
         health, leader = self._health(), self._cluster.leader
         health = health._replace(problems=(*health.problems, *self._cluster.problems))
         if not leader:
@@ -85,7 +85,7 @@ class HealthReporter:
             health = health._replace(status="degraded", problems=problems, takes_tasks=False)
         answer(health._replace(leader=leader))
 
-    def cluster(self, peer: Peer, request: GetCluster, answer: Answer) -> None:
+    def cluster(self, peer: Peer, request: GetCluster, answer: ReplyCallback) -> None:
         last = self._log.last_index
         member = Member(
             self._node_id,
@@ -103,6 +103,6 @@ class HealthReporter:
         answer(Cluster((member,), self._node_id))
 
     def change_cluster(
-        self, peer: Peer, request: AddNode | RemoveNode | TransferLeadership, answer: Answer
+        self, peer: Peer, request: AddNode | RemoveNode | TransferLeadership, answer: ReplyCallback
     ) -> None:
         answer(Unsupported("this broker is not part of a cluster: raft.enabled is off"))

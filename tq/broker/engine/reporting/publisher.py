@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from tq import json_views
-from tq.broker.events import Feed, Fields
+from tq.broker.events import EventBus, Fields
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
@@ -31,7 +31,7 @@ class EventPublisher:
 
     def __init__(
         self,
-        feed: Feed,
+        feed: EventBus,
         state: MachineState,
         registry: WorkerRegistry,
         *,

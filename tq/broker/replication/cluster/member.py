@@ -13,7 +13,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import NamedTuple
 
-from tq.broker.metrics.samples import LogMeasures
+from tq.broker.metrics.samples import LogSamples
 from tq.broker.replication.cluster.clock import REPORT_SECONDS, ClusterClock
 from tq.broker.replication.cluster.diagnostics import diagnose_no_leader
 from tq.broker.replication.cluster.peer_disks import PeerDisks, disk_mismatch_error
@@ -283,7 +283,7 @@ class ClusterMember:
         """Clock skew and diverged state, for health reports."""
         return tuple(filter(None, (self.clock.problem, *self.diverged_peers.values())))
 
-    def measures(self) -> LogMeasures:
+    def measures(self) -> LogSamples:
         return self.log.measures()._replace(diverged_peers=len(self.diverged_peers))
 
     def not_leader(self) -> NotLeader:

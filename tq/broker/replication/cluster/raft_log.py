@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from tq.broker.metrics.samples import LogMeasures
+from tq.broker.metrics.samples import LogSamples
 from tq.broker.replication.disk import Disk, run_on_disk
 from tq.broker.replication.journal.records import EntryId, LogSlice
 from tq.broker.replication.journal.rocks import Journal
@@ -254,13 +254,13 @@ class RaftLog:
     def configuration(self) -> Configuration:
         return self._core.configuration if self._core is not None else self._identity.configuration
 
-    def measures(self) -> LogMeasures:
+    def measures(self) -> LogSamples:
         """Term, role, commit and how far each follower lags, in entries."""
         if self._core is None:
-            return LogMeasures(0, False, 0, {}, self._journal.syncs)
+            return LogSamples(0, False, 0, {}, self._journal.syncs)
         status = self._core.status
         lags = {peer: status.last_index - match for peer, match in status.match.items()}
-        return LogMeasures(status.term, self.is_leader, status.commit_index, lags, self._journal.syncs)
+        return LogSamples(status.term, self.is_leader, status.commit_index, lags, self._journal.syncs)
 
     async def start(self, after: int, on_commit: OnCommit) -> None:
         """Replay the committed entries and start participating. Open the transport afterwards.

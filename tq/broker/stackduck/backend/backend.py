@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.events import Feed
-from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogMeasures, Measures, StoreMeasures
+from tq.broker.backend import Capabilities, Peer, ReplyCallback
+from tq.broker.events import EventBus
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackendSamples, Histogram, LogSamples, StoreSamples
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.stall_detector import StallDetector
 from tq.broker.sessions.waiters import Waiters
@@ -113,8 +113,8 @@ class Settings(NamedTuple):
 class NoLog:
     """Empty log metrics, since this backend has no replicated log."""
 
-    def measures(self) -> LogMeasures:
-        return LogMeasures(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
+    def measures(self) -> LogSamples:
+        return LogSamples(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
 
 
 class StackDuckBackend:
@@ -124,7 +124,7 @@ class StackDuckBackend:
         self,
         settings: Settings,
         clock: Clock,
-        feed: Feed,
+        feed: EventBus,
         on_fatal: Callable[[BaseException], None],
         *,
         new_id: Callable[[], bytes],
@@ -174,7 +174,7 @@ class StackDuckBackend:
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
-    def _table(self) -> dict[type[Request], Callable[[Peer, Any, Answer], None]]:
+    def _table(self) -> dict[type[Request], Callable[[Peer, Any, ReplyCallback], None]]:
         """Return the handler of each supported request."""
         workers, queries, admin, control = (
             self._workers,
@@ -225,7 +225,7 @@ class StackDuckBackend:
     def depth(self) -> int:
         return self._monitor.depth + len(self._context.fallback) + self._submitter.in_flight
 
-    def new_among(self, tasks: Sequence[TaskSpec]) -> int:
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         """Assume that all are new: this call is synchronous and cannot query PostgreSQL."""
         return len(tasks)
 
@@ -237,7 +237,7 @@ class StackDuckBackend:
         self._stall_detector.reset()
         self._sweep()
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self._handlers.get(type(request), _refuse)(peer, request, answer)
 
     def disconnected(self, peer: Peer) -> None:
@@ -304,7 +304,7 @@ class StackDuckBackend:
         me = Member(self._node_id, "", "standalone", 0, 0, 0, is_self=True, version=VERSION)
         return Cluster((me,), self._node_id)
 
-    def measures(self) -> Measures:
+    def measures(self) -> BackendSamples:
         """Return the latest store counts and this broker's counters."""
         counters, stats = self._context.counters, self._admin.latest
         stored = dict.fromkeys(dict.fromkeys(STATUS_OF_STATE.values()), 0)
@@ -321,8 +321,8 @@ class StackDuckBackend:
             }
             depths = {"high": stats.depth_high, "normal": stats.depth_normal, "low": stats.depth_low}
             oldest = {QUEUE: stats.oldest_pending_age_ms}
-        return Measures(
-            came=counters.came,
+        return BackendSamples(
+            transitions=counters.came,
             stored=stored,
             depths=depths,
             pending={QUEUE: stored["pending"]},
@@ -333,13 +333,13 @@ class StackDuckBackend:
             commits=self._context.rows.commits,
         )
 
-    def store_measures(self) -> StoreMeasures:
+    def store_measures(self) -> StoreSamples:
         context = self._context
-        return StoreMeasures(
+        return StoreSamples(
             up={"redis": self._redis_store.is_up, "postgres": self._row_store.is_up},
             outages={"redis": self._redis_store.outages, "postgres": self._row_store.outages},
             in_memory=len(context.fallback),
-            untold=self._settler.late_count,
+            pending_writes=self._settler.late_count,
             events=_events(context.counters),
         )
 
@@ -370,6 +370,6 @@ def _events(counters: JobCounters) -> dict[str, int]:
     }
 
 
-def _refuse(peer: Peer, request: Request, answer: Answer) -> None:
+def _refuse(peer: Peer, request: Request, answer: ReplyCallback) -> None:
     hint = _UNSUPPORTED_HINTS.get(type(request), "it needs the native backend")
     answer(Unsupported(f"{type(request).__name__} is not supported on StackDuck's stores; {hint}"))

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from tq import json_views
 from tq.broker.backend import Peer
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 from tq.broker.metrics.samples import TASK_BOUNDS_MS, Histogram, Labels
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
@@ -69,7 +69,7 @@ class BackendContext:
     registry: WorkerRegistry
     sessions: Sessions
     waiters: Waiters
-    feed: Feed
+    feed: EventBus
     fallback: FallbackQueue
     on_fatal: Callable[[BaseException], None]
     intervals: Intervals

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.names import job_type_of
@@ -51,7 +51,9 @@ class Queries:
         self._control = control
         self._open_waits: dict[Peer, set[asyncio.Event]] = {}
 
-    def answer(self, work: Coroutine[None, None, Reply], answer: Answer, *, changes: bool = False) -> None:
+    def answer(
+        self, work: Coroutine[None, None, Reply], answer: ReplyCallback, *, changes: bool = False
+    ) -> None:
         """Reply with the coroutine's result or TqError. With `changes`, an interruption is OutcomeUnknown."""
 
         async def run() -> None:
@@ -66,7 +68,7 @@ class Queries:
 
     # ------------------------------------------------------------ one task
 
-    def get(self, peer: Peer, request: GetTask, answer: Answer) -> None:
+    def get(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
         if not request.wait_ms:
             self.answer(self._view(request.task_id, request), answer)
             return
@@ -134,7 +136,7 @@ class Queries:
 
     # ------------------------------------------------------------ watching
 
-    def watch(self, peer: Peer, request: Watch, answer: Answer) -> None:
+    def watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
         # Subscribe before reading: a duplicate notification is better than a missed one.
         for task_id in request.task_ids:
             self._context.waiters.watch(peer, task_id)
@@ -161,7 +163,7 @@ class Queries:
 
     # ------------------------------------------------------------ pages
 
-    def page(self, peer: Peer, request: ListTasks, answer: Answer) -> None:
+    def page(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
         self.answer(self._page(request), answer)
 
     async def _page(self, request: ListTasks) -> TaskPage:

@@ -7,7 +7,7 @@ from asyncio import Event, TimerHandle
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.stackduck.model.names import job_type_of
 from tq.broker.stackduck.model.stored import StoredJob
@@ -51,7 +51,7 @@ class LeasedJob:
 class OpenClaim(NamedTuple):
     """A pending Claim. `timer` is None if it does not wait."""
 
-    answer: Answer
+    answer: ReplyCallback
     limit: int
     timer: TimerHandle | None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.model.stored import StoredJob
 from tq.broker.stackduck.model.tasks import check_payload, is_rounded, job_of_task, ms_of, state_of
@@ -43,7 +43,7 @@ class Submitter:
         """Submitted tasks that have no reply yet."""
         self._doubtful: dict[bytes, StoredJob] = {}
 
-    def submit(self, peer: Peer, request: Submit, answer: Answer) -> None:
+    def submit(self, peer: Peer, request: Submit, answer: ReplyCallback) -> None:
         now_us = self._context.now_us
         try:
             jobs = [job_of_task(spec, now_us) for spec in request.tasks]
@@ -120,7 +120,7 @@ class Submitter:
         free_slots = max(DOUBTFUL_MAX - len(self._doubtful), 0)
         self._doubtful |= {job.job_id: job for job in jobs[:free_slots]}
 
-    def _queue(self, jobs: Sequence[StoredJob], new: set[bytes], *, finished_with: Answer) -> None:
+    def _queue(self, jobs: Sequence[StoredJob], new: set[bytes], *, finished_with: ReplyCallback) -> None:
         added = {job.job_id: job for job in jobs if job.job_id in new}
         for job in added.values():
             # A resubmit that inserts the row resolves the doubt.
@@ -164,7 +164,7 @@ class Submitter:
             context.fallback.add(jobs, now_us)
 
     async def _answer_existing(
-        self, jobs: Sequence[StoredJob], added: dict[bytes, StoredJob], answer: Answer
+        self, jobs: Sequence[StoredJob], added: dict[bytes, StoredJob], answer: ReplyCallback
     ) -> None:
         """Reply with the current state of the jobs that already existed."""
         try:

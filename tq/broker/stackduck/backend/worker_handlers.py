@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.sessions.registry import not_registered_error
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.recovery.lost_leases import restore_leases
@@ -57,10 +57,10 @@ class WorkerHandlers:
 
     # ------------------------------------------------------------ sessions
 
-    def register(self, peer: Peer, request: Register, answer: Answer) -> None:
+    def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         self._context.spawn(self._register(peer, request, answer))
 
-    async def _register(self, peer: Peer, request: Register, answer: Answer) -> None:
+    async def _register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         context = self._context
         session = context.sessions.open(request)
         context.registry.attach(request.session_id, peer, request.heartbeat_ms)
@@ -140,7 +140,7 @@ class WorkerHandlers:
                     )
                 )
 
-    def deregister(self, peer: Peer, request: Deregister, answer: Answer) -> None:
+    def deregister(self, peer: Peer, request: Deregister, answer: ReplyCallback) -> None:
         session = self._session_of(peer, answer)
         if session is not None:
             self._context.publish_worker(session, "gone")
@@ -205,13 +205,13 @@ class WorkerHandlers:
 
     # ------------------------------------------------------------ capacity
 
-    def heartbeat(self, peer: Peer, request: Heartbeat, answer: Answer) -> None:
+    def heartbeat(self, peer: Peer, request: Heartbeat, answer: ReplyCallback) -> None:
         session = self._session_of(peer, answer)
         if session is not None:
             self._context.registry.record_heartbeat(session.session_id, request, session.held)
             answer(Done())
 
-    def set_capacity(self, peer: Peer, request: SetCapacity, answer: Answer) -> None:
+    def set_capacity(self, peer: Peer, request: SetCapacity, answer: ReplyCallback) -> None:
         session = self._session_of(peer, answer)
         if session is not None:
             session.capacity = 0 if session.is_drained else request.capacity
@@ -220,7 +220,7 @@ class WorkerHandlers:
             self._context.after_round.append(partial(answer, Done()))
             self._context.wake.set()
 
-    def drain(self, peer: Peer, request: DrainWorker, answer: Answer) -> None:
+    def drain(self, peer: Peer, request: DrainWorker, answer: ReplyCallback) -> None:
         found = [
             each
             for each in self._context.sessions
@@ -235,7 +235,7 @@ class WorkerHandlers:
             self._context.publish_worker(session, "draining")
         answer(Drained(tuple(each.session_id for each in found)))
 
-    def claim(self, peer: Peer, request: Claim, answer: Answer) -> None:
+    def claim(self, peer: Peer, request: Claim, answer: ReplyCallback) -> None:
         session = self._session_of(peer, answer)
         if session is None:
             return
@@ -249,21 +249,23 @@ class WorkerHandlers:
 
     # ------------------------------------------------------------ settling
 
-    def settle(self, peer: Peer, request: Settle, answer: Answer) -> None:
+    def settle(self, peer: Peer, request: Settle, answer: ReplyCallback) -> None:
         session = self._context.sessions.get(self._context.registry.session_of(peer))
         if session is None and any(item.token for item in request.items):
             answer(not_registered_error())
         else:
             self._settle_items(session, request.items, answer)
 
-    def _settle_items(self, session: Session | None, items: Sequence[SettleItem], answer: Answer) -> None:
+    def _settle_items(
+        self, session: Session | None, items: Sequence[SettleItem], answer: ReplyCallback
+    ) -> None:
         found = [self._context.sessions.find(session, item.task_id, item.token) for item in items]
         if any(held is not None and self._settler.needs_check(held) for held in found):
             self._context.spawn(self._settle_checked(session, items, answer))
         else:
             self._settle(session, items, answer)
 
-    def _settle(self, session: Session | None, items: Sequence[SettleItem], answer: Answer) -> None:
+    def _settle(self, session: Session | None, items: Sequence[SettleItem], answer: ReplyCallback) -> None:
         """Settle the items independently and reply when all are done."""
         codes = bytearray([SETTLED_OK] * len(items))
         left = len(items)
@@ -302,7 +304,7 @@ class WorkerHandlers:
         self._settle_items(session, (item,), lambda end: done(end if isinstance(end, TqError) else end == ok))
 
     async def _settle_checked(
-        self, session: Session | None, items: Sequence[SettleItem], answer: Answer
+        self, session: Session | None, items: Sequence[SettleItem], answer: ReplyCallback
     ) -> None:
         """Verify the leases in Redis before settling."""
         context = self._context
@@ -317,7 +319,7 @@ class WorkerHandlers:
                 context.sessions.drop(each)
         self._settle(session, items, answer)
 
-    def extend(self, peer: Peer, request: Extend, answer: Answer) -> None:
+    def extend(self, peer: Peer, request: Extend, answer: ReplyCallback) -> None:
         session = self._session_of(peer, answer)
         if session is None:
             return
@@ -386,7 +388,7 @@ class WorkerHandlers:
 
         self._settler.settle(held, SettleItem(held.job.job_id, held.token, cause, b"", error), done)
 
-    def _session_of(self, peer: Peer, answer: Answer) -> Session | None:
+    def _session_of(self, peer: Peer, answer: ReplyCallback) -> Session | None:
         session = self._context.sessions.get(self._context.registry.session_of(peer))
         if session is None:
             answer(not_registered_error())

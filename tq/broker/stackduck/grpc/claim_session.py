@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from tq.broker.awaiting import awaited
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.service import Caller, Service
 from tq.broker.stackduck.grpc.window import JobWindow
 from tq.broker.stackduck.model.enqueue import LEASE_MS
@@ -130,7 +130,7 @@ class ClaimSession:
         if not self.is_detached:
             self.task_types = task_types
 
-    def _open(self, answer: Answer) -> None:
+    def _open(self, answer: ReplyCallback) -> None:
         """Register with the current leases. Raises BadRequest."""
 
         def registered(reply: Reply | TqError) -> None:
@@ -188,7 +188,7 @@ class ClaimSession:
             self.claimed, self.claimed_bytes = len(reply.tasks), _payload_size(reply.tasks)
             self.accept(reply.tasks)
 
-        caller = self.caller if is_rate_limited else self.caller._replace(has_paid=True)
+        caller = self.caller if is_rate_limited else self.caller._replace(is_charged=True)
         self._service.handle(caller, Claim(limit, wait_ms), claimed)
 
     def pop_next(self) -> Delivery:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from tq.broker.service import Caller, Service
-from tq.broker.stackduck.grpc.leases import Holdings, JobLease
+from tq.broker.stackduck.grpc.leases import JobLease, LeaseTable
 from tq.broker.stackduck.model.enqueue import retry_delay_s
 from tq.broker.stackduck.model.jobs import delay_of
 from tq.broker.stackduck.model.names import QUEUE
@@ -59,10 +59,10 @@ class _PendingSettle(NamedTuple):
     until: float
 
 
-class Endings:
+class JobFinisher:
     """Settles jobs. The common case, a local lease, uses callbacks; only fallbacks create asyncio tasks."""
 
-    def __init__(self, service: Service, leases: Holdings) -> None:
+    def __init__(self, service: Service, leases: LeaseTable) -> None:
         self._service = service
         self._leases = leases
         self._fallbacks: set[asyncio.Task[bool]] = set()
@@ -145,7 +145,9 @@ class Endings:
                 error = task.exception()
                 done(error if isinstance(error, Exception) else task.result())
 
-        task = asyncio.get_running_loop().create_task(fallback(caller._replace(also=_FALLBACK_REQUESTS)))
+        task = asyncio.get_running_loop().create_task(
+            fallback(caller._replace(extra_requests=_FALLBACK_REQUESTS))
+        )
         self._fallbacks.add(task)
         task.add_done_callback(ended)
 
@@ -157,7 +159,7 @@ class Endings:
         """Settle a job dispatched by another node, or by this broker before a restart."""
         if not self._service.capabilities.ends_by_id:
             # Finishing a job is never rate limited, on any node.
-            view = await self._view(caller._replace(has_paid=True), job_id)
+            view = await self._view(caller._replace(is_charged=True), job_id)
             item = item_of(_RemoteLease(view.retry_count, view.max_retries, delay_of(view)))
             if view.state == IN_PROGRESS and await self._settle_attempt(caller, item, view.token):
                 return True
@@ -174,7 +176,7 @@ class Endings:
                 if loop.time() >= until:
                     raise
             await asyncio.sleep(RETRY_INTERVAL_S)
-            view = await self._view(caller._replace(has_paid=True), item.task_id)
+            view = await self._view(caller._replace(is_charged=True), item.task_id)
             if view.state != IN_PROGRESS or view.token != token:
                 return False
 

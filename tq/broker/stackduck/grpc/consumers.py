@@ -11,12 +11,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tq.broker.api.grpc.decode import bounded
-from tq.broker.api.grpc.dispatch import Calls, Context, parse
-from tq.broker.parser_process import takes_long
+from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse
+from tq.broker.parser_process import is_slow_to_parse
 from tq.broker.service import Caller
 from tq.broker.stackduck.grpc.claim_session import BUFFER_BYTES_MAX, ClaimSession
 from tq.broker.stackduck.grpc.job_views import JobViewBuilder, lease_of, message_of
-from tq.broker.stackduck.grpc.leases import Holdings, JobLease
+from tq.broker.stackduck.grpc.leases import JobLease, LeaseTable
 from tq.broker.stackduck.model.jobs import UNCHECKED, notification_of
 from tq.broker.stackduck.model.names import task_type_of, worker_name_of
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PermissionDenied, TqError
@@ -43,8 +43,8 @@ class Consumers:
 
     def __init__(
         self,
-        calls: Calls,
-        leases: Holdings,
+        calls: GrpcDispatcher,
+        leases: LeaseTable,
         views: JobViewBuilder,
         *,
         new_id: Callable[[], bytes],
@@ -69,10 +69,10 @@ class Consumers:
         try:
             await self._register(session, caller, request)
             self._open.add(consumer)
-            self._calls.hold(consumer, caller)
+            self._calls.register_stream(consumer, caller)
             await consumer.run(context)
         finally:
-            self._calls.release(consumer)
+            self._calls.unregister_stream(consumer)
             self._open.discard(consumer)
             self._leave(session)
 
@@ -137,7 +137,7 @@ class Consumer:
         self,
         session: ClaimSession,
         caller: Caller,
-        leases: Holdings,
+        leases: LeaseTable,
         views: JobViewBuilder,
         *,
         is_store_shared: bool,
@@ -276,4 +276,4 @@ class Consumer:
 
 def _is_slow_to_prepare(task: Delivery) -> bool:
     """Whether building the job's message needs a task lookup or the parser process."""
-    return task.attempt > 1 or takes_long(task.payload)
+    return task.attempt > 1 or is_slow_to_parse(task.payload)

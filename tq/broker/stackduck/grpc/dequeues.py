@@ -12,11 +12,11 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from tq.broker.awaiting import awaited
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.service import Caller, Service
 from tq.broker.stackduck.grpc.claim_session import ClaimSession
 from tq.broker.stackduck.grpc.job_views import JobViewBuilder, lease_of
-from tq.broker.stackduck.grpc.leases import Holdings
+from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.broker.stackduck.model.jobs import Job
 from tq.broker.stackduck.model.names import task_type_of
 from tq.errors import LeaseLost, TqError
@@ -57,7 +57,7 @@ class Dequeues:
     def __init__(
         self,
         service: Service,
-        leases: Holdings,
+        leases: LeaseTable,
         views: JobViewBuilder,
         *,
         new_id: Callable[[], bytes],
@@ -133,7 +133,7 @@ class Dequeues:
     async def _send_claim(self, session: ClaimSession, caller: Caller) -> None:
         """Claim one task into the buffer. It is released if the caller cancels first."""
 
-        def begin(answer: Answer) -> None:
+        def begin(answer: ReplyCallback) -> None:
             def claimed(reply: Reply | TqError) -> None:
                 if isinstance(reply, Claimed):
                     session.accept(reply.tasks)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from tq.broker.parser_process import Offload, takes_long
+from tq.broker.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.service import Caller, Service
 from tq.broker.stackduck.grpc.claim_session import ClaimSession
 from tq.broker.stackduck.grpc.leases import JobLease
 from tq.broker.stackduck.model.jobs import Job, delay_of, job_of, retried, was_tried
-from tq.broker.stackduck.model.payloads import Normal
+from tq.broker.stackduck.model.payloads import NormalisedJson
 from tq.errors import TqError
 from tq.messages import Delivery, GetTask, Settle, SettleItem
 from tq.proto import stackduck_pb2 as pb
@@ -29,7 +29,7 @@ class JobView(NamedTuple):
 class JobViewBuilder:
     """Builds job views, parsing large payloads in another process."""
 
-    def __init__(self, service: Service, offload: Offload) -> None:
+    def __init__(self, service: Service, offload: ParserProcess) -> None:
         self._service = service
         self._offload = offload
 
@@ -39,7 +39,7 @@ class JobViewBuilder:
         Raises BrokerUnavailable if the parser process fails.
         """
         try:
-            if type(task.payload) is not Normal and takes_long(task.payload):
+            if type(task.payload) is not NormalisedJson and is_slow_to_parse(task.payload):
                 job = await self._offload.run(partial(job_of, task))
             else:
                 job = job_of(task)
@@ -51,7 +51,7 @@ class JobViewBuilder:
         if task.attempt == 1:
             return JobView(job, False)
         try:
-            view = await self._service.call(caller._replace(also=_LOOKUP), GetTask(task.task_id))
+            view = await self._service.call(caller._replace(extra_requests=_LOOKUP), GetTask(task.task_id))
         except TqError:
             # Fall back to the information in the delivery.
             return JobView(job._replace(retry_count=min(task.attempt - 1, task.max_retries)), True)
@@ -61,7 +61,9 @@ class JobViewBuilder:
     async def is_attempt_over(self, caller: Caller, job_id: bytes, lease: JobLease) -> bool:
         """Whether the job has finished or failed since it was leased. False if the lookup fails."""
         try:
-            view = await self._service.call(caller._replace(also=_LOOKUP, has_paid=True), GetTask(job_id))
+            view = await self._service.call(
+                caller._replace(extra_requests=_LOOKUP, is_charged=True), GetTask(job_id)
+            )
         except TqError:
             return False
         assert isinstance(view, TaskView)

@@ -17,7 +17,7 @@ class JobLease(NamedTuple):
     delay_s: int
 
 
-class Holdings:
+class LeaseTable:
     """The leases of all jobs that this broker has sent to StackDuck clients."""
 
     def __init__(self) -> None:

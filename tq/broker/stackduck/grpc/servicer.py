@@ -13,16 +13,25 @@ from math import inf
 from typing import TypeAlias
 
 from tq.broker.api.grpc.decode import read_id, traced
-from tq.broker.api.grpc.dispatch import Asked, Calls, Context, Errand, Known, Late, exchange, parse
+from tq.broker.api.grpc.dispatch import (
+    CompoundOperation,
+    Context,
+    Decoded,
+    DecodedOrError,
+    DecodeResult,
+    GrpcDispatcher,
+    parse,
+    unary_handler,
+)
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.auth.permissions import denial
-from tq.broker.parser_process import Offload, takes_long
+from tq.broker.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.service import Caller
-from tq.broker.stackduck.grpc.completion import Done, Endings
+from tq.broker.stackduck.grpc.completion import Done, JobFinisher
 from tq.broker.stackduck.grpc.consumers import Consumers
 from tq.broker.stackduck.grpc.dequeues import IDLE_S, Dequeues
 from tq.broker.stackduck.grpc.job_views import JobViewBuilder, message_of
-from tq.broker.stackduck.grpc.leases import Holdings
+from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.broker.stackduck.model.enqueue import task_of
 from tq.broker.stackduck.model.jobs import REFUSAL
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PermissionDenied, TqError
@@ -51,30 +60,30 @@ class StackDuck:
     name = pb.DESCRIPTOR.services_by_name["StackDuckService"].full_name
 
     def __init__(
-        self, calls: Calls, *, new_id: Callable[[], bytes] = random_id, idle_s: float = IDLE_S
+        self, calls: GrpcDispatcher, *, new_id: Callable[[], bytes] = random_id, idle_s: float = IDLE_S
     ) -> None:
         self._calls = calls
         self._new_id = new_id
-        self._leases = Holdings()
-        self._submit_parser = Offload()
+        self._leases = LeaseTable()
+        self._submit_parser = ParserProcess()
         # Separate and unbounded: accepted jobs must not be refused or wait behind new submissions.
-        self._delivery_parser = Offload(waiting_bytes_max=inf)
+        self._delivery_parser = ParserProcess(waiting_bytes_max=inf)
         views = JobViewBuilder(calls.service, self._delivery_parser)
         self._consumers = Consumers(calls, self._leases, views, new_id=new_id)
         self._dequeues = Dequeues(calls.service, self._leases, views, new_id=new_id, idle_s=idle_s)
-        self._finisher = Endings(calls.service, self._leases)
+        self._finisher = JobFinisher(calls.service, self._leases)
         self._timer = asyncio.get_running_loop().call_later(RENEW_INTERVAL_S, self._renew)
 
     def handlers(self) -> dict[str, Handler]:
         unary, streaming = self._calls.unary, self._calls.streaming
         return {
-            "EnqueueJob": exchange(
+            "EnqueueJob": unary_handler(
                 self._calls,
                 pb.EnqueueJobRequest,
                 self._submit_of,
                 _enqueued,
                 needs=Submit,
-                excuse=_not_enqueued,
+                map_error=_not_enqueued,
             ),
             "DequeueJob": unary(self.dequeue_job),
             "DequeueRetriedJob": unary(self.dequeue_retried_job),
@@ -100,7 +109,7 @@ class StackDuck:
 
     # ------------------------------------------------------------ jobs in
 
-    def _submit_of(self, request: pb.EnqueueJobRequest, headers: Mapping[str, str]) -> Asked[Submit]:
+    def _submit_of(self, request: pb.EnqueueJobRequest, headers: Mapping[str, str]) -> DecodeResult[Submit]:
         build_spec = partial(
             task_of,
             self._new_id(),
@@ -111,13 +120,13 @@ class StackDuck:
             max_retries=request.max_retries,
             scheduled_at=request.scheduled_at,
         )
-        if takes_long(request.payload):
+        if is_slow_to_parse(request.payload):
             return asyncio.ensure_future(self._submit_later(build_spec, headers))
         return _submit(build_spec(), headers)
 
     async def _submit_later(
         self, build_spec: Callable[[], TaskSpec], headers: Mapping[str, str]
-    ) -> Late[Submit]:
+    ) -> DecodedOrError[Submit]:
         try:
             return _submit(await self._submit_parser.run(build_spec), headers)
         except BrokerUnavailable as error:
@@ -150,7 +159,9 @@ class StackDuck:
     ) -> Handler:
         """Build a handler that returns `success = false` for a bad id, an unknown job or a broker error."""
 
-        def call_of(request: FinishRequest, _headers: Mapping[str, str]) -> Errand | FinishResponse:
+        def call_of(
+            request: FinishRequest, _headers: Mapping[str, str]
+        ) -> CompoundOperation | FinishResponse:
             try:
                 job_id = read_id(request.job_id, "job_id")
             except BadRequest:
@@ -158,26 +169,26 @@ class StackDuck:
             error = (
                 "" if isinstance(request, pb.CompleteJobRequest) else request.error_message[:ERROR_CHARS_MAX]
             )
-            return Errand(lambda caller, done: finish(caller, job_id, error, done))
+            return CompoundOperation(lambda caller, done: finish(caller, job_id, error, done))
 
-        return exchange(
+        return unary_handler(
             self._calls,
             kind,
             call_of,
             lambda _call, is_done: response(success=is_done),
             needs=Claim,
-            excuse=lambda error: None if isinstance(error, DENIALS) else response(success=False),
+            map_error=lambda error: None if isinstance(error, DENIALS) else response(success=False),
         )
 
     async def _caller(self, context: Context, request_type: type[Request]) -> Caller:
         """Authenticate the caller and check that it may make this type of request."""
         caller = await self._calls.caller(context)
-        if request_type not in caller.principal.verbs:
+        if request_type not in caller.principal.request_types:
             raise denial(caller.principal, request_type)
         return caller
 
 
-def _submit(spec: TaskSpec, headers: Mapping[str, str]) -> Known[Submit]:
+def _submit(spec: TaskSpec, headers: Mapping[str, str]) -> Decoded[Submit]:
     try:
         return traced(Submit(check_tasks((spec,))), headers)
     except TqError as error:

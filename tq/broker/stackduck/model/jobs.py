@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tq.broker.stackduck.model.enqueue import DEFAULT_DELAY_S, DELAY_KEY, SCHEDULED_KEY, retry_delay_s
 from tq.broker.stackduck.model.names import job_type_of
-from tq.broker.stackduck.model.payloads import Normal, normalise
+from tq.broker.stackduck.model.payloads import NormalisedJson, normalise
 from tq.ids import to_text
 from tq.messages import Delivery
 from tq.task import PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Cause, TaskView
@@ -47,7 +47,7 @@ def job_of(task: Delivery) -> Job:
     return Job(
         to_text(task.task_id),
         job_type_of(task.task_type),
-        task.payload.decode() if type(task.payload) is Normal else normalise(task.payload.decode()),
+        task.payload.decode() if type(task.payload) is NormalisedJson else normalise(task.payload.decode()),
         STATUS,
         priority_of(task.priority),
         0,

@@ -27,7 +27,7 @@ class InvalidJson(ValueError):
     """serde_json would reject the text."""
 
 
-class Normal(bytes):
+class NormalisedJson(bytes):
     """Marks a payload as already normalised."""
 
 

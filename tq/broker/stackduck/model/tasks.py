@@ -23,7 +23,7 @@ from tq.broker.stackduck.model.enqueue import (
 )
 from tq.broker.stackduck.model.jobs import priority_of
 from tq.broker.stackduck.model.names import QUEUE, job_type_of, task_type_of
-from tq.broker.stackduck.model.payloads import InvalidJson, Normal, normalise
+from tq.broker.stackduck.model.payloads import InvalidJson, NormalisedJson, normalise
 from tq.broker.stackduck.model.stored import QUEUED, StoredJob
 from tq.errors import BadRequest, Unsupported
 from tq.limits import TIME_MS_MAX
@@ -153,7 +153,7 @@ def payload_bytes(text: str) -> bytes:
                 return base64.b64decode(found[_WRAP], validate=True)
         except (ValueError, binascii.Error):
             pass
-    return Normal(text.encode())
+    return NormalisedJson(text.encode())
 
 
 def check_payload(job: StoredJob) -> None:

@@ -80,7 +80,7 @@ class LoginRefused(BadRequest):
     """RabbitMQ rejected the credentials, as opposed to a message."""
 
 
-class Link:
+class AmqpConnection:
     """A RabbitMQ connection, opened on demand."""
 
     def __init__(self, url: str, name: str, rng: Rng, context: ssl.SSLContext | None = None) -> None:

@@ -21,7 +21,7 @@ from tq.integrations.rustq.names import Declaration, QueueNames
 from tq.integrations.rustq.rabbitmq.connection import (
     CONNECTION_ERRORS,
     RPC_SECONDS,
-    Link,
+    AmqpConnection,
     close_channel,
     guarded,
     on_closed,
@@ -121,7 +121,7 @@ class Subscription:
 
     def __init__(
         self,
-        link: Link,
+        link: AmqpConnection,
         names: QueueNames,
         consumer_id: str,
         shares: Sequence[int],

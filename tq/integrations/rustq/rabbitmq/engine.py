@@ -17,7 +17,7 @@ from tq.integrations.rustq.job import NO_ADDITIONS, Additions, BadJob, Job, JobS
 from tq.integrations.rustq.names import names_of, watch_ms
 from tq.integrations.rustq.options import WorkerOptions
 from tq.integrations.rustq.plugins import storage_of
-from tq.integrations.rustq.rabbitmq.connection import Link
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.publisher import Message, Publisher
 from tq.integrations.rustq.rabbitmq.recovery import COPY, Recovery
 from tq.integrations.rustq.rabbitmq.worker import RabbitWorker
@@ -126,8 +126,8 @@ class DeploymentEngine:
             await self._forget([new.entry.job.id for new in batch if not new.is_known])
             raise
 
-    def _link(self, role: str) -> Link:
-        return Link(
+    def _link(self, role: str) -> AmqpConnection:
+        return AmqpConnection(
             self._options.amqp_url, f"tq rustq {role} {self._names.main}", self._rng, self._options.tls
         )
 

@@ -15,8 +15,8 @@ from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
 from tq.integrations.rustq.names import DELAY_MS_LONGEST, IDLE_MS, Declaration, delay_queue
 from tq.integrations.rustq.rabbitmq.connection import (
     CONNECTION_ERRORS,
+    AmqpConnection,
     ConnectionLost,
-    Link,
     close_channel,
     guarded,
     on_closed,
@@ -112,7 +112,7 @@ class Message(NamedTuple):
 class Publisher:
     """One channel with confirms, opened when it is needed."""
 
-    def __init__(self, link: Link, clock: Clock) -> None:
+    def __init__(self, link: AmqpConnection, clock: Clock) -> None:
         self._link = link
         self._clock = clock
         self._confirms: ConfirmChannel | None = None

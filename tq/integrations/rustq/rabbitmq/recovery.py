@@ -13,7 +13,7 @@ from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.integrations.rustq.job import BadJob, Job, JobStatus, from_json
 from tq.integrations.rustq.names import QueueNames
-from tq.integrations.rustq.rabbitmq.connection import Counts, Link, LoginRefused
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection, Counts, LoginRefused
 from tq.integrations.rustq.rabbitmq.consumer import REDELIVERED
 from tq.integrations.rustq.rabbitmq.publisher import Message, Publisher
 from tq.integrations.rustq.storage import LEASE_MS, JobStorage
@@ -44,7 +44,7 @@ class Recovery:
     """Recovers one queue. A job that it publishes twice runs once, because the store detects duplicates."""
 
     def __init__(
-        self, names: QueueNames, storage: JobStorage, publisher: Publisher, link: Link, clock: Clock
+        self, names: QueueNames, storage: JobStorage, publisher: Publisher, link: AmqpConnection, clock: Clock
     ) -> None:
         self._names = names
         self._link = link

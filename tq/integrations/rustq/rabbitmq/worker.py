@@ -21,7 +21,7 @@ from tq.integrations.rustq.handlers import STOPPED, Handlers
 from tq.integrations.rustq.names import QueueNames
 from tq.integrations.rustq.options import WorkerOptions
 from tq.integrations.rustq.rabbitmq.acks import JobRun, Settler
-from tq.integrations.rustq.rabbitmq.connection import Link
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.consumer import ConsumerChannel, Subscription
 from tq.integrations.rustq.rabbitmq.dispatcher import JobDispatcher
 from tq.integrations.rustq.rabbitmq.publisher import Publisher
@@ -46,7 +46,7 @@ class RabbitWorker:
         self,
         *,
         names: QueueNames,
-        link: Link,
+        link: AmqpConnection,
         storage: JobStorage,
         publisher: Publisher,
         handlers: Handlers,

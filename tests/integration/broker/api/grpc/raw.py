@@ -63,17 +63,17 @@ class RawClient:
         )
         return stream
 
-    def say(self, stream: int, message: bytes) -> None:
+    def send_message(self, stream: int, message: bytes) -> None:
         """Send the request message and half-close the stream."""
         body = struct.pack(">BI", 0, len(message)) + message
         self._socket.sendall(_frame(DATA, END_STREAM, stream, body))
 
     def call(self, path: str, message: bytes, *headers: tuple[bytes, bytes]) -> int:
         stream = self.begin(path, *headers)
-        self.say(stream, message)
+        self.send_message(stream, message)
         return stream
 
-    def pour(self, stream: int, size: int) -> int:
+    def fill_window(self, stream: int, size: int) -> int:
         """Send as much of a `size`-byte message as flow control allows. Return the bytes sent."""
         left = struct.pack(">BI", 0, size) + bytes(size)
         while left:

@@ -19,13 +19,13 @@ from tests.integration.broker.api.grpc.raw import RawClient
 from tests.integration.broker.engine.harness import Engine
 from tests.support.waiting import async_wait_until
 from tq.broker.admission import Admission, Limits
-from tq.broker.api.grpc.server import GrpcDoor
+from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Access, OpenAccess
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
 from tq.broker.stackduck.grpc.servicer import StackDuck
@@ -223,10 +223,10 @@ class Worker:
 class Serving:
     """The running server and its dependencies. `client` has no API key."""
 
-    door: GrpcDoor
+    server: GrpcServer
     engine: Engine
     service: Service
-    observer: Observer
+    observer: RequestCounters
     address: str
     client: Client
     channels: list[grpc.aio.Channel] = field(default_factory=list)
@@ -283,7 +283,7 @@ async def serving(
     *,
     limits: Limits | None = None,
     access: Access | None = None,
-    rates: Rates | None = None,
+    rates: RateLimiter | None = None,
     tls: TlsContext | None = None,
     backend: Backend | None = None,
     idle_s: float = WAIT_S,
@@ -299,14 +299,14 @@ async def serving(
         MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(grace_ms=GRACE_MS, settle_by_id_queue=QUEUE)
     )
     await engine.backend.start()
-    admission, observer = Admission(limits or Limits()), Observer()
+    admission, observer = Admission(limits or Limits()), RequestCounters()
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     service = Service(
         backend or engine.backend, access or OpenAccess(), admission, observer, unhandled.append, rates
     )
     additions = (partial(StackDuck, idle_s=idle_s),)
-    door = GrpcDoor(
+    door = GrpcServer(
         service, admission, observer, engine.feed, additions=additions, clock=_AheadClock(ahead_ms)
     )
     host, port = await door.open("127.0.0.1", 0, tls)

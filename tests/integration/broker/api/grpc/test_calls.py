@@ -11,7 +11,7 @@ import pytest
 from tests.integration.broker.api.grpc.serving import TASK_QUEUE, WAIT_S, refused, run, serving, trailing
 from tq.broker.api.grpc import server
 from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
-from tq.broker.auth.permissions import OpenAccess, Verdict
+from tq.broker.auth.permissions import AuthCallback, OpenAccess
 from tq.errors import AuthenticationFailed, RateLimited, Unsupported
 from tq.messages import Submit
 from tq.proto import taskqueue_pb2 as pb
@@ -26,7 +26,7 @@ class NoVerdict(OpenAccess):
 
     is_open = False
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         return
 
 
@@ -35,7 +35,7 @@ class RejectAll(OpenAccess):
 
     is_open = False
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         verdict(AuthenticationFailed())
 
 
@@ -66,7 +66,7 @@ def test_submit_abandoned_in_flight_leaks_no_call() -> None:
                 left = await refused(here.client.ask(TASK, timeout=0.2))
                 assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
-            await here.until(lambda: here.door.calls_count == 0)
+            await here.until(lambda: here.server.calls_count == 0)
             here.engine.log.holds = False
             here.engine.log.commit_held()
             assert await here.client.submit()
@@ -93,9 +93,9 @@ def test_server_closes_while_a_key_is_being_checked() -> None:
     async def scenario() -> None:
         async with serving(access=NoVerdict()) as here:
             waiting = asyncio.ensure_future(refused(here.client.ask(TASK)))
-            await here.until(lambda: here.door.calls_count == 1)
+            await here.until(lambda: here.server.calls_count == 1)
             async with asyncio.timeout(WAIT_S):
-                await here.door.close(0)
+                await here.server.close(0)
 
             assert (await waiting).code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
@@ -109,7 +109,7 @@ def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPatch) ->
         async with serving() as here:
             here.engine.log.holds = True
             held = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(2)]
-            await here.until(lambda: here.door.calls_count == 2)
+            await here.until(lambda: here.server.calls_count == 2)
             error = await refused(here.client.ask(TASK))
             here.engine.log.holds = False
             here.engine.log.commit_held()

@@ -23,7 +23,7 @@ from tests.integration.broker.api.grpc.serving import (
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.support.logged import logged
 from tq.broker.api.errors import STATUS_OF
-from tq.broker.backend import Answer, Peer
+from tq.broker.backend import Peer, ReplyCallback
 from tq.errors import BY_CODE, OutcomeUnknown, TqError, from_code
 from tq.ids import to_text
 from tq.messages import GetStats, Request, Stats, Submit
@@ -37,7 +37,7 @@ class Failing(MemoryBackend):
         super().__init__()
         self._error = error
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self.seen.append(request)
         answer(self._error)
 
@@ -45,7 +45,7 @@ class Failing(MemoryBackend):
 class Unencodable(MemoryBackend):
     """Returns a reply that cannot be encoded."""
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         answer(Stats(*("secret",) * 17, ()))  # type: ignore[arg-type]
 
 

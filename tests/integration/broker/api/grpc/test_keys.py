@@ -22,7 +22,7 @@ from tests.integration.broker.api.grpc.serving import (
 from tests.integration.broker.auth.keyring import key, keyring
 from tq.broker.admission import Limits
 from tq.broker.auth.permissions import Permission
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed
 from tq.ids import new_id
@@ -124,7 +124,7 @@ def test_malformed_request_is_authorized_and_rate_limited_before_validation(
 ) -> None:
     async def scenario() -> None:
         access = keyring(key("ci", "secret", (NEEDED[method],), rate=2), key("w", "worker", (WORK,)))
-        async with serving(access=access, rates=Rates(ManualClock().monotonic_ms)) as here:
+        async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
             codes = []
             for token in ("", "worker", "secret", "secret", "secret"):
                 error = await refused(here.connect(token).raw(TASK_QUEUE, method, b"\xff"))
@@ -233,7 +233,7 @@ def test_rate_limited_call_gets_a_retry_delay() -> None:
     async def scenario() -> None:
         clock = ManualClock()
         access = keyring(key("ci", "secret", rate=2.0), clock=clock)
-        async with serving(access=access, rates=Rates(clock.monotonic_ms)) as here:
+        async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
             client = here.connect("secret")
             await client.submit()
             await client.submit()
@@ -253,7 +253,7 @@ def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
     async def scenario() -> None:
         clock = ManualClock()
         access = keyring(key("ci", "secret", rate=1.0), clock=clock)
-        async with serving(access=access, rates=Rates(clock.monotonic_ms)) as here:
+        async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
             client = here.connect("secret")
             answers = [await client.ask(duck.EnqueueJobRequest(payload="1"), STACKDUCK) for _ in range(2)]
 
@@ -265,7 +265,7 @@ def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
 def test_wait_and_update_stream_each_count_as_one_request() -> None:
     async def scenario() -> None:
         access = keyring(key("ci", "secret", rate=2.0), key("ops", "other", rate=100.0))
-        async with serving(access=access, rates=Rates(ManualClock().monotonic_ms)) as here:
+        async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
             limited, other = here.connect("secret"), here.connect("other")
             task_id = await other.submit()
             updates = limited.updates(task_id)

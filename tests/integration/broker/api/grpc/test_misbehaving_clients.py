@@ -72,15 +72,15 @@ def test_call_cancelled_with_its_request_is_not_leaked(path: str, message: pb.Ge
         async with serving() as here:
             raw = here.raw()
             stream = raw.begin(path)
-            await here.until(lambda: here.door.calls_count == 1)
+            await here.until(lambda: here.server.calls_count == 1)
             # The loop sees the request and the cancellation in the same iteration.
-            raw.say(stream, message.SerializeToString())
+            raw.send_message(stream, message.SerializeToString())
             raw.settled()
             raw.cancel(stream)
             raw.settled()
 
-            await here.until(lambda: here.door.calls_count == 0)
-            assert here.door.lasting_count == 0
+            await here.until(lambda: here.server.calls_count == 0)
+            assert here.server.open_stream_count == 0
 
     run(scenario())
 
@@ -94,7 +94,7 @@ def test_work_stream_cancelled_at_once_is_not_leaked() -> None:
             raw.settled()
             assert await here.client.submit()
 
-            await here.until(lambda: here.door.calls_count == 0)
+            await here.until(lambda: here.server.calls_count == 0)
 
     run(scenario())
 
@@ -110,7 +110,7 @@ def test_call_without_a_request_times_out() -> None:
 
             assert BadRequest.code.encode() in end
             assert b"did not arrive" in end
-            await here.until(lambda: here.door.calls_count == 0)
+            await here.until(lambda: here.server.calls_count == 0)
 
     run(scenario())
 
@@ -132,10 +132,10 @@ def test_request_that_arrived_during_a_broker_stall_does_not_time_out() -> None:
         async with serving(limits=Limits(idle_ms=IDLE_MS)) as here:
             raw = here.raw()
             stream = raw.begin(SUBMIT)
-            await here.until(lambda: here.door.calls_count == 1)
-            await here.until(lambda: here.door._acceptors[0]._standing)
+            await here.until(lambda: here.server.calls_count == 1)
+            await here.until(lambda: here.server._acceptors[0]._stalled)
             # Send the request while the loop is blocked for longer than the idle timeout.
-            raw.say(stream, TASK)
+            raw.send_message(stream, TASK)
             raw.settled()
             threading.Event().wait(2 * IDLE_MS / 1000)
 
@@ -151,7 +151,7 @@ def test_full_server_evicts_calls_without_a_request(monkeypatch: pytest.MonkeyPa
         async with serving() as here:
             raw = here.raw()
             first, _ = raw.begin(SUBMIT), raw.begin(SUBMIT)
-            await here.until(lambda: here.door.calls_count == 2)
+            await here.until(lambda: here.server.calls_count == 2)
 
             assert await here.client.submit()
             assert RateLimited.code.encode() in await asyncio.to_thread(raw.end_of, first)
@@ -163,7 +163,7 @@ def test_little_of_a_message_is_buffered_during_authentication() -> None:
     async def scenario() -> None:
         async with serving(access=NoVerdict()) as here:
             raw = here.raw()
-            took = await asyncio.to_thread(lambda: raw.pour(raw.begin(SUBMIT), 10_000_000))
+            took = await asyncio.to_thread(lambda: raw.fill_window(raw.begin(SUBMIT), 10_000_000))
 
             assert took <= 2 * server.LOOKAHEAD_BYTES
 
@@ -181,7 +181,7 @@ def test_slow_requests_over_the_limit_are_refused(monkeypatch: pytest.MonkeyPatc
             assert all(BrokerUnavailable.code.encode() in end for end in ends)
 
             # The oldest call survives. Calls that need no key are evicted first.
-            raw.say(first, TASK)
+            raw.send_message(first, TASK)
             assert b"grpc-status\x010" in await asyncio.to_thread(raw.end_of, first)
 
     run(scenario())
@@ -195,10 +195,10 @@ def test_stalled_health_watcher_does_not_block_others() -> None:
         async with serving() as here:
             raw = here.raw(window=0)
             raw.call(WATCH, b"")
-            await here.until(lambda: here.door.lasting_count == 1)
+            await here.until(lambda: here.server.open_stream_count == 1)
             reading = watch(here.client)
             first = await reading.read()
-            here.door.stop_accepting()
+            here.server.stop_accepting()
             second = await reading.read()
 
             seen = [health_pb2.HealthCheckResponse.FromString(each).status for each in (first, second)]
@@ -218,14 +218,14 @@ def test_unread_large_responses_are_bounded_per_connection() -> None:
             raw = here.raw(window=0)
             for _ in range(3):
                 raw.call(STATUS, request)
-            await here.until(lambda: here.door.calls_count == 3)
+            await here.until(lambda: here.server.calls_count == 3)
             end = await asyncio.to_thread(raw.end_of, raw.call(STATUS, request))
 
             assert RateLimited.code.encode() in end
             assert len((await here.client.status(task_id, with_payload=True)).payload) == 1_000_000
             raw.close()
-            await here.until(lambda: here.door.calls_count == 0)
-            assert here.door.unread_bytes == 0
+            await here.until(lambda: here.server.calls_count == 0)
+            assert here.server.unread_bytes == 0
 
     run(scenario())
 
@@ -239,8 +239,8 @@ def test_unread_response_times_out(log: StringIO) -> None:
             raw.call(STATUS, request)
             await here.until(lambda: here.observer.rejections[BrokerUnavailable.code])
 
-            await here.until(lambda: here.door.calls_count == 0)
-            assert here.door.unread_bytes == 0
+            await here.until(lambda: here.server.calls_count == 0)
+            assert here.server.unread_bytes == 0
 
     run(scenario())
     assert [json.loads(line)["event"] for line in log.getvalue().splitlines()] == ["stream_cut"]
@@ -288,7 +288,7 @@ def test_call_during_shutdown_is_unavailable(monkeypatch: pytest.MonkeyPatch) ->
             raw.settled()
             # gRPC core has every call, but the loop sees some only after shutdown has begun.
             reading = asyncio.to_thread(lambda: [raw.end_of(stream) for stream in streams])
-            ends, _ = await asyncio.gather(reading, here.door.close(5_000))
+            ends, _ = await asyncio.gather(reading, here.server.close(5_000))
 
             late = [end for end in ends if BrokerUnavailable.code.encode() in end]
             assert all(b"grpc-status\x010" in end for end in ends if end not in late)
@@ -306,7 +306,7 @@ def test_shutdown_does_not_wait_for_anonymous_streams(path: str) -> None:
             await call.write(b"")
             await call.read()
             async with asyncio.timeout(WAIT_S / 2):
-                await here.door.close(60_000)
+                await here.server.close(60_000)
             error = await refused(call.read())
 
             assert (error.code(), trailing(error)["tq-code"]) == (
@@ -318,7 +318,7 @@ def test_shutdown_does_not_wait_for_anonymous_streams(path: str) -> None:
 
 
 def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "STRANGERS_MAX", 2)
+    monkeypatch.setattr(server, "HEALTH_WATCHES_MAX", 2)
 
     async def scenario() -> None:
         async with serving() as here:
@@ -327,7 +327,7 @@ def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
                 await each.read()
             error = await refused(watch(here.client).read())
             held[0].cancel()
-            await here.until(lambda: here.door.lasting_count == 1)
+            await here.until(lambda: here.server.open_stream_count == 1)
 
             assert (error.code(), trailing(error)["tq-code"]) == (
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -339,7 +339,7 @@ def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_reflection_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "DESCRIBED_MAX", 1)
+    monkeypatch.setattr(server, "REFLECTION_STREAMS_MAX", 1)
 
     async def scenario() -> None:
         async with serving() as here:

@@ -75,7 +75,7 @@ def test_health_is_serving_until_the_broker_is_asked_to_stop(service: str) -> No
         async with serving() as here:
             call = health(here.client, service)
             before = await call.read()
-            here.door.stop_accepting()
+            here.server.stop_accepting()
             after = await call.read()
 
             assert (before.status, after.status) == (SERVING, NOT_SERVING)
@@ -91,7 +91,7 @@ def test_calls_in_flight_complete_during_shutdown() -> None:
             here.engine.log.holds = True
             submitting = asyncio.ensure_future(here.client.submit())
             await here.until(lambda: here.observer.requests[Submit])
-            closing = asyncio.ensure_future(here.door.close(5_000))
+            closing = asyncio.ensure_future(here.server.close(5_000))
             here.engine.log.commit_held()
             await closing
 
@@ -103,10 +103,10 @@ def test_calls_in_flight_complete_during_shutdown() -> None:
 def test_close_is_idempotent() -> None:
     async def scenario() -> None:
         async with serving() as here:
-            here.door.stop_accepting()
-            here.door.stop_accepting()
-            await here.door.close(0)
-            await here.door.close(0)
+            here.server.stop_accepting()
+            here.server.stop_accepting()
+            await here.server.close(0)
+            await here.server.close(0)
 
     run(scenario())
 
@@ -114,7 +114,7 @@ def test_close_is_idempotent() -> None:
 def test_every_service_is_on_a_second_port_too() -> None:
     async def scenario() -> None:
         async with serving() as here:
-            host, port = await here.door.open("127.0.0.1", 0)
+            host, port = await here.server.open("127.0.0.1", 0)
             task_id = await here.client.submit()
             here.address = f"{host}:{port}"
 
@@ -128,7 +128,7 @@ def test_port_in_use_raises_os_error() -> None:
         async with serving() as here:
             port = int(here.address.rpartition(":")[2])
             with pytest.raises(OSError, match="in use"):
-                await here.door.open("127.0.0.1", port)
+                await here.server.open("127.0.0.1", port)
 
     run(scenario())
 

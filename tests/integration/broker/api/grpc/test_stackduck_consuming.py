@@ -108,7 +108,7 @@ def test_disconnected_consumer_can_complete_within_the_grace_period() -> None:
             consumer = here.client.consume("mail")
             await consumer.read()
             consumer.cancel()
-            await here.until(lambda: here.door.lasting_count == 0)
+            await here.until(lambda: here.server.open_stream_count == 0)
 
             assert await complete(here, job_id)
             assert await status_of(here, job_id) == "completed"
@@ -124,9 +124,9 @@ def test_new_jobs_go_only_to_connected_consumers() -> None:
             await gone.read()
             await here.until(lambda: here.engine.backend.measures().pending == {"stackduck": 0})
             gone.cancel()
-            await here.until(lambda: here.door.lasting_count == 0)
+            await here.until(lambda: here.server.open_stream_count == 0)
             live = here.client.consume("mail")
-            await here.until(lambda: here.door.lasting_count == 1)
+            await here.until(lambda: here.server.open_stream_count == 1)
             ids = [await enqueue(here) for _ in range(10)]
             notifications: dict[str, str] = {}
             while len(notifications) < len(ids):
@@ -188,7 +188,7 @@ def test_unread_jobs_are_redelivered() -> None:
             stuck = here.connect().consume("mail")
             await stuck.read()
             stuck.cancel()
-            await here.until(lambda: here.door.lasting_count == 0)
+            await here.until(lambda: here.server.open_stream_count == 0)
             other = here.client.consume("mail")
             # One was read, and some may be on the wire; both come back when the grace is over.
             seen = {(await other.read()).job.id for _ in ids}
@@ -203,7 +203,7 @@ def test_two_consumers_share_the_jobs() -> None:
     async def scenario() -> None:
         async with serving() as here:
             one, two = here.client.consume("mail"), here.connect().consume("mail")
-            await here.until(lambda: here.door.lasting_count == 2)
+            await here.until(lambda: here.server.open_stream_count == 2)
             ids = {await enqueue(here) for _ in range(20)}
             seen: list[str] = []
             tasks = [asyncio.ensure_future(reader(call, seen)) for call in (one, two)]
@@ -264,7 +264,7 @@ def test_shutdown_ends_streams_and_releases_their_jobs() -> None:
             await dequeue(here, "other")
             consumer = here.client.consume("mail")
             await consumer.read()
-            here.door.stop_accepting()
+            here.server.stop_accepting()
             error = await refused(consumer.read())
 
             assert error.code() == grpc.StatusCode.UNAVAILABLE
@@ -314,7 +314,7 @@ def test_disconnect_during_registration_leaks_no_session() -> None:
             consumer = here.client.consume("mail")
             await here.until(lambda: here.observer.requests[Register] == 1)
             consumer.cancel()
-            await here.until(lambda: here.door.calls_count == 0)
+            await here.until(lambda: here.server.calls_count == 0)
             here.engine.log.commit_held()
 
             assert (await here.client.ask(pb.GetStatsRequest())).worker_count == 0

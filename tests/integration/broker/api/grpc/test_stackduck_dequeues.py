@@ -110,7 +110,7 @@ def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
             leaving = asyncio.ensure_future(dequeue(here))
             await here.until(lambda: here.observer.requests[Claim] == 2)
             leaving.cancel()
-            await here.until(lambda: here.door.calls_count == 0)
+            await here.until(lambda: here.server.calls_count == 0)
             here.engine.log.commit_held()
             await here.until_settled(job_id)
 
@@ -128,7 +128,7 @@ def test_cancellation_during_registration_leaks_no_session() -> None:
             leaving = asyncio.ensure_future(dequeue(here))
             await here.until(lambda: here.observer.requests[Register] == 1)
             leaving.cancel()
-            await here.until(lambda: here.door.calls_count == 0)
+            await here.until(lambda: here.server.calls_count == 0)
             here.engine.log.commit_held()
 
             await until_workers(here, 0)

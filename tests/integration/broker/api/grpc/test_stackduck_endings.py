@@ -11,7 +11,7 @@ from tests.integration.broker.api.grpc.stackduck_calls import complete, dequeue,
 from tests.integration.broker.auth.keyring import key, keyring
 from tq.broker.api.grpc import server
 from tq.broker.auth.permissions import Permission
-from tq.broker.backend import Answer
+from tq.broker.backend import ReplyCallback
 from tq.broker.service import Caller, Service
 from tq.errors import BrokerUnavailable
 from tq.messages import Request, Settle
@@ -24,7 +24,7 @@ def test_job_completed_while_another_node_becomes_leader_is_completed(
 ) -> None:
     handle, refusals = Service.handle, [BrokerUnavailable("no leader")] * 2
 
-    def without_leader(service: Service, caller: Caller, request: Request, answer: Answer) -> None:
+    def without_leader(service: Service, caller: Caller, request: Request, answer: ReplyCallback) -> None:
         if isinstance(request, Settle) and refusals:
             answer(refusals.pop())
         else:

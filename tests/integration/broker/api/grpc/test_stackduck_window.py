@@ -54,7 +54,7 @@ def test_slow_consumer_leaves_the_backlog_to_others() -> None:
             second = [(await other.read()).job.id for _ in range(40)]
 
             assert (first, second, pending(here)) == (ids[:40], ids[40:80], 20)
-            here.door.stop_accepting()
+            here.server.stop_accepting()
             assert (await refused(slow.read())).code() == grpc.StatusCode.UNAVAILABLE
 
     run(scenario())

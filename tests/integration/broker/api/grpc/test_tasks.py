@@ -224,7 +224,7 @@ def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
             waiting = asyncio.ensure_future(here.client.status(task_id, wait_seconds=60))
-            await here.until(lambda: here.door.lasting_count)
+            await here.until(lambda: here.server.open_stream_count)
             worker = await here.client.worker("echo")
             await worker.settle(await worker.delivery(), result=b"done")
             found = await waiting
@@ -266,10 +266,10 @@ def test_cancelled_wait_is_not_leaked() -> None:
         async with serving() as here:
             task_id = await here.client.submit()
             waiting = asyncio.ensure_future(here.client.status(task_id, wait_seconds=60))
-            await here.until(lambda: here.door.lasting_count == 1)
+            await here.until(lambda: here.server.open_stream_count == 1)
             waiting.cancel()
 
-            await here.until(lambda: here.door.lasting_count == 0)
+            await here.until(lambda: here.server.open_stream_count == 0)
 
     run(scenario())
 

@@ -77,7 +77,7 @@ def test_cancelled_stream_unsubscribes() -> None:
             call.cancel()
 
             await here.until(lambda: not here.engine.feed.has_listeners)
-            assert here.door.lasting_count == 0
+            assert here.server.open_stream_count == 0
 
     run(scenario())
 
@@ -105,7 +105,7 @@ def test_stream_ends_when_the_server_closes() -> None:
         async with serving() as here:
             call = here.client.updates(await here.client.submit())
             await call.read()
-            await here.door.close(100)
+            await here.server.close(100)
 
             assert (await refused(call.read())).code() == grpc.StatusCode.UNAVAILABLE
 

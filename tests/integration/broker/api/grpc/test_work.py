@@ -156,7 +156,7 @@ def test_disconnected_worker_loses_its_leases_after_the_grace_period() -> None:
             worker = await here.client.worker("echo")
             await worker.delivery()
             worker.call.cancel()
-            await here.until(lambda: here.door.lasting_count == 0)
+            await here.until(lambda: here.server.open_stream_count == 0)
             await here.pass_time(GRACE_MS + 1)
             other = await here.client.worker("echo")
             delivery = await other.delivery()
@@ -304,8 +304,8 @@ def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_requeued() 
             )
             await worker.call.write(pb.WorkRequest(register=register))
 
-            await here.until(lambda: here.door.lasting_count == 1)
-            await here.until(lambda: here.door.lasting_count == 0)
+            await here.until(lambda: here.server.open_stream_count == 1)
+            await here.until(lambda: here.server.open_stream_count == 0)
             await here.pass_time(GRACE_MS + 1)
             other = await here.client.worker("echo", capacity=100)
             await other.until(lambda: len(other.deliveries) == 100)
@@ -326,12 +326,12 @@ def test_results_are_accepted_while_unread_responses_fill_the_memory_budget() ->
             raw = here.raw(window=0)
             for _ in range(2):
                 raw.call(f"/{TASK_QUEUE}/GetTaskStatus", request)
-            await here.until(lambda: here.door.unread_bytes > 1_500_000)
+            await here.until(lambda: here.server.unread_bytes > 1_500_000)
             refusal = await refused(here.client.status(task_id))
             heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1))
             answer = await worker.settle(delivery, result=b"out")
             raw.close()
-            await here.until(lambda: here.door.unread_bytes == 0)
+            await here.until(lambda: here.server.unread_bytes == 0)
 
             assert refusal.code() == grpc.StatusCode.UNAVAILABLE
             assert not heartbeat_reply.HasField("error") and not answer.HasField("error")
@@ -363,12 +363,12 @@ def test_worker_is_notified_of_shutdown_before_its_stream_closes() -> None:
             await here.client.submit()
             worker = await here.client.worker("echo")
             delivery = await worker.delivery()
-            here.door.stop_accepting()
+            here.server.stop_accepting()
             here.service.drain()
-            here.door.broadcast(Draining(2_000, "the broker is stopping"))
+            here.server.broadcast(Draining(2_000, "the broker is stopping"))
             await worker.until(lambda: worker.draining)
             answer = await worker.settle(delivery)
-            closing = asyncio.ensure_future(here.door.close(1_000))
+            closing = asyncio.ensure_future(here.server.close(1_000))
             status = await worker.read_to_end()
             await closing
 
@@ -383,7 +383,7 @@ def test_call_to_a_closed_server_is_unavailable() -> None:
     async def scenario() -> None:
         async with serving() as here:
             await here.client.ask(pb.GetStatsRequest())
-            await here.door.close(0)
+            await here.server.close(0)
             error = await refused(here.client.ask(pb.GetStatsRequest()))
 
             assert error.code() == grpc.StatusCode.UNAVAILABLE

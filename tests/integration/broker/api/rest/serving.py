@@ -11,7 +11,7 @@ from pathlib import Path
 
 import httpx
 
-from tests.integration.broker.api.serving import WAIT_S, Dialler
+from tests.integration.broker.api.serving import WAIT_S, ProtocolClient
 from tests.integration.broker.api.serving import run as run  # noqa: PLC0414  re-exported
 from tests.support.waiting import async_wait_until
 from tq.broker.admission import Admission, Limits
@@ -19,11 +19,11 @@ from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
 from tq.broker.api.rest.server import RestServer
 from tq.broker.auth.permissions import Access, OpenAccess
-from tq.broker.auth.rate_limit import Rates
-from tq.broker.backend import Answer, Capabilities, Peer
-from tq.broker.events import Feed
+from tq.broker.auth.rate_limit import RateLimiter
+from tq.broker.backend import Capabilities, Peer, ReplyCallback
+from tq.broker.events import EventBus
 from tq.broker.lifecycle import Fatal
-from tq.broker.metrics.request_counters import Observer
+from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.node import Node
 from tq.broker.service import Service
 from tq.clock import SystemClock
@@ -96,7 +96,7 @@ class RunningBroker:
     node: Node
     addresses: dict[str, str]
     http: httpx.AsyncClient
-    dialled: list[Dialler] = field(default_factory=list)
+    dialled: list[ProtocolClient] = field(default_factory=list)
 
     async def submit(self, **fields: object) -> str:
         """Submit one task and return its id; the type is `t` unless given."""
@@ -104,10 +104,10 @@ class RunningBroker:
         assert answer.status_code == 201, answer.text
         return str(answer.json()["task_id"])
 
-    async def dial(self, role: str = "worker") -> Dialler:
+    async def dial(self, role: str = "worker") -> ProtocolClient:
         """Open a TCP protocol connection."""
         host, port = self.addresses["tcp"].split(":")
-        peer = Dialler(*await asyncio.open_connection(host, int(port)))
+        peer = ProtocolClient(*await asyncio.open_connection(host, int(port)))
         peer.core.start_hello(role)
         peer.flush()
         await peer.next(Welcomed)
@@ -158,7 +158,7 @@ class ScriptedBackend:
 
     def __init__(self) -> None:
         self.replies: dict[type[Request], Reply | TqError] = dict(DEFAULT_REPLIES)
-        self.held: list[tuple[Peer, Answer]] = []
+        self.held: list[tuple[Peer, ReplyCallback]] = []
         self.hold = False
         self.seen: list[Request] = []
         self.gone: list[Peer] = []
@@ -173,7 +173,7 @@ class ScriptedBackend:
     def disconnected(self, peer: Peer) -> None:
         self.gone.append(peer)
 
-    def handle(self, peer: Peer, request: Request, answer: Answer) -> None:
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         self.seen.append(request)
         self.peers.append(peer)
         if self.hold:
@@ -228,9 +228,9 @@ class ScriptedServer:
 
     server: RestServer
     backend: ScriptedBackend
-    feed: Feed
+    feed: EventBus
     parts: RestContext
-    observer: Observer
+    observer: RequestCounters
     host: str
     port: int
     http: httpx.AsyncClient
@@ -250,19 +250,19 @@ async def scripted(
     *,
     limits: Limits | None = None,
     access: Access | None = None,
-    rates: Rates | None = None,
-    feed: Feed | None = None,
+    rates: RateLimiter | None = None,
+    feed: EventBus | None = None,
     bodies: BodyReader | None = None,
     call_s_max: float = WAIT_S,
     check_s: float = WAIT_S,
 ) -> AsyncIterator[ScriptedServer]:
     """Fails the test if any exception reaches the event loop."""
-    backend, observer = ScriptedBackend(), Observer()
+    backend, observer = ScriptedBackend(), RequestCounters()
     admission = Admission(limits or Limits())
     defects: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
     service = Service(backend, access or OpenAccess(), admission, observer, defects.append, rates)
-    feed = feed or Feed()
+    feed = feed or EventBus()
     parts = RestContext(
         service,
         observer,

@@ -10,8 +10,8 @@ from starlette.routing import BaseRoute
 from tests.integration.broker.api.rest.serving import JSON, ScriptedServer, run, scripted
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
-from tq.broker.auth.permissions import PERMISSION_OF, Permission, Principal, Verdict, principal
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.permissions import PERMISSION_OF, AuthCallback, Permission, Principal, principal
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.errors import AuthenticationFailed, BadRequest
 from tq.ids import new_id, to_text
 from tq.messages import GetTask, Submit, Watch, Watching
@@ -39,10 +39,10 @@ class Keys:
     def __init__(self) -> None:
         self.known = {str(each): principal(str(each), (each,)) for each in Permission}
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         verdict(self.known.get(token) or AuthenticationFailed())
 
-    def knows(self, who: Principal) -> bool:
+    def is_key_valid(self, who: Principal) -> bool:
         return who.name in self.known
 
 
@@ -182,7 +182,7 @@ def test_authentication_precedes_validation(method: str, path: str) -> None:
 @pytest.mark.parametrize(("method", "path"), MALFORMED)
 def test_malformed_request_counts_against_the_rate_limit(method: str, path: str) -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=2)) as server:
+        async with scripted(rates=RateLimiter(lambda: 0, per_address=2)) as server:
             answers = [await server.http.request(method, path, headers=JSON) for _ in range(3)]
 
         assert [answer.status_code for answer in answers] == [400, 400, 429]
@@ -193,7 +193,7 @@ def test_malformed_request_counts_against_the_rate_limit(method: str, path: str)
 
 def test_rejected_request_is_counted_once() -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=2)) as server:
+        async with scripted(rates=RateLimiter(lambda: 0, per_address=2)) as server:
             server.backend.replies[Submit] = BadRequest("dependencies: do not exist")
             answers = [await server.http.post("/api/v1/tasks", json={"task_type": "t"}) for _ in range(3)]
 
@@ -204,7 +204,7 @@ def test_rejected_request_is_counted_once() -> None:
 
 def test_long_poll_is_counted_once() -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=1)) as server:
+        async with scripted(rates=RateLimiter(lambda: 0, per_address=1)) as server:
             server.backend.replies[Watch] = Watching(ended=(VIEW,), unknown=())
             server.backend.replies[GetTask] = VIEW
             answers = [

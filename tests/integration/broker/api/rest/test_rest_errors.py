@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.broker.api.rest.serving import JSON, TASKS, run, scripted
 from tq.broker.api.errors import status_of
-from tq.broker.auth.rate_limit import Rates
+from tq.broker.auth.rate_limit import RateLimiter
 from tq.errors import BY_CODE, OutcomeUnknown, QueueFull, TqError
 from tq.ids import to_text
 from tq.messages import Cancel, GetStats, Submit
@@ -242,7 +242,7 @@ def test_internal_error_hides_its_details(verb: type[Submit] | type[GetStats]) -
 
 def test_rate_limits_are_told_in_headers_and_a_batch_costs_what_it_holds() -> None:
     async def scenario() -> None:
-        async with scripted(rates=Rates(lambda: 0, per_address=10)) as server:
+        async with scripted(rates=RateLimiter(lambda: 0, per_address=10)) as server:
             first = await server.http.post(TASKS, json={"task_type": "t"})
             batch = await server.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
             refused = await server.http.get("/api/v1/stats")

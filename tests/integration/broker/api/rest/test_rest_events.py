@@ -19,7 +19,7 @@ from tests.integration.broker.api.serving import WAIT_S
 from tq.broker.admission import Limits
 from tq.broker.api.rest.routes.events import BEARER, SUBPROTOCOL
 from tq.broker.auth.permissions import Permission
-from tq.broker.events import Feed
+from tq.broker.events import EventBus
 
 EVENTS = "/api/v1/events"
 
@@ -37,7 +37,7 @@ def id_of(queue: str) -> str:
     return str(uuid5(NAMESPACE_OID, queue))
 
 
-def tell(feed: Feed, *queues: str, size: int = 0) -> None:
+def tell(feed: EventBus, *queues: str, size: int = 0) -> None:
     """One task update for each queue."""
     fields = (
         {"task_id": id_of(queue), "task_type": "t", "queue": queue, "status": "pending"} for queue in queues
@@ -126,7 +126,7 @@ def test_stream_resumes_from_a_sequence_number() -> None:
 
 def test_gap_is_reported() -> None:
     async def scenario() -> None:
-        async with scripted(feed=Feed(2)) as server:
+        async with scripted(feed=EventBus(2)) as server:
             async with connect(address(server)) as socket:
                 await server.until(lambda: server.feed.has_listeners)
                 tell(server.feed, "a")
@@ -145,7 +145,7 @@ def test_gap_is_reported() -> None:
 
 def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_others_are_not() -> None:
     async def scenario() -> None:
-        async with scripted(feed=Feed(50)) as server:
+        async with scripted(feed=EventBus(50)) as server:
             async with (
                 connect(address(server), max_queue=1, ping_interval=None) as slow,
                 connect(address(server, "?queues=last"), ping_interval=None) as quick,
@@ -181,7 +181,7 @@ def test_a_dropped_reader_that_goes_on_not_reading_is_cut() -> None:
     async def scenario() -> None:
         limits = Limits(unread_ms=80, linger_ms=80)
         async with (
-            scripted(feed=Feed(10), limits=limits) as server,
+            scripted(feed=EventBus(10), limits=limits) as server,
             connect(address(server), max_queue=1, ping_interval=None, close_timeout=0.1) as slow,
         ):
             await server.until(lambda: server.feed.has_listeners)

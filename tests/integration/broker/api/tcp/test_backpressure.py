@@ -23,7 +23,7 @@ def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
             await client.ask(Submit(tasks))
             await here.until(lambda: connection.is_behind)
 
-            worker.read_again()
+            worker.resume_reading()
             delivered = 0
             while delivered < len(tasks):
                 push = await worker.next_push()

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S, Dialler, Serving, run, serving
+from tests.integration.broker.api.serving import WAIT_S, ProtocolClient, Serving, run, serving
 from tq.broker.admission import Limits
 from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
@@ -22,7 +22,7 @@ def test_one_connection_too_many_is_told_the_limit_and_the_others_stay() -> None
     async def scenario() -> None:
         async with serving(Limits(connections_max=2)) as here:
             first, second = await here.dial(), await here.dial()
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client")
             writer.write(core.data_to_send())
@@ -48,7 +48,7 @@ def test_only_connections_without_a_hello_are_evicted(
     async def scenario() -> None:
         async with serving(Limits(connections_max=3)) as here:
             first = await here.dial()
-            silent = [await here.stranger() for _ in range(2)]
+            silent = [await here.connect_raw() for _ in range(2)]
             silent[1][1].write(b"\0\0")
             await here.until(lambda: here.observer.connections_open == 3)
             others = [await here.dial() for _ in range(2)]
@@ -59,7 +59,7 @@ def test_only_connections_without_a_hello_are_evicted(
             for peer in (first, *others):
                 assert await peer.ask(Ping()) == Done()
             assert here.observer.connections_closed["made_room"] == 2
-            told, _ = await here.stranger()
+            told, _ = await here.connect_raw()
             assert await told.read(-1), "nobody is silent any more"
 
     run(scenario())
@@ -69,9 +69,9 @@ def test_rejections_over_their_limit_are_aborted() -> None:
     async def scenario() -> None:
         async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as here:
             kept = await here.dial()
-            told, _ = await here.stranger()
+            told, _ = await here.connect_raw()
             assert await told.read(-1)
-            dropped, _ = await here.stranger()
+            dropped, _ = await here.connect_raw()
 
             with pytest.raises(ConnectionResetError):
                 if not await dropped.read(-1):
@@ -82,7 +82,7 @@ def test_rejections_over_their_limit_are_aborted() -> None:
     run(scenario())
 
 
-async def _stuff(here: Serving, client: Dialler, payload_bytes: int) -> int:
+async def _stuff(here: Serving, client: ProtocolClient, payload_bytes: int) -> int:
     """Send submits until the server stops reading, and return how many it accepted."""
     sent = 0
     while not client.writer.transport.get_write_buffer_size():
@@ -120,7 +120,7 @@ def test_total_bytes_in_flight_are_limited() -> None:
             for client in (first, second):
                 client.send(Submit((TaskSpec(new_id(), "t", b"x" * 200_000),)))
             await here.until_held(2)
-            assert here.door.is_full
+            assert here.server.is_full
             late = second.send(Ping())
             third = await here.dial()  # a round trip in which the late ping would have been read
             late_too = third.send(Ping())
@@ -131,7 +131,7 @@ def test_total_bytes_in_flight_are_limited() -> None:
 
             assert await second.reply_to(late) == await third.reply_to(late_too) == Done()
             assert await fourth.ask(Ping()) == Done()
-            assert not here.door.is_full
+            assert not here.server.is_full
 
     run(scenario())
 
@@ -145,12 +145,12 @@ def test_long_poll_does_not_hold_bytes_in_flight() -> None:
             submit = client.core.send_request(Submit((task,)))
             client.send(GetTask(task.task_id, wait_ms=60_000))
             await here.until_held(2)
-            assert here.door.is_full
+            assert here.server.is_full
 
             here.backend.release_one()
 
             assert isinstance(await client.reply_to(submit), Submitted)
-            assert not here.door.is_full
+            assert not here.server.is_full
 
     run(scenario())
 
@@ -161,11 +161,11 @@ def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
             gone, stays = await here.dial(), await here.dial()
             here.backend.hold = True
             gone.send(Submit((TaskSpec(new_id(), "t", b"x" * 400_000),)))
-            await here.until(lambda: here.door.is_full)
+            await here.until(lambda: here.server.is_full)
             gone.writer.transport.abort()
             # A connection that is not read is only seen to be gone once it is written to.
-            while here.door.is_full:
-                here.door.broadcast(Draining(1, ""))
+            while here.server.is_full:
+                here.server.broadcast(Draining(1, ""))
                 await asyncio.sleep(0.002)
 
             here.backend.release()
@@ -180,15 +180,15 @@ def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
             greedy, modest, honest = await here.dial(), await here.dial(), await here.dial()
             begun = _submit_bytes(greedy, 900_000)
             greedy.writer.write(begun[:-1])
-            await here.until(lambda: here.door.unfinished_bytes == len(begun) - 1)
+            await here.until(lambda: here.server.unfinished_bytes == len(begun) - 1)
             large = _submit_bytes(modest, 500_000)
             modest.writer.write(large[:-1])
 
-            assert isinstance(await greedy.farewell(), BrokerUnavailable)
+            assert isinstance(await greedy.close_reason(), BrokerUnavailable)
             modest.writer.write(large[-1:])
             assert isinstance(await modest.reply_to(1), Submitted)
             assert await honest.ask(Ping()) == Done()
-            assert here.door.unfinished_bytes == 0
+            assert here.server.unfinished_bytes == 0
             assert here.observer.connections_closed == {"unfinished": 1}
 
     run(scenario())
@@ -206,7 +206,7 @@ def test_completed_frames_do_not_count_as_partial() -> None:
     run(scenario())
 
 
-def _submit_bytes(client: Dialler, payload_bytes: int) -> bytes:
+def _submit_bytes(client: ProtocolClient, payload_bytes: int) -> bytes:
     """A frame that is the client's first request, and not sent."""
     client.core.send_request(Submit((TaskSpec(new_id(), "t", b"x" * payload_bytes),)))
     return client.core.data_to_send()
@@ -243,7 +243,7 @@ def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_unharmed
 
             while here.observer.connections_closed["unread"] == 0:
                 assert isinstance(await honest.ask(GetTask(task.task_id)), TaskView)
-            await here.until(lambda: here.door.connections_held == 1)
+            await here.until(lambda: here.server.connections_held == 1)
             assert await honest.ask(Ping()) == Done()
 
     run(scenario())

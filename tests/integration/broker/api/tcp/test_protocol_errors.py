@@ -56,7 +56,7 @@ def test_a_peer_that_breaks_the_protocol_is_told_and_disconnected_and_others_are
     async def scenario() -> None:
         async with serving() as here:
             honest = await here.dial()
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             writer.write(data)
 
             core = Connection(Role.PEER)
@@ -84,7 +84,7 @@ def test_a_peer_that_breaks_the_protocol_is_told_and_disconnected_and_others_are
 def test_a_client_of_another_protocol_gets_one_readable_line(data: bytes, answer: bytes) -> None:
     async def scenario() -> None:
         async with serving() as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             writer.write(data)
             text = await reader.read(-1)
 
@@ -98,7 +98,7 @@ def test_a_client_of_another_protocol_gets_one_readable_line(data: bytes, answer
 def test_a_tls_client_on_a_plain_port_is_disconnected() -> None:
     async def scenario() -> None:
         async with serving() as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             writer.write(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + os.urandom(64))
 
             await reader.read(-1)
@@ -142,7 +142,7 @@ def test_a_peer_that_leaves_in_the_middle_of_a_frame_harms_nobody() -> None:
 def test_a_peer_that_says_no_hello_in_time_is_told_and_closed() -> None:
     async def scenario() -> None:
         async with serving(QUICK) as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client")
 
@@ -160,7 +160,7 @@ def test_a_peer_that_says_no_hello_in_time_is_told_and_closed() -> None:
 def test_a_hello_that_drips_in_does_not_extend_its_time() -> None:
     async def scenario() -> None:
         async with serving(QUICK) as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             writer.write(struct.pack(">IB", 60_000, FrameType.HELLO))
             while not reader.at_eof() and not here.observer.connections_closed:
                 writer.write(b"\0")
@@ -181,7 +181,7 @@ def test_a_silent_peer_is_closed_and_one_that_pings_is_not() -> None:
                 assert await pinging.ask(Ping()) == Done()
                 await asyncio.sleep(0.01)
 
-            error = await silent.farewell()
+            error = await silent.close_reason()
             assert isinstance(error, BrokerUnavailable)
             assert "ping" in error.text
             assert await pinging.ask(Ping()) == Done()
@@ -196,7 +196,7 @@ def test_a_peer_that_waits_for_a_reply_is_not_idle() -> None:
             here.backend.hold = True
             request_id = waiting.send(Ping())
             await here.until_held(1)
-            await silent.farewell()
+            await silent.close_reason()
 
             here.backend.release()
             assert await waiting.reply_to(request_id) == Done()
@@ -210,7 +210,7 @@ def test_a_frame_that_never_ends_is_dropped() -> None:
             client = await here.dial()
             client.writer.write(struct.pack(">IB", 1000, FrameType.PING) + b"\x91")
 
-            assert isinstance(await client.farewell(), BrokerUnavailable)
+            assert isinstance(await client.close_reason(), BrokerUnavailable)
 
     run(scenario())
 
@@ -223,7 +223,7 @@ def test_a_slow_frame_that_keeps_its_pace_may_take_longer_than_the_idle_time() -
             request_id = slow.core.send_request(Submit((TaskSpec(new_id(), "t", b"x" * 100_000),)))
             data = slow.core.data_to_send()
             slow.writer.write(data[:50_000])  # good for 50 s at this pace
-            await silent.farewell()
+            await silent.close_reason()
 
             slow.writer.write(data[50_000:])
             assert isinstance(await slow.reply_to(request_id), Submitted)
@@ -238,7 +238,7 @@ def test_a_crowd_of_bad_peers_does_not_flood_the_log() -> None:
 
     async def scenario() -> None:
         async with serving() as here:
-            writers = [(await here.stranger())[1] for _ in range(bad)]
+            writers = [(await here.connect_raw())[1] for _ in range(bad)]
             for writer in writers:
                 writer.write(b"\0\0\0\0")
             await here.until(lambda: here.observer.connections_closed["protocol_error"] == bad)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.broker.api.serving import run, serving
 from tq.broker.admission import Limits
-from tq.broker.auth.permissions import Access, Permission, Principal, Verdict, principal
+from tq.broker.auth.permissions import Access, AuthCallback, Permission, Principal, principal
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -69,7 +69,7 @@ def test_a_task_goes_from_client_to_worker_and_its_result_back() -> None:
 def test_the_hello_is_answered_with_the_name_of_the_node() -> None:
     async def scenario() -> None:
         async with serving() as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client", "", "me")
             writer.write(core.data_to_send())
@@ -160,12 +160,12 @@ class OneKey(Access):
     is_open = False
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[str, Verdict]] = []
+        self.waiting: list[tuple[str, AuthCallback]] = []
 
-    def authenticate(self, token: str, verdict: Verdict, address: str = "") -> None:
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         self.waiting.append((token, verdict))
 
-    def knows(self, who: Principal) -> bool:
+    def is_key_valid(self, who: Principal) -> bool:
         return True
 
     def decide(self) -> None:
@@ -196,7 +196,7 @@ def test_an_unknown_key_is_told_so_and_the_connection_ends() -> None:
     async def scenario() -> None:
         access = OneKey()
         async with serving(access=access) as here:
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client", "wrong")
             writer.write(core.data_to_send())
@@ -216,7 +216,7 @@ def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
     async def scenario() -> None:
         access = OneKey()
         async with serving(access=access) as here:
-            _, writer = await here.stranger()
+            _, writer = await here.connect_raw()
             core = Connection(Role.PEER)
             core.start_hello("client", "right")
             writer.write(core.data_to_send())
@@ -240,7 +240,7 @@ def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
             else:
                 client.writer.transport.abort()
             await here.until(lambda: here.observer.connections_open == 0)
-            await here.until(lambda: not here.door.connections_held)
+            await here.until(lambda: not here.server.connections_held)
 
             assert len(here.backend.gone) == 1
             here.backend.gone[0].push(Deliver(()))  # swallowed
@@ -251,10 +251,10 @@ def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
 def test_backend_is_not_notified_without_a_handshake() -> None:
     async def scenario() -> None:
         async with serving() as here:
-            _, writer = await here.stranger()
+            _, writer = await here.connect_raw()
             await here.until(lambda: here.observer.connections_open == 1)
             writer.close()
-            await here.until(lambda: not here.door.connections_held)
+            await here.until(lambda: not here.server.connections_held)
 
             assert here.backend.gone == []
 
@@ -284,7 +284,7 @@ def test_a_reply_for_a_peer_that_has_left_is_dropped() -> None:
             client.send(submit())
             await here.until_held(1)
             client.writer.transport.abort()
-            await here.until(lambda: not here.door.connections_held)
+            await here.until(lambda: not here.server.connections_held)
 
             here.backend.release()
 
@@ -301,27 +301,27 @@ def test_shutdown_pushes_draining_finishes_requests_and_sends_close() -> None:
             under_way = client.send(submit())
             await here.until_held(1)
 
-            here.door.stop_accepting()
+            here.server.stop_accepting()
             here.service.drain()
-            here.door.broadcast(DRAINING)
+            here.server.broadcast(DRAINING)
             refused = client.send(submit())
             assert await client.next_push() == DRAINING
             assert isinstance(await client.reply_to(refused), BrokerUnavailable)
-            assert not await here.door.answered(10)
-            waiting = asyncio.ensure_future(here.door.answered(10_000))
+            assert not await here.server.wait_idle(10)
+            waiting = asyncio.ensure_future(here.server.wait_idle(10_000))
             await asyncio.sleep(0)
             here.backend.release()
             assert await waiting
             assert isinstance(await client.reply_to(under_way), Submitted)
 
-            here.door.close_connections(BrokerUnavailable("the broker stopped"))
-            emptied = asyncio.ensure_future(here.door.wait_disconnected(10_000))
-            error = await client.farewell()
+            here.server.close_connections(BrokerUnavailable("the broker stopped"))
+            emptied = asyncio.ensure_future(here.server.wait_disconnected(10_000))
+            error = await client.close_reason()
             assert isinstance(error, BrokerUnavailable)
             await client.hang_up()
             assert await emptied
             with pytest.raises(ConnectionError):
-                await here.stranger()
+                await here.connect_raw()
 
     run(scenario())
 
@@ -331,11 +331,11 @@ def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
         async with serving() as here:
             client = await here.dial()
 
-            here.door.close_connections(BrokerUnavailable("the broker stopped"))
-            assert not await here.door.wait_disconnected(20)
-            await here.door.cut()
+            here.server.close_connections(BrokerUnavailable("the broker stopped"))
+            assert not await here.server.wait_disconnected(20)
+            await here.server.abort()
 
-            assert not here.door.connections_held
+            assert not here.server.connections_held
             await client.hang_up()
 
     run(scenario())
@@ -349,7 +349,7 @@ def test_close_reaches_the_others_when_a_peer_has_hung_up_unnoticed(run_on: Call
         async with serving() as here:
             with socket.create_connection((here.host, here.port)):
                 other = await here.dial()
-            here.door.close_connections(BrokerUnavailable("the broker stopped"))
-            assert isinstance(await other.farewell(), BrokerUnavailable)
+            here.server.close_connections(BrokerUnavailable("the broker stopped"))
+            assert isinstance(await other.close_reason(), BrokerUnavailable)
 
     run_on(scenario())

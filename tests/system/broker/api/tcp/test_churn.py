@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from tests.integration.broker.api.serving import Dialler, Serving, run, serving
+from tests.integration.broker.api.serving import ProtocolClient, Serving, run, serving
 from tq.broker.admission import Limits
 from tq.errors import TqError
 from tq.ids import new_id
@@ -30,7 +30,7 @@ LIMITS = Limits(
 
 async def babble(here: Serving, rng: random.Random) -> None:
     """Random bytes, from the first one on."""
-    _, writer = await here.stranger()
+    _, writer = await here.connect_raw()
     writer.write(rng.randbytes(rng.randrange(1, 2000)))
     await asyncio.sleep(rng.random() / 50)
     writer.transport.abort()
@@ -38,7 +38,7 @@ async def babble(here: Serving, rng: random.Random) -> None:
 
 async def vanish(here: Serving, rng: random.Random) -> None:
     """Connect and disconnect immediately."""
-    _, writer = await here.stranger()
+    _, writer = await here.connect_raw()
     writer.transport.abort()
 
 
@@ -62,7 +62,7 @@ async def work(here: Serving, rng: random.Random) -> None:
     await _end(peer, rng)
 
 
-async def _end(peer: Dialler, rng: random.Random) -> None:
+async def _end(peer: ProtocolClient, rng: random.Random) -> None:
     if rng.random() < 0.5:
         peer.writer.transport.abort()
     else:
@@ -95,7 +95,7 @@ def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int) -> No
             ends = await asyncio.gather(*crowd, return_exceptions=True)
             assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
 
-            await here.until(lambda: here.door.connections_held == 1)
+            await here.until(lambda: here.server.connections_held == 1)
             assert here.observer.connections_open == 1
             assert await honest.ask(Ping()) == Done()
 

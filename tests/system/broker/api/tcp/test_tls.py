@@ -58,11 +58,11 @@ def test_a_close_is_read_through_tls(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(tls=server_side(certificate)) as here:
             client = await here.dial(tls=client_side(certificate))
-            here.door.close_connections(BrokerUnavailable("the broker stopped"))
+            here.server.close_connections(BrokerUnavailable("the broker stopped"))
 
-            assert isinstance(await client.farewell(), BrokerUnavailable)
+            assert isinstance(await client.close_reason(), BrokerUnavailable)
             client.writer.close()
-            assert await here.door.wait_disconnected(10_000)
+            assert await here.server.wait_disconnected(10_000)
 
     run(scenario())
 
@@ -71,7 +71,7 @@ def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unharmed(ce
     async def scenario() -> None:
         async with serving(tls=server_side(certificate)) as here:
             honest = await here.dial(tls=client_side(certificate))
-            reader, writer = await here.stranger()
+            reader, writer = await here.connect_raw()
             writer.write(b"\0\0\0\x10 this is no handshake")
 
             await asyncio.gather(reader.read(-1), return_exceptions=True)
@@ -85,7 +85,7 @@ def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unharmed(ce
 def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) -> None:
     async def scenario() -> None:
         async with serving(Limits(handshake_ms=60), tls=server_side(certificate)) as here:
-            reader, _ = await here.stranger()
+            reader, _ = await here.connect_raw()
 
             await asyncio.gather(reader.read(-1), return_exceptions=True)
 

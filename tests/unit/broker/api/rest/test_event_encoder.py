@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 from tq.broker.api.rest.routes.events import EventEncoder
-from tq.broker.events import FeedEvent
+from tq.broker.events import BrokerEvent
 
 
-def event(seq: int, **fields: object) -> FeedEvent:
-    return FeedEvent(seq, 1_000, "stats", {"pending_count": seq, **fields})
+def event(seq: int, **fields: object) -> BrokerEvent:
+    return BrokerEvent(seq, 1_000, "stats", {"pending_count": seq, **fields})
 
 
 def test_an_event_is_written_once_however_many_listen() -> None:

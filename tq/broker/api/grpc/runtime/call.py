@@ -33,7 +33,7 @@ INTERNAL_ERROR = "internal error in the broker; see its log"
 _OK = Status()
 
 
-class Prompt(NamedTuple):
+class CallbackHandler(NamedTuple):
     """A unary method that uses callbacks. `begin` must not raise, and must lead to `answer` or `end`."""
 
     begin: Callable[[Call, bytes], None]
@@ -46,13 +46,13 @@ class UnaryRequestHandler(NamedTuple):
     needs_key: bool = True
 
 
-class TwoWay(NamedTuple):
+class BidirectionalHandler(NamedTuple):
     """A coroutine that reads a stream of requests from the call."""
 
     serve: Callable[[Call], Awaitable[None]]
 
 
-Handler: TypeAlias = Prompt | UnaryRequestHandler | TwoWay
+Handler: TypeAlias = CallbackHandler | UnaryRequestHandler | BidirectionalHandler
 """When a coroutine returns, its call ends with OK unless it already has a status."""
 
 
@@ -82,7 +82,7 @@ class Host(Protocol):
         ...
 
 
-class CallOver(Exception):
+class CallEnded(Exception):
     """The peer is gone, or the status has been sent."""
 
 
@@ -113,11 +113,11 @@ class Call:
     def begin(self) -> None:
         """Serve it; never raises."""
         handler = self._handler
-        if not isinstance(handler, Prompt):
+        if not isinstance(handler, CallbackHandler):
             self.watch()
         if handler is None:
             self._host.refuse(self, Unsupported("there is no such method"))
-        elif isinstance(handler, TwoWay):
+        elif isinstance(handler, BidirectionalHandler):
             self._run(handler.serve, self)
         elif isinstance(handler, UnaryRequestHandler) and not handler.needs_key:
             self._receive()
@@ -179,7 +179,7 @@ class Call:
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._open_stream().send_headers(_resolver(waiter))
         if not await waiter:
-            raise CallOver
+            raise CallEnded
 
     async def write(self, data: bytes, *, more_follows: bool = False) -> None:
         """Write a message, waiting for flow control. Raises CallOver.
@@ -187,7 +187,7 @@ class Call:
         With `more_follows`, it may be buffered until the next write, which must come.
         """
         if self._is_ended or self._is_closed:
-            raise CallOver
+            raise CallEnded
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._open_stream().send(data, _resolver(waiter), more_follows=more_follows)
         self._host.runtime.poll()
@@ -195,7 +195,7 @@ class Call:
         if waiter.done() and (self._writes % WRITES_PER_TURN == 0 or len(data) > LARGE_BYTES):
             await asyncio.sleep(0)
         if not await waiter:
-            raise CallOver
+            raise CallEnded
 
     def answer(self, data: bytes) -> None:
         """Send a unary response with status OK. Ignored if the call has ended."""
@@ -221,7 +221,7 @@ class Call:
 
     def _open_stream(self) -> Stream:
         if self._stream is None:
-            raise CallOver
+            raise CallEnded
         return self._stream
 
     # ------------------------------------------------------------ one handler
@@ -239,7 +239,7 @@ class Call:
         handler = self._handler
         if data is None:
             self._host.refuse(self, BadRequest("there was no request"))
-        elif isinstance(handler, Prompt):
+        elif isinstance(handler, CallbackHandler):
             self._host.runtime.expect_reply()
             handler.begin(self, data)
         else:
@@ -254,7 +254,7 @@ class Call:
     async def _guard(self, serve: Callable[..., Awaitable[None]], arguments: tuple[object, ...]) -> None:
         try:
             await serve(*arguments)
-        except CallOver:
+        except CallEnded:
             return
         except Exception as error:  # noqa: BLE001  the details go only to the log
             _log.error("call_failed", f"a gRPC handler raised {type(error).__name__}", exc_info=error)

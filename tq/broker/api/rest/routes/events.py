@@ -22,7 +22,7 @@ from tq.broker.api.rest.errors import ErrorResponder, validation_error
 from tq.broker.api.rest.models.requests import Status
 from tq.broker.api.rest.models.types import Name, TaskIdText
 from tq.broker.api.rest.origins import check_origin
-from tq.broker.events import Feed, FeedEvent, Subscription
+from tq.broker.events import BrokerEvent, EventBus, Subscription
 from tq.broker.service import Caller
 from tq.errors import AuthenticationFailed, BadRequest, TqError
 from tq.limits import INT_MAX
@@ -40,11 +40,11 @@ class EventEncoder:
         self._chars = 0
         self._encoded: dict[int, str] = {}
 
-    def encode(self, event: FeedEvent) -> str:
+    def encode(self, event: BrokerEvent) -> str:
         text = self._encoded.get(event.seq)
         return text if text is not None else self._write(event)
 
-    def _write(self, event: FeedEvent) -> str:
+    def _write(self, event: BrokerEvent) -> str:
         document = {
             "type": event.type,
             "seq": event.seq,
@@ -105,7 +105,7 @@ class EventFilter(BaseModel):
         except BadRequest:
             return None
 
-    def wants(self, event: FeedEvent) -> bool:
+    def wants(self, event: BrokerEvent) -> bool:
         if self.types and event.type not in self.types:
             return False
         if event.type != "task_update":
@@ -125,7 +125,7 @@ class EventStream:
     def __init__(
         self,
         socket: WebSocket,
-        feed: Feed,
+        feed: EventBus,
         encoder: EventEncoder,
         event_filter: EventFilter,
         since: int | None,
@@ -187,7 +187,7 @@ class EventStream:
     def close(self) -> None:
         self._subscription.close()
 
-    def _wants(self, event: FeedEvent) -> bool:
+    def _wants(self, event: BrokerEvent) -> bool:
         return self._filter.wants(event)
 
     def _on_ready(self) -> None:
@@ -199,7 +199,7 @@ class EventStream:
 def add_event_routes(
     router: APIRouter,
     dispatcher: RestDispatcher,
-    feed: Feed,
+    feed: EventBus,
     responder: ErrorResponder,
     stopping: asyncio.Event,
     check_s: float,

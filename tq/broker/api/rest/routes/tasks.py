@@ -48,7 +48,7 @@ from tq.broker.api.rest.models.responses import (
 )
 from tq.broker.api.rest.models.types import OR_NULL, PriorityNumber
 from tq.broker.api.rest.openapi import RESERVED_PATH_ERRORS, response_spec, route_spec
-from tq.broker.parser_process import Offload, takes_long
+from tq.broker.parser_process import ParserProcess, is_slow_to_parse
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError
 from tq.messages import (
     LOCAL,
@@ -99,7 +99,11 @@ class SubmitHandlers:
     """The submit endpoints. They take a plain Request so that `RootMiddleware` can bypass FastAPI."""
 
     def __init__(
-        self, dispatcher: RestDispatcher, bodies: BodyReader, offload: Offload, new_id: Callable[[], bytes]
+        self,
+        dispatcher: RestDispatcher,
+        bodies: BodyReader,
+        offload: ParserProcess,
+        new_id: Callable[[], bytes],
     ) -> None:
         self._dispatcher = dispatcher
         self._bodies = bodies
@@ -137,7 +141,7 @@ class SubmitHandlers:
         return json_response(document, 200 if len(done.existing) == len(tasks) else 201)
 
     async def _read(self, request: Request, read: ReadBody, body: bytes) -> tuple[TaskSpec, ...]:
-        if not takes_long(body):
+        if not is_slow_to_parse(body):
             return read(body, self._new_id, False)
         await self._dispatcher.check_quota(request)
         return await self._offload.run(partial(read, body, self._new_id, True))
