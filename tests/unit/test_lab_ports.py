@@ -1,4 +1,4 @@
-"""The ports that tests reserve: nobody else gets them, and who is told the number may listen there again and again."""
+"""A reserved port is never assigned to another socket, and can be bound repeatedly."""
 
 from __future__ import annotations
 

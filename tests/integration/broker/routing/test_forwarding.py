@@ -53,7 +53,7 @@ HEALTH = Health("healthy", False, "", 0, 0, "strict")
 
 
 class Leader:
-    """A node at the other end of visits: answers by a script, one list of answers per verb, the last one for ever."""
+    """A scripted leader with a list of replies per request type. The last reply repeats."""
 
     def __init__(self) -> None:
         self.script: dict[type[Request], list[Reply | TqError | None]] = {}

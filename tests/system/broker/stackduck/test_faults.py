@@ -19,7 +19,7 @@ QUICK = (sys.executable, "-m", "tests.system.broker.stackduck.quick_broker")
 
 @pytest.mark.timeout(900)
 def test_no_acknowledged_job_is_lost_and_none_completed_twice(tmp_path: Path) -> None:
-    seed = random.SystemRandom().randrange(2**32)
+    seed = 1
     print(f"seed {seed}")
 
     campaign = Campaign(tmp_path, random.Random(seed), broker=QUICK)

@@ -1,4 +1,4 @@
-"""`python -m tests.system.integrations.rustq --rounds N [--victims redis,rabbitmq,broker] [--seed S]`: the campaign; exits 1 on a violation."""
+"""Run the rustq fault campaign. Exits 1 on a violation."""
 
 from __future__ import annotations
 
@@ -96,7 +96,9 @@ def table(history: History, seconds: float) -> str:
         "SIGSTOP and SIGCONT": counts["stops"],
         "workers replaced": counts["workers replaced"],
         "jobs acknowledged": len(history.acknowledged),
-        "adds not done, unknown": f"{counts['adds unavailable'] + counts['adds rejected']}, {counts['adds unknown']}",
+        "adds not done, unknown": (
+            f"{counts['adds unavailable'] + counts['adds rejected']}, {counts['adds unknown']}"
+        ),
         "completed in the record": sum(history.completions.values()),
         "retried": counts["retried"],
         "ran more than once": f"{twice} (of these some were told to fail once)",

@@ -1,7 +1,7 @@
-"""Load on, a server killed or stopped and started again, round after round; then stillness and judgement.
+"""Repeatedly kill or pause a server under load, then verify the jobs.
 
-What must hold: every job whose `add` returned is Completed in the end, no job was completed twice in the record, and none
-was set aside. The record's word is taken where it is written: a store in between counts completions that it accepted.
+Every acknowledged job must complete exactly once in the record, and none may be dead-lettered. A wrapper
+around the storage counts the completions that it accepted.
 """
 
 from __future__ import annotations

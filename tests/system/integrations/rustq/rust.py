@@ -1,7 +1,6 @@
-"""The other side: what rustq's Rust programs put on the wire and do with it, written from its contract alone.
+"""An imitation of rustq's Rust producer and worker, written from its contract without importing tq.
 
-Nothing here imports tq. The bytes are a transcript of what serde writes; the steps are those of its producer and its
-worker, with aio-pika and redis standing in for lapin and redis-rs.
+The bytes match what serde writes. aio-pika and redis stand in for lapin and redis-rs.
 """
 
 from __future__ import annotations
@@ -13,9 +12,17 @@ import aio_pika
 from redis.asyncio import Redis
 
 KEYS = (
-    "id", "job_type", "payload", "status", "created_at", "updated_at",
-    "retry_count", "max_retries", "last_error", "backoff",
-)  # fmt: skip
+    "id",
+    "job_type",
+    "payload",
+    "status",
+    "created_at",
+    "updated_at",
+    "retry_count",
+    "max_retries",
+    "last_error",
+    "backoff",
+)
 
 PRODUCED = (
     b'{"id":"0b0e7f5c-6c55-4b43-9f0c-2f1a3c7f9d11","job_type":"send_email",'

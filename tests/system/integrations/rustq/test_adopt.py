@@ -73,9 +73,18 @@ def test_a_dry_run_counts_and_changes_nothing_and_the_run_moves_everything_once(
 ) -> None:
     ids = asyncio.run(fill(deployment))
     moved = {
-        "messages": 4, "moved": 8, "already_there": 0, "waiting": 2, "failed": 1, "completed": 2, "cancelled": 1,
-        "ended_messages": 1, "unreadable": 1, "processing_left": 1, "broken_left": 0,
-    }  # fmt: skip
+        "messages": 4,
+        "moved": 8,
+        "already_there": 0,
+        "waiting": 2,
+        "failed": 1,
+        "completed": 2,
+        "cancelled": 1,
+        "ended_messages": 1,
+        "unreadable": 1,
+        "processing_left": 1,
+        "broken_left": 0,
+    }
 
     counted = adopt(deployment, broker, "--dry-run")
     assert {name: counted[name] for name in moved} == moved
@@ -217,8 +226,11 @@ def test_stores_that_cannot_be_reached_end_it_with_exit_code_3(deployment: Deplo
     command = (program("tq-admin"), "rustq", "adopt", deployment.name, "--redis-url", deployment.redis_url)
     ended = subprocess.run(
         [*command, "--broker-addr", broker, "--amqp-url", "amqp://127.0.0.1:1"],
-        capture_output=True, text=True, timeout=WAIT_SECONDS_MAX, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=WAIT_SECONDS_MAX,
+        check=False,
+    )
     assert ended.returncode == 3
     assert "RabbitMQ cannot be reached" in ended.stderr
     assert all(line.startswith("tq-admin: ") for line in ended.stderr.splitlines()), ended.stderr

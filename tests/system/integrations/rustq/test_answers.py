@@ -1,4 +1,4 @@
-"""Answers for messages: none stops the worker when its connection is lost, and none answers for another's message."""
+"""Acknowledgements survive a lost connection and never cover another job's message."""
 
 from __future__ import annotations
 

@@ -258,7 +258,7 @@ def test_jobs_of_a_queue_that_is_deleted_under_its_consumers_run_all_the_same(de
     async def scene() -> None:
         async with deployment.queue() as queue, deployment.stores() as (_, channel):
             go, started = asyncio.Event(), Seen()
-            # A type of its own: of jobs that name no queue all of the worker's types come back, other tests' too.
+            # Use a unique type: recovery would also requeue other tests' jobs that name no queue.
             job_type = deployment.name
 
             async def work(data: object) -> None:

@@ -1,4 +1,4 @@
-"""RabbitMQ goes away in the middle of opening a connection: the next try follows, whichever answer was the last."""
+"""The client reconnects if RabbitMQ disappears at any step of the handshake."""
 
 from __future__ import annotations
 

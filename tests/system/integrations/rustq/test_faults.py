@@ -1,4 +1,4 @@
-"""A short form of `make faults`: servers die and stop under load, and nothing acknowledged is lost or done twice."""
+"""A short `make faults`: no acknowledged job is lost or completed twice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What RabbitMQ refuses is said in words that tell what to do, and what cannot get better is not tried again."""
+"""RabbitMQ's rejections produce actionable errors, and permanent ones are not retried."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.integrations.rustq.redis_storage import RedisStorage
 
 
 class Narrow(RabbitServer):
-    """Takes messages of 20 kB at most; those of today take 16 MB, and a byte of a payload is up to four of its message."""
+    """A server that limits messages to 20 kB."""
 
     def _env(self) -> Mapping[str, str]:
         env = super()._env()

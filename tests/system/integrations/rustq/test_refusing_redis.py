@@ -99,7 +99,7 @@ def test_the_end_of_a_job_is_written_when_redis_takes_writes_again(deployment: D
 
 
 class HardOfHearing(Watched):
-    """Misses one cancellation, as redis-py does on Python 3.11 when it comes just as a command has been sent."""
+    """Swallows one cancellation, as redis-py can on Python 3.11 right after sending a command."""
 
     async def end_jobs(self, ends: Sequence[End], worker_id: str) -> Sequence[bool]:
         if not self._has_refused.is_set():

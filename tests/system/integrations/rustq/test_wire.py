@@ -1,4 +1,4 @@
-"""A Rust producer's job runs here, a job added here runs there: bodies, queue arguments and Redis keys agree."""
+"""Message bodies, queue arguments and Redis keys match those of the Rust programs."""
 
 from __future__ import annotations
 

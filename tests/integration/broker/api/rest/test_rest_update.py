@@ -1,5 +1,6 @@
 """Updating a task, alternative spellings of values, and decoded payloads."""
 
+import asyncio
 from base64 import encodebytes
 from pathlib import Path
 
@@ -62,7 +63,7 @@ def test_arguments_and_result_are_shown_decoded(tmp_path: Path) -> None:
 
 def test_ambiguous_result_is_decoded_by_the_kind_of_payload(tmp_path: Path) -> None:
     async def scenario(directory: Path, payload: bytes, expected: object) -> None:
-        directory.mkdir()
+        await asyncio.to_thread(directory.mkdir)
         async with running(directory) as broker:
             task_id = await broker.submit(payload=encodebytes(payload).decode())
             await broker.work(result=b"*")

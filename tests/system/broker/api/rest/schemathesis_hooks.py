@@ -31,7 +31,7 @@ CHANGEABLE = {
 def before_call(context: object, case: Any, kwargs: object) -> None:
     """Dependencies are ids of tasks that exist: a well-formed list of invented ones is refused, and rightly.
 
-    So are two different tasks with one id, and a change of all tasks of a status that none of them can be changed from.
+    So are two different tasks with one id, and a bulk action that their status does not allow.
     """
     if not isinstance(case.body, dict):
         return

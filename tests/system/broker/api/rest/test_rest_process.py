@@ -107,7 +107,7 @@ def test_rest_serves_tls_with_the_broker_certificate(tmp_path: Path) -> None:
 
 def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
     hooks = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-    # 501 is what a broker without a cluster says to a call about one; everything else from 500 on is a finding.
+    # A standalone broker answers cluster requests with 501. Any other 5xx is a failure.
     settings = tmp_path / "schemathesis.toml"
     settings.write_text('[checks.not_a_server_error]\nexpected-statuses = ["2xx", "3xx", "4xx", 501]\n')
     with start_broker(tmp_path) as broker:
