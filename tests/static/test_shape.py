@@ -20,6 +20,8 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
     r"\btime\.sleep\(": (
         (
             "lab/processes.py",
+            "tests/system/worker/test_lease_keeper.py",  # in these two, sleeping is the task under test
+            "tests/system/worker/test_supervisor.py",
             "tests/integration/worker/victim.py",
             "tq/broker/engine/applier.py",
             "tq/worker/executors/interrupt.py",
