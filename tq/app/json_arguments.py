@@ -16,6 +16,7 @@ from tq.app.value_types import ValueTypes, class_hints, function_hints, signatur
 from tq.errors import BadRequest
 
 ERRORS_SHOWN_MAX = 10
+_NOT_CONTAINERS = (Any, object, str, int, float, bool)
 Call = tuple[list[Any], dict[str, Any]]
 
 
@@ -65,24 +66,42 @@ class JsonArguments:
             for name, each in parameters.items()
             if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
         }
+        # With several parameters, reading the whole document as the first would hide a mistyped key.
+        sole = min(named) if len(parameters) == len(named) == 1 else None
         if isinstance(document, dict):
             args, kwargs = document.get("args", []), document.get("kwargs", {})
             if document.keys() <= {"args", "kwargs"} - named and (type(args), type(kwargs)) == (list, dict):
                 yield args, kwargs
             yield [], document
+            if sole and self._is_whole_record(sole, document):
+                yield [document], {}
         elif isinstance(document, list):
             if list(map(type, document)) == [list, dict]:
                 yield document[0], document[1]
-            if len(parameters) == len(named) == 1 and self._is_valid_sequence(min(named), document):
+            if sole and self._is_valid_sequence(sole, document):
                 yield [document], {}
             yield document, {}
-        first = self._hints.get(next(iter(parameters), ""), Any)
-        if not isinstance(document, dict | list) or first not in (Any, object, str, int, float, bool):
+            if sole and self._hints.get(sole, Any) not in _NOT_CONTAINERS:
+                yield [document], {}
+        else:
             yield [document], {}
+            if document is None:
+                yield [], {}
+
+    def _is_whole_record(self, name: str, document: dict[str, Any]) -> bool:
+        """Whether the object is the parameter's value. A model would ignore keys that it does not know."""
+        hint = self._hints.get(name, Any)
+        for kind in get_args(hint) if get_origin(hint) in (Union, UnionType, Annotated) else (hint,):
+            fields = getattr(kind, "model_fields", None)
+            if fields is not None and kind.model_config.get("extra") != "allow":
+                return document.keys() <= {*fields, *(field.alias for field in fields.values())}
+        return hint not in _NOT_CONTAINERS
 
     def _is_valid_sequence(self, name: str, items: list[Any]) -> bool:
         """Whether `[1]` is the list that `f(ids: list[int])` takes, as `[1, 2]` would be."""
         hint = self._hints.get(name)
+        if hint in (list, set, frozenset, tuple):
+            return list(map(type, items)) != [list]
         if not get_args(hint) or Any in get_args(hint):
             return False
         try:
@@ -97,6 +116,8 @@ class JsonArguments:
             return tuple(self._convert(name, item) for item in value)
         if kind is inspect.Parameter.VAR_KEYWORD:
             return {key: self._convert(name, item) for key, item in value.items()}
+        if value is None and self._signature.parameters[name].default is None:
+            return None
         return self._convert(name, value)
 
     def _convert(self, name: str, value: Any) -> Any:

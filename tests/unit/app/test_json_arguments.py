@@ -1,0 +1,52 @@
+"""An ambiguous JSON call is rejected instead of running with other arguments than were meant."""
+
+import json
+from datetime import datetime
+
+import pydantic
+import pytest
+
+from tq import App, BadRequest
+
+
+class Options(pydantic.BaseModel):
+    dry_run: bool = False
+
+
+def clean(options: Options, limit: int = 100): ...
+def configure(options: Options | None): ...
+def notify(ids: list): ...
+def remind(at: datetime = None): ...
+def ping(): ...
+
+
+def decode(function, document):
+    return App().task(function).definition.decode_arguments(json.dumps(document).encode())
+
+
+@pytest.mark.parametrize(
+    ("function", "document", "named"),
+    [
+        (clean, {"options": {"dry_run": True}, "limt": 5}, "'limt'"),
+        (clean, {"dry_run": True, "limit": 5}, "'options'"),
+        (configure, {"optoins": {"dry_run": True}}, "'options'"),
+    ],
+)
+def test_a_mistyped_key_is_an_error(function, document, named):
+    with pytest.raises(BadRequest, match=named):
+        decode(function, document)
+
+
+@pytest.mark.parametrize(
+    ("function", "document", "call"),
+    [
+        (configure, {"dry_run": True}, ([Options(dry_run=True)], {})),
+        (notify, [7], ([[7]], {})),
+        (notify, [7, 8], ([[7, 8]], {})),
+        (notify, [[7]], ([[7]], {})),
+        (remind, {"at": None}, ([], {"at": None})),
+        (ping, None, ([], {})),
+    ],
+)
+def test_a_document_with_one_meaning_is_accepted(function, document, call):
+    assert decode(function, document) == call
