@@ -17,6 +17,7 @@ from tq.broker.machine.commands import (
     Command,
     DeleteTasks,
     ExtendLeases,
+    FreeKinds,
     ImportTasks,
     OpenSession,
     RaiseVersion,
@@ -35,6 +36,8 @@ from tq.task import Attempt, Counters, EndedTask, TaskSpec
 ENTRY_FORMAT = 1
 
 _SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "dependencies"))
+_SPEC_BASE_WIDTH = TaskSpec._fields.index("metadata") + 1
+_SPEC_ADDED_DEFAULTS = TaskSpec(b"", "")[_SPEC_BASE_WIDTH:]
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
 
 _pack = msgpack.Packer(autoreset=True).pack
@@ -43,10 +46,17 @@ _CLASS_OF_CODE: dict[int, Any] = {code: kind for kind, code in COMMAND_CODES.ite
 
 def pack_entry(now_ms: int, commands: Sequence[Command]) -> bytes:
     """Encode an entry whose commands apply at `now_ms`."""
-    packed: bytes = _pack(
-        (ENTRY_FORMAT, now_ms, [(COMMAND_CODES[type(command)], *command) for command in commands])
-    )
+    packed: bytes = _pack((ENTRY_FORMAT, now_ms, [_encode_command(command) for command in commands]))
     return packed
+
+
+def _encode_command(command: Command) -> tuple[object, ...]:
+    """A task that sets no field added after version 1 keeps that version's width, which old nodes require."""
+    if type(command) is not SubmitTasks:
+        return (COMMAND_CODES[type(command)], *command)
+    width, unset = _SPEC_BASE_WIDTH, _SPEC_ADDED_DEFAULTS
+    rows = [task[:width] if task[width:] == unset else task for task in command.tasks]
+    return (COMMAND_CODES[SubmitTasks], rows)
 
 
 def unpack_entry(data: bytes) -> tuple[int, list[Command]]:
@@ -113,6 +123,7 @@ _DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
         fields[0], tuple((item[0], item[1], item[2]) for item in fields[1])
     ),
     DeleteTasks: lambda fields: DeleteTasks(tuple(fields[0]), *fields[1:]),
+    FreeKinds: lambda fields: FreeKinds(tuple(fields[0])),
     ImportTasks: _decode_import,
     RaiseVersion: _decode_raise_version,
 }

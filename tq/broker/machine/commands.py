@@ -135,6 +135,12 @@ class ChangeTask(NamedTuple):
     run_now: bool
 
 
+class FreeKinds(NamedTuple):
+    """Forget the kinds with these numbers, skipping any that has a task. Reply: Done."""
+
+    numbers: tuple[int, ...]
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -152,6 +158,7 @@ Command: TypeAlias = (
     | ImportTasks
     | RaiseVersion
     | ChangeTask
+    | FreeKinds
 )
 
 COMMAND_CODES: dict[type[Command], int] = {
@@ -171,11 +178,13 @@ COMMAND_CODES: dict[type[Command], int] = {
     ImportTasks: 14,
     RaiseVersion: 15,
     ChangeTask: 16,
+    FreeKinds: 20,
 }
 """Each command's code in the log. Codes are never reused."""
 
 GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     ChangeTask: (2, "UpdateTask"),
+    FreeKinds: (2, "freeing queue and task type names"),
 }
 """Commands added after version 1: the cluster version each needs, and the feature's name for errors."""
 
