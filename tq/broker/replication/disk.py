@@ -14,6 +14,9 @@ Result = TypeVar("Result")
 class Disk(Protocol):
     """See `storage.disk.DiskThread`."""
 
+    @property
+    def is_idle(self) -> bool: ...
+
     def run(self, job: Callable[[], object]) -> None: ...
 
     def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None: ...

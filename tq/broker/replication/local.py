@@ -1,4 +1,8 @@
-"""The log of a single broker: an entry is committed once the disk thread has synced it.
+"""The log of a single broker: an entry is committed once it is synced.
+
+Syncs run on the disk thread. The exception is a run of lone submits on a fast disk: the event loop has
+nothing else to do and the two thread switches are a large part of the latency, so the loop syncs. One slow
+sync or one concurrent command ends the run. A disk that hangs during such a sync blocks the loop.
 
 With the opt-in `relaxed_ms`, an entry is committed once written and is synced at most that much later. A
 process crash then loses nothing, but a power loss can lose that interval of acknowledged entries.
@@ -22,6 +26,10 @@ MARKER_SYNC_SECONDS = 1.0
 REPLAY_ENTRIES_MAX = 256
 REPLAY_BYTES_MAX = 4 * 1024**2
 """The batch size for replay."""
+FAST_SYNC_NS_MAX = 1_000_000
+LONE_ENTRY_BYTES_MAX = 16 * 1024
+FAST_LONE_SYNCS_MIN = 16
+"""The loop syncs only after this many consecutive entries were lone, small and synced fast."""
 
 
 class LocalLog:
@@ -38,6 +46,9 @@ class LocalLog:
         self._loop: AbstractEventLoop | None = None
         self._on_commit: OnCommit | None = None
         self._in_flight: tuple[int, bytes, Future[int]] | None = None
+        self._fast_lone_syncs = 0
+        self._sync_total_ns = 0
+        """The journal's total sync time when the last entry was proposed."""
         self._timers: dict[Callable[[], None], TimerHandle] = {}
         self._refusal: str = "the log is not started"
 
@@ -71,7 +82,7 @@ class LocalLog:
         self._on_commit = on_commit
         self._refusal = ""
 
-    def propose(self, data: bytes) -> Future[int]:
+    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
         assert self._loop is not None, "start the log before proposing to it"
         assert self._in_flight is None, "one entry may be in flight at a time"
         future: Future[int] = self._loop.create_future()
@@ -80,8 +91,17 @@ class LocalLog:
             return future
         index = self._journal.append(TERM, data)
         self._in_flight = (index, data, future)
-        job = self._journal.sync if self._relaxed_ms is None else self._journal.write
-        self._disk.call(job, self._written)
+        self._sync_total_ns = self._journal.syncs.total
+        if self._relaxed_ms is not None:
+            self._disk.call(self._journal.write, self._written)
+        elif not is_lone or len(data) > LONE_ENTRY_BYTES_MAX:
+            self._fast_lone_syncs = 0
+            self._disk.call(self._journal.sync, self._written)
+        elif self._fast_lone_syncs >= FAST_LONE_SYNCS_MIN and self._disk.is_idle:
+            # Only one thread may write the journal at a time, hence the idle disk thread.
+            self._loop.call_soon(self._lone_synced, self._sync_on_loop())
+        else:
+            self._disk.call(self._journal.sync, self._lone_synced)
         return future
 
     def release(self, upto: int) -> None:
@@ -124,6 +144,18 @@ class LocalLog:
             )
         # A power loss in relaxed mode left the store ahead of the journal. Continue from the store's index.
         journal.reset(EntryId(after, TERM, 0))
+
+    def _sync_on_loop(self) -> Exception | None:
+        try:
+            self._journal.sync()
+        except Exception as error:  # noqa: BLE001 - `_written` reports it, as it does for the disk thread
+            return error
+        return None
+
+    def _lone_synced(self, result: object) -> None:
+        is_fast = self._journal.syncs.total - self._sync_total_ns <= FAST_SYNC_NS_MAX
+        self._fast_lone_syncs = self._fast_lone_syncs + 1 if is_fast else 0
+        self._written(result)
 
     def _written(self, result: object) -> None:
         """Continue on the loop after the write has succeeded or failed."""

@@ -31,9 +31,16 @@ class DiskThread:
         self._on_fatal = on_fatal
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Done | None] | None] = SimpleQueue()
         self._finished: deque[tuple[Done, Any]] = deque()
+        self._jobs_queued = 0  # written only by the loop
+        self._jobs_run = 0  # written only by the disk thread
         self._wake_up_is_due = False
         self._stopped: Future[None] | None = None
         self._thread = Thread(target=self._work, name="tq-disk")
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every job has run. It stays true until the loop queues another."""
+        return self._jobs_run == self._jobs_queued
 
     def start(self) -> None:
         self._thread.start()
@@ -61,6 +68,7 @@ class DiskThread:
             raise RuntimeError("the disk thread is stopped and takes no more jobs")
         if self._jobs.qsize() >= JOBS_MAX:
             raise RuntimeError(f"{JOBS_MAX} disk jobs are queued; a caller is missing backpressure")
+        self._jobs_queued += 1
         self._jobs.put((job, done))
 
     def _work(self) -> None:
@@ -73,6 +81,7 @@ class DiskThread:
                 result = error
                 if done is None:
                     done = self._on_fatal
+            self._jobs_run += 1
             if done is not None:
                 self._finish(done, result)
         self._finish(self._announce_stop, None)
