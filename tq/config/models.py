@@ -123,7 +123,7 @@ class PersistenceSection:
     wal_sync_interval_ms: int = setting(
         0,
         Duration(Integer(0, 1000), 1),
-        "Milliseconds that a commit may wait to share an fsync; 0 syncs as soon as the disk is free.",
+        "Caps the 3 ms that a result nobody waits for may linger to share an fsync. Submits never wait.",
     )
     completed_task_retention_days: float = setting(
         7.0,

@@ -77,6 +77,8 @@ class Proposer:
         self._in_flight: tuple[bytes, int, list[Command], list[ReplyCallback]] | None = None
         self._is_due = False
         self._is_urgent = False
+        self._is_contended = False
+        """Commands arrived while the last entry was in flight."""
         self._timer: TimerHandle | None = None
         self._proposed_s = 0.0
         self._idle: Future[None] | None = None
@@ -163,7 +165,8 @@ class Proposer:
         self._in_flight = (data, now_ms, commands, [each[1] for each in batch])
         self._proposed_s = self._loop.time()
         self._proposed_ns = self._elapsed_ns()
-        self._log.propose(data).add_done_callback(self._ended)
+        is_lone = len(batch) == self._in_flight_new == 1 and not (self._waiting or self._is_contended)
+        self._log.propose(data, is_lone=is_lone).add_done_callback(self._ended)
         self._on_proposed()
 
     def _gather(self) -> list[_Waiting]:
@@ -183,6 +186,7 @@ class Proposer:
         try:
             if in_flight is not None and in_flight[0] is data:
                 self.commits.observe(self._elapsed_ns() - self._proposed_ns)
+                self._is_contended = bool(self._waiting)
                 _, now_ms, commands, answers = in_flight
                 # The proposal may also have timed out. Clear the callbacks so that they are not called twice.
                 self._in_flight = (data, now_ms, commands, [])

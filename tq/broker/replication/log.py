@@ -40,8 +40,11 @@ class ReplicatedLog(Protocol):
         """
         ...
 
-    def propose(self, data: bytes) -> Future[int]:
-        """Append one entry. The previous proposal must have completed."""
+    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+        """Append one entry. The previous proposal must have completed.
+
+        is_lone: a hint that the entry is a single submit and the broker has no other commands to serve.
+        """
         ...
 
     def release(self, upto: int) -> None:

@@ -3,7 +3,7 @@
 Changes accumulate in memory and `sync` writes them as one atomic batch.
 
 - The event loop makes changes and look-ups. The disk thread runs `write`, `sync`, `flush_sync_marker` and
-  `close`. They share the `_changes` deque.
+  `close`. They share the `_changes` deque. The loop may `sync` while the disk thread is idle.
 - Opening verifies every entry, and checks against the sync marker that none is missing.
 - A failed write is never retried: the kernel has dropped the pages, so a second fsync would falsely succeed.
 - Only a bounded tail of the log is cached.
