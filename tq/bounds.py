@@ -36,9 +36,9 @@ class Columns:
 
 
 class Since(NamedTuple):
-    """The protocol version that added a request field.
+    """The protocol version that added a field. Such fields are left out while they all have their defaults.
 
-    An older broker would ignore the field, so the sender raises Unsupported unless it has its default value.
+    An older broker would ignore the field, so the sender of a request that sets it raises Unsupported.
     """
 
     version: int

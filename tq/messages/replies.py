@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
-from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Uuid
+from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.task import TaskView
 
 LeaseRef: TypeAlias = Annotated[tuple[Uuid, int], Columns("task_id", "token")]
@@ -180,7 +180,7 @@ class Health(NamedTuple):
     durability: str
     problems: tuple[LongText, ...] = ()
     takes_tasks: bool = True
-    is_disk_full: bool = False
+    is_disk_full: Annotated[bool, Since(2)] = False
 
 
 class BackedUp(NamedTuple):

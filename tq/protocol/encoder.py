@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from functools import cache
+from typing import Any, get_type_hints
 
 import msgpack
 
 from tq import messages
+from tq.bounds import Since
 from tq.errors import BadRequest, TqError
 from tq.messages import Push, Reply, Request
 from tq.protocol.events import HelloReceived, Welcomed
 from tq.protocol.frames import frame
 from tq.protocol.operations import TYPE_OF, FrameType
 from tq.protocol.records import Record
-from tq.protocol.schemas import schema_of
+from tq.protocol.schemas import marker_of, schema_of
 from tq.task import TaskSpec, TaskView
 
 _VIEW = schema_of(TaskView)
@@ -87,9 +89,18 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
         return value[: _width([value], _VIEW)]
     record = _ROWS_OF.get(type(value))
     if record is None:
-        return value
+        width, unset = _added_fields(value.__class__)
+        return value[:width] if unset and value[width:] == unset else value
     width = _width(value[0], record)
     return ([row[:width] for row in value[0]], *value[1:])
+
+
+@cache
+def _added_fields(kind: type[Any]) -> tuple[int, tuple[object, ...]]:
+    """Return a message's width in protocol version 1, and the defaults of the fields added since."""
+    hints = get_type_hints(kind, include_extras=True)
+    added = tuple(kind._field_defaults[name] for name, hint in hints.items() if marker_of(hint, Since))
+    return len(hints) - len(added), added
 
 
 def _width(rows: Sequence[tuple[Any, ...]], record: Record) -> int:
