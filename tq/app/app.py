@@ -17,6 +17,7 @@ import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 from datetime import tzinfo
 from typing import (
     TYPE_CHECKING,
@@ -34,7 +35,7 @@ from uuid import UUID
 
 from tq import ids
 from tq.app.context import CURRENT
-from tq.app.definition import Definition, Kind, define, in_lane_of
+from tq.app.definition import FALLBACK_NAME, Definition, Kind, Registry, define, in_lane_of
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Middleware = TypeVar("Middleware", bound=AsyncMiddleware | SyncMiddleware)
+RawHandler = TypeVar("RawHandler", bound=Callable[[bytes], Any])
 Hook = TypeVar("Hook", bound=Callable[[], object])
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
@@ -227,6 +229,28 @@ class App:
 
         return self._decorator(task_type, kind, aliases, options, is_raw=True)
 
+    @overload
+    def fallback(self, function: RawHandler, /) -> RawHandler: ...
+    @overload
+    def fallback(
+        self, *, kind: Kind = "auto", queues: Sequence[str] = ()
+    ) -> Callable[[RawHandler], RawHandler]: ...
+    def fallback(
+        self, function: RawHandler | None = None, *, kind: Kind = "auto", queues: Sequence[str] = ()
+    ) -> Any:
+        """Register a raw handler for every task type that has no handler; see `current().task_type`.
+
+        The worker then takes all tasks in its queues. `queues` adds to the queues that it serves by default.
+        """
+
+        def decorate(function: RawHandler) -> RawHandler:
+            definition = define(function, name=FALLBACK_NAME, kind=kind, is_raw=True, options=SubmitOptions())
+            names = (queues,) if isinstance(queues, str) else tuple(queues)
+            self._add(replace(definition, is_fallback=True, fallback_queues=names))
+            return function
+
+        return decorate if function is None else decorate(function)
+
     def register_type(
         self,
         kind: type[R],
@@ -255,13 +279,13 @@ class App:
         """All task definitions in registration order, without duplicates for aliases."""
         return list(dict.fromkeys(self._definitions.values()))
 
-    def registry(self, kind: Kind = "auto") -> dict[str, Definition]:
+    def registry(self, kind: Kind = "auto") -> Registry:
         """Map each task type and alias to its definition.
 
         `kind` is the worker's --kind and applies to tasks declared `auto`. A sync function stays in a thread
         under `async`, because it would block the event loop.
         """
-        return {name: in_lane_of(each, kind) for name, each in self._definitions.items()}
+        return Registry({name: in_lane_of(each, kind) for name, each in self._definitions.items()})
 
     # Middleware and hooks
 

@@ -16,7 +16,7 @@ from tq.app.serialization import STANDARD_TYPES, unpack_arguments
 from tq.app.value_types import ValueTypes, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest
-from tq.task import NAME_CHARS_MAX
+from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX
 
 if TYPE_CHECKING:
     from tq.app.cron import Cron
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 Kind = Literal["auto", "async", "thread", "process"]
 _MSGPACK_PREFIXES = (b"\x92", b"", b"\xdc", b"\xdd")
 """First byte of a two-element msgpack array, or of an empty payload. JSON starts with none of these."""
+FALLBACK_NAME = "*"
 TRIAL_ID = "00000000-0000-7000-8000-000000000000"
 
 
@@ -38,6 +39,7 @@ class Definition:
     aliases: earlier names, which workers also serve.
     cron: the schedule of a periodic task.
     types: the application classes that its arguments and result may contain.
+    is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
 
     name: str
@@ -52,6 +54,8 @@ class Definition:
     types: ValueTypes = STANDARD_TYPES
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     no_retry_on: tuple[type[BaseException], ...] = ()
+    is_fallback: bool = False
+    fallback_queues: tuple[str, ...] = ()
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -77,6 +81,25 @@ class Definition:
         from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
 
         return JsonArguments(self.function, self.types)
+
+
+class Registry(dict[str, Definition]):
+    """Definitions by task type and alias."""
+
+    @property
+    def fallback(self) -> Definition | None:
+        found = self.get(FALLBACK_NAME)
+        return found if found is not None and found.is_fallback else None
+
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The queues that a worker serves unless it is told otherwise."""
+        named = {queue for each in self.values() for queue in (each.options.queue, *each.fallback_queues)}
+        return tuple(sorted(named | {DEFAULT_QUEUE}))
+
+    def find(self, task_type: str) -> Definition | None:
+        """Return the definition that runs this task type, which may be the fallback."""
+        return self.get(task_type) or self.fallback
 
 
 def define(

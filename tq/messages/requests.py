@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
-from tq.bounds import Bounds, Columns, Uuid
+from tq.bounds import Bounds, Columns, Since, Uuid
 from tq.messages.replies import LeaseRef
 from tq.retry import DELAY_MS_MAX
 from tq.task import (
@@ -203,6 +203,7 @@ class Register(NamedTuple):
     capacity: maximum number of tasks leased to the session.
     holds: running or unsettled leases. The session's other leases are redelivered.
     heartbeat_ms: heartbeat interval. After two are missed, the session's tasks are requeued.
+    any_type: serve every task type in the queues, not only `task_types`.
     """
 
     session_id: Uuid
@@ -215,6 +216,7 @@ class Register(NamedTuple):
     host: str = ""
     pid: int = 0
     version: str = ""
+    any_type: Annotated[bool, Since(2)] = False
 
 
 class Heartbeat(NamedTuple):

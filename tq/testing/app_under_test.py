@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 from tq import ids
 from tq.app.app import App
 from tq.app.context import NullReporter, TaskContext
-from tq.app.definition import Definition
+from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
@@ -201,7 +201,8 @@ class AppUnderTest:
             assert isinstance(claimed, Claimed)
             if claimed.tasks:
                 delivery = claimed.tasks[0]
-                result = await self._invoke(*registry[delivery.task_type], delivery, call_sync)
+                entry = registry.get(delivery.task_type) or registry[FALLBACK_NAME]
+                result = await self._invoke(*entry, delivery, call_sync)
                 await connection.request(Settle((SettleItem(delivery.task_id, delivery.token, *result),)))
             # Register again for each task: it may have sent a task of an App not seen before.
             await connection.request(Deregister())
@@ -229,7 +230,8 @@ class AppUnderTest:
 
     def _sent(self, task_id: str) -> Sent:
         info = self.client.get_task(task_id, with_payload=True)
-        entry = self._registry().get(info.task_type)
+        registry = self._registry()
+        entry = registry.get(info.task_type) or registry.get(FALLBACK_NAME)
         is_raw = entry is not None and entry[1].is_raw
         payload = info.payload or b""
         args: Sequence[object] = (payload,)
@@ -265,10 +267,9 @@ class AppUnderTest:
 
 
 def _registration(registry: dict[str, tuple[App, Definition]]) -> Register:
-    queues = {"default"} | {definition.options.queue for _, definition in registry.values()}
-    return Register(
-        ids.new_id(), "tq.testing", tuple(sorted(queues)), tuple(sorted(registry)), 0, version=VERSION
-    )
+    served = Registry({name: definition for name, (_, definition) in registry.items()})
+    request = Register(ids.new_id(), "tq.testing", served.queues, tuple(sorted(served)), 0, version=VERSION)
+    return request._replace(any_type=served.fallback is not None)
 
 
 def _line(sent: Sent) -> str:

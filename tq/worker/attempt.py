@@ -151,6 +151,11 @@ class RunningAttempt:
         self.ended = False
         self.runner: object = None
 
+    @property
+    def name(self) -> str:
+        """The task's name in messages."""
+        return self.delivery.task_type if self.definition.is_fallback else self.definition.name
+
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""
         if self.stop_cause >= 0 and cause != LEASE_LOST:

@@ -59,6 +59,7 @@ class WorkerIdentity(NamedTuple):
     host: str
     pid: int
     version: str
+    any_type: bool = False
 
 
 class ConnectOptions(NamedTuple):
@@ -205,6 +206,7 @@ class BrokerConnection:
                         host=identity.host,
                         pid=identity.pid,
                         version=identity.version,
+                        any_type=identity.any_type,
                     )
                 )
         except TimeoutError as error:

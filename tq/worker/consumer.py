@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from tq.app.context import TaskContext
-from tq.app.definition import Definition
+from tq.app.definition import Registry
 from tq.clock import Clock
 from tq.messages import Abort, Delivery, SettleItem
 from tq.telemetry.logs import LogThrottle, get_logger
@@ -50,7 +50,7 @@ RELEASE_UNKNOWN_MS = 5_000
 class Consumer:
     def __init__(
         self,
-        registry: Mapping[str, Definition],
+        registry: Registry,
         *,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
@@ -120,7 +120,7 @@ class Consumer:
             key = (delivery.task_id, delivery.token)
             if key in self._runs or key in unsettled:
                 continue
-            definition = self._registry.get(delivery.task_type)
+            definition = self._registry.find(delivery.task_type)
             if definition is None:
                 self._requeue_unknown(delivery)
                 continue
@@ -196,7 +196,7 @@ class Consumer:
                 if now_ms - run.stop_ms >= ABANDON_AFTER_MS:
                     self._abandon(run)
             elif run.context.deadline_ms <= now_ms:
-                name, limit = run.definition.name, run.context.limit
+                name, limit = run.name, run.context.limit
                 if run.runner is None:  # never started, so it uses no retry
                     self._stop(
                         run, RELEASED, f"no {run.definition.lane} was ready for {name} within its {limit}"
@@ -209,7 +209,7 @@ class Consumer:
             return  # just requeued along with the attempt that blocked its loop
         self._log.error(
             "handler_abandoned",
-            f"{run.definition.name} did not stop and was abandoned; its slot is free but it may still run",
+            f"{run.name} did not stop and was abandoned; its slot is free but it may still run",
             task_id=run.context.task_id,
         )
         self._executors[run.definition.lane].abandon(run)
@@ -232,7 +232,7 @@ class Consumer:
 
         By default the exception's message is omitted, because it may quote the payload.
         """
-        delivery, name = run.delivery, run.definition.name
+        delivery, name = run.delivery, run.name
         fields: dict[str, object] = {
             "task_id": run.context.task_id,
             "task_type": delivery.task_type,

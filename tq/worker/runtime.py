@@ -20,12 +20,11 @@ import psutil
 
 from tq import ids
 from tq.app.app import App
-from tq.app.definition import Definition, Kind
+from tq.app.definition import Kind, Registry
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
 from tq.messages import Abort, Delivery, Drain, Reply
-from tq.task import DEFAULT_QUEUE
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
 from tq.worker.attempt import DONE, RELEASED
@@ -445,18 +444,18 @@ def _exit_code_of(failure: BaseException | None) -> int:
     return EXIT_FAILED
 
 
-def _identity(registry: Mapping[str, Definition], options: WorkerOptions) -> WorkerIdentity:
+def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
     if not registry:
         raise BadRequest("the app has no tasks; is the module that defines them imported?")
-    named = {definition.options.queue for definition in registry.values()} | {DEFAULT_QUEUE}
     host, pid = socket.gethostname(), os.getpid()
     return WorkerIdentity(
         session_id=ids.new_id(),
         worker_id=options.worker_id or f"{host}-{pid}",
-        queues=options.queues or tuple(sorted(named)),
+        queues=options.queues or registry.queues,
         task_types=tuple(sorted(registry)),
         heartbeat_ms=options.heartbeat_ms,
         host=host,
         pid=pid,
         version=VERSION,
+        any_type=registry.fallback is not None,
     )

@@ -74,6 +74,18 @@ async def running_worker(
         await broker.stop()
 
 
+@asynccontextmanager
+async def worker_of_broker(app: App, address: str, **options: object) -> AsyncIterator[Worker]:
+    """Run a worker against a real broker, then stop it and wait for it to exit."""
+    worker = Worker(app, WorkerOptions(**options), ConnectOptions(parse_addresses(address), "", None))
+    ended = asyncio.get_running_loop().create_task(worker.run())
+    try:
+        yield worker
+    finally:
+        worker.stop_now()
+        await ended
+
+
 async def until(condition: Callable[[], bool]) -> None:
     await async_wait_until(condition, WAIT_S, every=POLL_S)
 

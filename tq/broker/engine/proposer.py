@@ -115,7 +115,7 @@ class Proposer:
                 )
             )
             return
-        if type(command) in GATED_COMMANDS and (error := self._check_version(command)):
+        if type(command) in GATED_COMMANDS and (error := self.check_version(*GATED_COMMANDS[type(command)])):
             answer(error)
             return
         self._waiting.append((command, answer, tasks, size, new))
@@ -124,9 +124,8 @@ class Proposer:
         if self._in_flight is None and not self._is_due:
             self._schedule()
 
-    def _check_version(self, command: Command) -> Unsupported | None:
-        """Keep a command out of the log while an older member could fail on it."""
-        required, feature = GATED_COMMANDS[type(command)]
+    def check_version(self, required: int, feature: str) -> Unsupported | None:
+        """Return the error that keeps a feature out of the log while an older member could fail on it."""
         if self._version() >= required:
             return None
         return Unsupported(

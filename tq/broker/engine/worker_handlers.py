@@ -106,6 +106,9 @@ class WorkerHandlers:
         }
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
+        if request.any_type and (error := self._proposer.check_version(2, "Register.any_type")):
+            answer(error)
+            return
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
         # An open claim may belong to the old connection; new leases must go to this one.
@@ -130,7 +133,7 @@ class WorkerHandlers:
             request.session_id,
             request.worker_id,
             request.queues,
-            request.task_types,
+            () if request.any_type else request.task_types,
             request.capacity,
             request.holds,
             request.host,

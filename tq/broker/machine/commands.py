@@ -19,7 +19,10 @@ class SubmitTasks(NamedTuple):
 
 
 class OpenSession(NamedTuple):
-    """Register or re-register a worker. Reply: Registered, with grace_ms left at 0."""
+    """Register or re-register a worker. Reply: Registered, with grace_ms left at 0.
+
+    task_types: from version 2, empty means every type.
+    """
 
     session_id: bytes
     worker_id: str

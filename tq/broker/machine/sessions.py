@@ -16,7 +16,7 @@ RANKS_SPARE = 64
 
 
 class ConsumerGroup:
-    """Sessions with the same queues and task types.
+    """Sessions with the same queues and task types. No task types means every type.
 
     members: sessions by position.
     occupied, free: bit masks of the positions that have a session, and that can take a lease.
@@ -56,7 +56,7 @@ class ConsumerGroup:
         self.is_awake = False
 
     def serves(self, kind: ReadyQueue) -> bool:
-        return kind.queue in self.queues and kind.task_type in self.task_types
+        return kind.queue in self.queues and (kind.task_type in self.task_types or not self.task_types)
 
     # ------------------------------------------------------------ sessions
 

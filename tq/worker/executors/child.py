@@ -68,7 +68,7 @@ class Child:
         self._notify(delivery, EXTEND, ms)
 
     def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> AttemptResult:
-        definition = self._registry.get(delivery.task_type)
+        definition = self._registry.find(delivery.task_type)
         if definition is None:
             return result_from_exception(
                 LookupError(f"the child process knows no task {delivery.task_type!r}")

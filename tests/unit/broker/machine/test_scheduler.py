@@ -257,3 +257,16 @@ def test_expiry_at_lease_time_is_bounded_per_entry(
     assert leased(scenario.apply(ClaimTasks(b"w1", 0))) == []
     assert leased(scenario.apply(ClaimTasks(b"w1", 0))) == [5]
     assert (scenario.state(4), scenario.state(5)) == (EXPIRED, IN_PROGRESS)
+
+
+def test_session_without_task_types_serves_every_type_of_its_queues() -> None:
+    it = Scenario()
+    it.submit(spec(1, task_type="old"), spec(2, queue="other"))
+
+    assert leased(it.open(capacity=5, task_types=())) == [1]
+    it.node = it.node.restart()
+    it.submit(spec(3, task_type="new"))
+
+    assert [it.task(number).lease is not None for number in (2, 3)] == [False, True]
+    it.close()
+    assert not it.machine.state.groups

@@ -136,7 +136,7 @@ def _worker_view(session: Session, registry: WorkerRegistry) -> WorkerView:
         status=status,
         capacity=session.capacity,
         queues=session.queues,
-        task_types=session.task_types,
+        task_types=session.task_types or ("*",),
         task_ids=tuple(session.held),
         cpu_percent=presence.heartbeat.cpu_percent if presence else 0,
         memory_bytes=presence.heartbeat.memory_bytes if presence else 0,

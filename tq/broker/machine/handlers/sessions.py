@@ -78,6 +78,8 @@ def get_or_create_group(
 def _kinds_of(state: MachineState, group: ConsumerGroup) -> list[ReadyQueue]:
     """Return the kinds a group serves, scanning its own pairs or all kinds, whichever is fewer."""
     queues, task_types = group.key
+    if not task_types:
+        return [kind for queue in queues for kind in state.kinds_by_queue.get(queue, ())]
     if len(queues) * len(task_types) > len(state.kinds):
         return [kind for kind in state.kinds.values() if group.serves(kind)]
     pairs = [(queue, task_type) for queue in queues for task_type in task_types]

@@ -20,7 +20,7 @@ from tq.broker.stackduck.model.stored import BadJob, read_job
 from tq.broker.stackduck.stores.availability import StoreUnavailable, write_error
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.broker.stackduck.stores.redis_queue import Lease
-from tq.errors import TqError, WorkerNotFound
+from tq.errors import TqError, Unsupported, WorkerNotFound
 from tq.ids import to_text
 from tq.messages import (
     SETTLED_LEASE_LOST,
@@ -58,7 +58,10 @@ class WorkerHandlers:
     # ------------------------------------------------------------ sessions
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
-        self._context.spawn(self._register(peer, request, answer))
+        if request.any_type:
+            answer(Unsupported("the StackDuck backend cannot serve a worker that takes any task type"))
+        else:
+            self._context.spawn(self._register(peer, request, answer))
 
     async def _register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         context = self._context

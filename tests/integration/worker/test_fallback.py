@@ -1,0 +1,52 @@
+"""A worker with a fallback handler takes every task type in its queues."""
+
+import pytest
+
+from tests.integration.broker.engine.harness import with_engine
+from tests.integration.worker.harness import run, worker_of_broker
+from tq import App, AsyncClient, current
+from tq.broker.engine.backend import EngineSettings
+from tq.errors import BadRequest, Unsupported
+from tq.ids import new_id
+from tq.messages import Register
+from tq.testing.memory_broker import MemoryBroker
+
+
+def fallback_app():
+    app = App()
+    app.handler("known")(lambda payload: b"own handler")
+
+    @app.fallback(queues=["mail"])
+    def other(payload):
+        return f"{current().task_type} in {current().queue}: ".encode() + payload
+
+    return app
+
+
+def test_the_fallback_runs_unknown_types_from_its_queues_only():
+    async def scenario(address):
+        async with AsyncClient(address) as client:
+            early = await client.submit_task("early", b"1", queue="mail")
+            elsewhere = await client.submit_task("early", queue="other")
+            async with worker_of_broker(fallback_app(), address):
+                task_ids = [early, await client.submit_task("late", b"2"), await client.submit_task("known")]
+                results = await client.wait_for_results(task_ids, 30)
+                assert results == [b"early in mail: 1", b"late in default: 2", b"own handler"]
+                assert (await client.get_task(elsewhere)).status == "pending"
+                assert (await client.workers())[0].task_types == ("*",)
+
+    with MemoryBroker() as broker:
+        run(scenario(broker.address))
+
+
+def test_an_app_has_one_fallback():
+    with pytest.raises(BadRequest, match="already registered"):
+        fallback_app().fallback(lambda payload: b"")
+
+
+def test_a_cluster_at_version_1_rejects_the_registration_by_name():
+    async def scenario(engine):
+        with pytest.raises(Unsupported, match="any_type needs cluster version 2"):
+            await engine.call(Register(new_id(), "w", ("default",), ("*",), 1, any_type=True))
+
+    with_engine(scenario, settings=EngineSettings(max_cluster_version=1))
