@@ -77,6 +77,8 @@ class App:
 
     _worker_dialing: ClassVar[Dialing | None] = None
     """The connection of the worker that runs in this process, if any."""
+    commit_hook: ClassVar[Callable[[App, Prepared[Any]], None] | None] = None
+    """Submits a call if the current database transaction commits. Set by a framework integration."""
 
     def __init__(
         self,
@@ -382,6 +384,20 @@ class App:
                 matched = await self.async_client.get_task(task_id, call_timeout=KEY_CHECK_SECONDS)
                 _warn_if_other_type(name, matched.task_type)
         return self._handles(prepared, task_ids)
+
+    def submit_on_commit(self, call: Prepared[R]) -> Handle[R]:
+        """Submit a call built with `.prepare(...)` if the current database transaction commits.
+
+        The handle's task does not exist until then, and never does if a `unique_key` matches another task.
+        Raises BadRequest if no framework integration is installed.
+        """
+        if App.commit_hook is None:
+            raise BadRequest(
+                "send_on_commit cannot see the database transaction; in Django, add "
+                "'tq.integrations.django' to INSTALLED_APPS, and elsewhere call send after the commit"
+            )
+        App.commit_hook(self, call)
+        return self._handles([call], [cast("str", call.task.task_id)])[0]
 
     def handle(self, task_id: str | UUID, *, is_raw: bool = False) -> Handle[Any]:
         """Return a handle for an existing task. With `is_raw`, its result is returned as bytes."""

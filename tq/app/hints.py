@@ -23,6 +23,7 @@ CELERY_OPTIONS = {
 }
 CELERY_ATTRIBUTES = {
     "apply_async": "use .options(delay=..., queue=...).send(*args)",
+    "delay_on_commit": "use .send_on_commit(*args)",
     "apply": "call the task directly",
     "s": "use .prepare(*args)",
     "si": "use .prepare(*args)",

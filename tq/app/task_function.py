@@ -48,6 +48,8 @@ class Submitter(Protocol):
 
     async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]: ...
 
+    def submit_on_commit(self, call: Prepared[R]) -> Handle[R]: ...
+
 
 class Sender(Generic[P, R]):
     """Sends calls of one function with fixed options. Immutable."""
@@ -77,6 +79,13 @@ class Sender(Generic[P, R]):
     async def asend(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
         return (await self._app.asubmit_many([self._prepare(args, kwargs)]))[0]
+
+    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Serialize the call now and submit it if the current database transaction commits.
+
+        Needs a framework integration; see `App.submit_on_commit`.
+        """
+        return self._app.submit_on_commit(self._prepare(args, kwargs))
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Callable
+from functools import partial
+from importlib.metadata import entry_points
 from pathlib import Path
 
 from tq.app.app import App
 from tq.errors import BadRequest
 
 DEFAULT_ATTRIBUTE = "app"
+LOADERS_GROUP = "tq.worker.loaders"
+"""Entry points that wrap the import, to set up a framework or to turn its object into an App.
+
+Each is called with a function that imports MODULE:APP, and returns that function's result or a replacement.
+The first by name is the innermost. Every worker runs all of them, so they must import their framework only
+if the application uses it.
+"""
 
 
 def load_app(path: str) -> App:
@@ -19,6 +29,16 @@ def load_app(path: str) -> App:
     Raises BadRequest for an invalid path. Exceptions from importing the module propagate with their
     traceback.
     """
+    load: Callable[[], object] = partial(_import_target, path)
+    for loader in sorted(entry_points(group=LOADERS_GROUP), key=lambda each: each.name):
+        load = partial(loader.load(), load)
+    found = load()
+    if not isinstance(found, App):
+        raise BadRequest(f"{path!r} is {type(found).__name__}, not a tq.App")
+    return found
+
+
+def _import_target(path: str) -> object:
     module_name, _, attributes = path.partition(":")
     if module_name.endswith(".py") and Path(module_name).is_file():
         module_name = _module_of_file(Path(module_name))
@@ -31,7 +51,7 @@ def load_app(path: str) -> App:
             raise  # the module exists, but one of its imports is missing
         parent, _, last = module_name.rpartition(".")
         if not attributes and hasattr(sys.modules.get(parent), last):
-            return load_app(f"{parent}:{last}")
+            return _import_target(f"{parent}:{last}")
         raise BadRequest(
             f"no module {error.name!r}; looked in {', '.join(p or '.' for p in sys.path[:5])}"
         ) from error
@@ -43,8 +63,6 @@ def load_app(path: str) -> App:
         found = getattr(found, attribute)
     if callable(found) and not isinstance(found, App):
         found = found()
-    if not isinstance(found, App):
-        raise BadRequest(f"{path!r} is {type(found).__name__}, not a tq.App")
     return found
 
 
