@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 import uuid
+from collections.abc import Callable
 
 from tq.errors import BadRequest
 
@@ -17,6 +18,15 @@ def new_id() -> bytes:
     return (time.time_ns() // 1_000_000 << 80 | random | _MARKS).to_bytes(ID_BYTES, "big")
 
 
+def new_ids(count: int, now_ms: int, random_bytes: Callable[[int], bytes]) -> list[bytes]:
+    """Generate UUIDv7s like `new_id`, with one call of `random_bytes` in total."""
+    random = bytearray(random_bytes(_RANDOM_BYTES * count))
+    random[0::_RANDOM_BYTES] = random[0::_RANDOM_BYTES].translate(_AS_VERSION)
+    random[2::_RANDOM_BYTES] = random[2::_RANDOM_BYTES].translate(_AS_VARIANT)
+    rest, prefix = bytes(random), now_ms.to_bytes(ID_BYTES - _RANDOM_BYTES, "big")
+    return [prefix + rest[at : at + _RANDOM_BYTES] for at in range(0, len(rest), _RANDOM_BYTES)]
+
+
 def random_id() -> bytes:
     """Generate a UUIDv4, which reveals no creation time. Three times faster than `uuid.uuid4`."""
     made = bytearray(os.urandom(ID_BYTES))
@@ -25,6 +35,10 @@ def random_id() -> bytes:
     return bytes(made)
 
 
+_RANDOM_BYTES = 10
+"""The id's bytes after its 48 bits of time."""
+_AS_VERSION = bytes(0x70 | (byte & 0x0F) for byte in range(256))
+_AS_VARIANT = bytes(0x80 | (byte & 0x3F) for byte in range(256))
 _MARKS = 0x7 << 76 | 0b10 << 62
 """The RFC 9562 version and variant bits."""
 _RANDOM_BITS = (1 << 80) - 1 ^ (0xF << 76 | 0b11 << 62)

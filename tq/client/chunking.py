@@ -26,13 +26,14 @@ _DEPENDENCY_BYTES = 18
 
 
 def to_specs(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: RandomBytes) -> list[TaskSpec]:
-    """Convert tasks to TaskSpecs with ids, calling `random_bytes` once. Raises BadRequest for a non-task."""
+    """Convert tasks to TaskSpecs with ids. Raises BadRequest for a non-task."""
     listed = list(tasks)
-    fresh = iter(_fresh_ids(len(listed), now_ms, random_bytes))
+    fresh: list[bytes] = []
     specs = []
     for position, task in enumerate(listed):
         if type(task) is Task:
-            specs.append(task.spec_with(next(fresh)))
+            fresh = fresh or ids.new_ids(len(listed), now_ms, random_bytes)
+            specs.append(task.spec_with(fresh[position]))
         elif isinstance(task, TaskSpec) and len(task.task_id) == ids.ID_BYTES:
             specs.append(task)
         else:
@@ -40,23 +41,10 @@ def to_specs(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: Random
     return specs
 
 
-def _fresh_ids(count: int, now_ms: int, random_bytes: RandomBytes) -> list[bytes]:
-    """Generate UUIDv7s like `tq.ids.new_id`, with one system call in total."""
-    random = bytearray(random_bytes(_RANDOM_BYTES * count))
-    random[0::_RANDOM_BYTES] = random[0::_RANDOM_BYTES].translate(_AS_VERSION)
-    random[2::_RANDOM_BYTES] = random[2::_RANDOM_BYTES].translate(_AS_VARIANT)
-    rest, prefix = bytes(random), now_ms.to_bytes(ids.ID_BYTES - _RANDOM_BYTES, "big")
-    return [prefix + rest[at : at + _RANDOM_BYTES] for at in range(0, len(rest), _RANDOM_BYTES)]
-
-
-_RANDOM_BYTES = 10
-"""The id's bytes after its 48 bits of time."""
-_AS_VERSION = bytes(0x70 | (byte & 0x0F) for byte in range(256))
-_AS_VARIANT = bytes(0x80 | (byte & 0x3F) for byte in range(256))
-
-
 def chunk_submits(specs: list[TaskSpec]) -> Iterator[Submit]:
     """Requests of at most BATCH_ITEMS_MAX tasks and SUBMIT_BYTES_MAX bytes, in the order given."""
+    if len(specs) == 1:
+        return iter((Submit((specs[0],)),))
     return (
         Submit(part)
         for some in _split_by_dependencies(specs)
