@@ -149,7 +149,7 @@ pictures: setup chromium  ## retake the dashboard screenshots in docs/images
 bench: setup servers node h2load  ## run every benchmark and print a Markdown table
 	@$(BIN)/python -m benchmarks.run
 
-peers: setup servers  ## compare tq with Celery, Dramatiq and RQ
+peers: setup servers tracers  ## compare tq with other task queues and update docs/comparison.md
 	@$(PIP_INSTALL) --editable '.[dev,peers]' </dev/null
 	@$(BIN)/python -m benchmarks.peers
 

@@ -35,5 +35,6 @@ nav:
       - Metrics: metrics.md
       - Limits: limits.md
       - Performance: performance.md
+      - Comparison: comparison.md
   - Internals:
       - Architecture: architecture.md
