@@ -44,6 +44,13 @@ PATH_CHARS_MAX = 4_096
 TOKEN_CHARS_MAX = 4_096
 """Length of an API key; large enough for a signed token."""
 
+KV_ITEMS_MAX = 1_000
+"""Keys in a request to the key-value store, and fields in a page or push."""
+KV_TTL_MS_MAX = 3650 * 86_400_000
+"""Ten years. A field without a TTL is kept until it is deleted."""
+TOPIC_PAYLOAD_BYTES_MAX = 1024 * 1024
+"""Size of a published message, which the leader copies once per subscriber."""
+
 PEER_LIST_ITEMS_MAX = 100_000
 """Longest list a client or worker accepts from a broker, such as the statistics of every queue."""
 PEER_TEXT_CHARS_MAX = 1_000_000
