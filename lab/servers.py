@@ -7,12 +7,14 @@ the same port and data.
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import signal
 import socket
 import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -45,6 +47,10 @@ class Server(ABC):
     @abstractmethod
     def url(self) -> str:
         """The URL for clients."""
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
 
     @abstractmethod
     def _command(self) -> Sequence[str]:
@@ -136,17 +142,17 @@ class RabbitServer(Server):
 
     name = "rabbitmq"
 
-    def __init__(self) -> None:
-        self._names_port, self._dist_port = ReservedPort(), ReservedPort()
-        with tempfile.NamedTemporaryFile(prefix="tq-epmd-") as log:
-            self._names = Process(
-                (binary("epmd"), "-port", str(self._names_port.number), "-address", "127.0.0.1"),
-                log_path=Path(log.name),
-            )
+    def __init__(self, seed: RabbitServer | None = None) -> None:
+        """seed: join this node's cluster and share its epmd. Stop the seed last."""
+        self._seed = seed
+        self._cookie: str = seed._cookie if seed else secrets.token_hex()
+        self._resources = ExitStack()
         try:
+            self._dist_port = self._resources.enter_context(ReservedPort())
+            self._epmd_port: int = seed._epmd_port if seed else self._start_epmd()
             super().__init__()
         except BaseException:
-            self._stop_epmd()
+            self._resources.close()
             raise
 
     @property
@@ -159,12 +165,21 @@ class RabbitServer(Server):
 
     def stop(self) -> None:
         super().stop()
-        self._stop_epmd()
+        self._resources.close()
 
-    def _stop_epmd(self) -> None:
-        self._names.kill()
-        self._names_port.close()
-        self._dist_port.close()
+    def has_seen(self, other: RabbitServer) -> bool:
+        """Whether this node has logged that `other` is a running member of its cluster."""
+        logs = self.directory.glob("*.log")
+        return any(f"rabbit on node {other.node} up" in log.read_text(errors="replace") for log in logs)
+
+    def _start_epmd(self) -> int:
+        port = self._resources.enter_context(ReservedPort()).number
+        with tempfile.NamedTemporaryFile(prefix="tq-epmd-") as log:
+            epmd = Process(
+                (binary("epmd"), "-port", str(port), "-address", "127.0.0.1"), log_path=Path(log.name)
+            )
+        self._resources.callback(epmd.kill)
+        return port
 
     def _command(self) -> Sequence[str]:
         return (binary("rabbitmq-server"),)
@@ -172,10 +187,13 @@ class RabbitServer(Server):
     def _env(self) -> Mapping[str, str]:
         directory = str(self.directory)
         (self.directory / "plugins").write_text("[].\n")
-        (self.directory / "rabbitmq.conf").write_text("")
+        (self.directory / "rabbitmq.conf").write_text(self._config())
+        cookie = self.directory / ".erlang.cookie"
+        cookie.touch(0o600)
+        cookie.write_text(self._cookie)
         return {
-            "HOME": directory,  # where the Erlang cookie is made
-            "ERL_EPMD_PORT": str(self._names_port.number),
+            "HOME": directory,  # where the Erlang cookie is read
+            "ERL_EPMD_PORT": str(self._epmd_port),
             # Busy-waiting Erlang schedulers would starve the code under test.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
             "RABBITMQ_CONFIG_FILE": f"{directory}/rabbitmq.conf",
@@ -190,9 +208,32 @@ class RabbitServer(Server):
             "RABBITMQ_PID_FILE": f"{directory}/pid",
         }
 
+    def _config(self) -> str:
+        config = "distribution.listener.interface = 127.0.0.1\n"
+        if self._seed:
+            config += "cluster_formation.peer_discovery_backend = classic_config\n"
+            for number, node in enumerate((self._seed.node, self.node), start=1):
+                config += f"cluster_formation.classic_config.nodes.{number} = {node}\n"
+        return config
+
     def _is_ready(self) -> bool:
         # RabbitMQ replies to an invalid protocol header with a valid one.
         return probe(self.port, b"AMQP\x00\x00\x00\x00").startswith(b"AMQP")
+
+
+@contextmanager
+def rabbit_cluster(size: int) -> Iterator[list[RabbitServer]]:
+    """Run a RabbitMQ cluster for the block. Raises ProcessFailed if a node does not join."""
+    with ExitStack() as stack:
+        seed = stack.enter_context(RabbitServer())
+        others = [stack.enter_context(RabbitServer(seed)) for _ in range(size - 1)]
+        wait_until(
+            lambda: all(map(seed.has_seen, others)),
+            READY_SECONDS_MAX,
+            what=lambda: "the RabbitMQ nodes did not form a cluster",
+            every=0.1,
+        )
+        yield [seed, *others]
 
 
 class PostgresServer(Server):

@@ -1,8 +1,10 @@
-"""Bandwidth-limited TCP proxies to local servers."""
+"""TCP proxies to local servers that limit bandwidth or add latency."""
 
 from __future__ import annotations
 
 import asyncio
+import math
+import selectors
 import socket
 import threading
 from contextlib import suppress
@@ -15,9 +17,12 @@ CHUNK_BYTES = 64 * 1024
 class SlowProxies:
     """Limits each direction of each connection. Runs in a thread until the `with` block ends."""
 
-    def __init__(self, bytes_per_s: float) -> None:
+    def __init__(self, bytes_per_s: float = math.inf, *, delay_s: float = 0.0) -> None:
+        """delay_s: latency added in each direction. It does not limit bandwidth."""
+        self._delay_s = delay_s
         self._chunk_s = CHUNK_BYTES / bytes_per_s
-        self._loop = asyncio.new_event_loop()
+        # epoll rounds timeouts up to a millisecond, which would distort a short delay.
+        self._loop = asyncio.SelectorEventLoop(selectors.SelectSelector() if delay_s else None)
         self._thread = threading.Thread(target=self._loop.run_forever, name="slow-lines", daemon=True)
         self._ends: set[asyncio.StreamWriter] = set()
         self._servers: list[asyncio.Server] = []
@@ -42,6 +47,7 @@ class SlowProxies:
         # Keep the receive buffer small, so that the sender sees the backpressure.
         listener = socket.create_server(("127.0.0.1", 0))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(OSError, asyncio.CancelledError):
@@ -56,9 +62,13 @@ class SlowProxies:
         self._ends.add(writer)
         try:
             while data := await reader.read(CHUNK_BYTES):
-                writer.write(data)
+                if self._delay_s:
+                    self._loop.call_later(self._delay_s, _write_if_open, writer, data)
+                else:
+                    writer.write(data)
                 await writer.drain()
                 await asyncio.sleep(self._chunk_s * len(data) / CHUNK_BYTES)
+            await asyncio.sleep(self._delay_s)
         finally:
             self._ends.discard(writer)
             writer.close()
@@ -72,3 +82,8 @@ class SlowProxies:
         for task in others:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
+
+
+def _write_if_open(writer: asyncio.StreamWriter, data: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(data)

@@ -1,10 +1,10 @@
-"""Compare tq with other Python task queues in one run: `make peers`.
+"""Compare tq with other task queues. docs/comparison.md describes the method.
 
-Each system's module defines:
+`systems` lists what is compared and with which settings. `trial` starts a server and runs `probe` against it
+in a new process. The probe imports one `*_peer` module, which is also the module that the workers load. Each
+reads its server's address from PEERS_ADDRESS and defines:
 
-- `submit()`: send one 200-byte no-op task and wait until it is accepted.
-- `left()`: the number of unfinished tasks.
-- `WORKER`: the command for one worker process.
-
-All are configured for durability: Redis syncs each write, and tasks are acknowledged after they run.
+- `send(task, count)`: send tasks one at a time, each after the previous one was accepted.
+- `send_many(task, count)`: send tasks the fastest way the system offers, and wait until all are accepted.
+- `count_unfinished()`: the number of tasks that the server holds and no worker has acknowledged.
 """

@@ -1,60 +1,71 @@
-"""Measure the systems in interleaved rounds and print a Markdown table of medians."""
+"""Compare tq with other task queues and print the results. A full run also updates docs/comparison.md."""
 
 from __future__ import annotations
 
 import argparse
-import json
-import os
+import platform
+import re
 import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Sequence
 from importlib.metadata import version
+from pathlib import Path
 
-from benchmarks.harness import ROOT, lab, median
-from lab.servers import RedisServer
+from benchmarks.harness import ROOT
+from benchmarks.peers import report
+from benchmarks.peers.options import ROUNDS, parse_arguments
+from benchmarks.peers.systems import CORES, SYSTEMS, TQ, System
+from benchmarks.peers.trial import run_rounds
+from benchmarks.peers.workloads import WORKLOADS
+from lab.servers import binary
 
-PEERS = ("tq", "celery", "dramatiq", "rq")
-PROCESSES = (1, 2)
+PAGE = ROOT / "docs" / "comparison.md"
+CHART = "images/comparison.svg"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="benchmarks.peers", description=__doc__)
-    parser.add_argument("--tasks", type=int, default=5_000, help="of each run (%(default)s)")
-    parser.add_argument("--rounds", type=int, default=3, help="of which the median is taken (%(default)s)")
-    arguments = parser.parse_args()
-    found: dict[tuple[str, int], list[dict[str, float]]] = {}
-    for number in range(arguments.rounds):
-        for name in PEERS:
-            for processes in PROCESSES:
-                print(f"round {number + 1} of {arguments.rounds}: {name}", file=sys.stderr)
-                found.setdefault((name, processes), []).append(_measure(name, arguments.tasks, processes))
-    print("| | submitted one by one | done by 1 worker process | by 2 |\n|---|---|---|---|")
-    for name in PEERS:
-        submitted = median([run["submitted"] for n in PROCESSES for run in found[name, n]])
-        drained = [median([run["drained"] for run in found[name, n]]) for n in PROCESSES]
-        rates = " | ".join(f"{rate:,.0f}/s" for rate in (submitted, *drained))
-        print(f"| {name} {version(name)} | {rates} |")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
+    parser.add_argument("--workload", choices=WORKLOADS, help="measure only this workload")
+    parser.add_argument(
+        "--redis-fsync",
+        choices=("always", "everysec", "no"),
+        default="always",
+        help="Redis's appendfsync; only `always` is as durable as tq (default: %(default)s)",
+    )
+    arguments = parse_arguments(parser, list(SYSTEMS))
+    systems = [SYSTEMS[name] for name in arguments.names]
+    workloads = [arguments.workload] if arguments.workload else list(WORKLOADS)
+    conditions = _conditions(systems, arguments.rounds, arguments.redis_fsync)
+    results = run_rounds(report.plan(systems, workloads), arguments.rounds, redis_fsync=arguments.redis_fsync)
+    sections = [conditions, report.results_table(systems, workloads, results)]
+    if TQ in systems:
+        sections += ["### Where tq is slower", report.losses(systems, workloads, results)]
+    sections += ["### Settings and guarantees", report.settings_table(systems)]
+    print(text := "\n\n".join(sections))
+    is_full = len(systems) == len(SYSTEMS) and not arguments.workload and arguments.rounds == ROUNDS
+    if is_full and arguments.redis_fsync == "always":
+        (PAGE.parent / CHART).write_text(report.draw_chart(systems, results))
+        image = f"![Tasks per second by system and workload; the table below has the figures]({CHART})"
+        PAGE.write_text(report.replace_generated(PAGE.read_text(), f"{image}\n\n{text}"))
 
 
-def _measure(name: str, total: int, processes: int) -> dict[str, float]:
-    with _server(name) as address:
-        command = (sys.executable, "-m", "benchmarks.peers.one", name, str(total), str(processes))
-        env = {**os.environ, "PEERS_ADDRESS": address}
-        done = subprocess.run(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True)
-    found: dict[str, float] = json.loads(done.stdout.splitlines()[-1])
-    return found
+def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str) -> str:
+    software = [f"Python {platform.python_version()}"]
+    software += [f"{system.package} {version(system.package)}" for system in systems]
+    servers = {system.server for system in systems}
+    if "redis" in servers:
+        banner = subprocess.check_output((binary("redis-server"), "--version"), text=True)
+        software.append(f"Redis {_find(r'v=([0-9.]+)', banner)} with `appendfsync {redis_fsync}`")
+    if "rabbitmq" in servers:
+        installation = str(Path(binary("rabbitmq-server")).resolve())
+        software.append(f"RabbitMQ {_find(r'rabbitmq_server-([0-9.]+)', installation)}")
+    processor = _find(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
+    summary = f"the median of {rounds} rounds ± the largest deviation from it" if rounds > 1 else "one round"
+    return f"Tasks per second: {summary}. {CORES} cores ({processor}).\n{', '.join(software)}."
 
 
-@contextmanager
-def _server(name: str) -> Iterator[str]:
-    """A broker of tq, or a Redis that syncs each write."""
-    if name == "tq":
-        with lab() as running:
-            yield running.address
-    else:
-        with RedisServer(fsync="always") as redis:
-            yield redis.url
+def _find(pattern: str, text: str) -> str:
+    match = re.search(pattern, text)
+    return match[1] if match else "unknown"
 
 
 if __name__ == "__main__":

@@ -1,33 +1,54 @@
-"""Celery on Redis. `task_acks_late` is what keeps a task when its worker dies."""
+"""Celery on Redis, without a result backend."""
 
 from __future__ import annotations
 
 import os
+import time
 
 from celery import Celery
 from redis import Redis
 
+from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+
 ADDRESS = os.environ["PEERS_ADDRESS"]
-PAYLOAD = "x" * 200
-WORKER = (
-    *("celery", "-A", "benchmarks.peers.celery_peer:app", "worker"),
-    *("--concurrency", "1", "--loglevel", "WARNING", "--hostname", "w%i@%h"),
-    *("--without-gossip", "--without-mingle", "--without-heartbeat"),
-)
 
 app = Celery("peers", broker=ADDRESS)
-app.conf.update(task_acks_late=True, task_ignore_result=True, worker_prefetch_multiplier=64)
+if os.environ.get("ACKS_LATE"):
+    app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, task_ignore_result=True)
 redis = Redis.from_url(ADDRESS)
 
 
 @app.task
 def noop(payload: str) -> None:
-    """Do nothing, to measure only the queue's overhead."""
+    pass
 
 
-def submit() -> None:
-    noop.delay(PAYLOAD)
+@app.task
+def io(payload: str) -> None:
+    time.sleep(IO_S)
 
 
-def left() -> int:
-    return int(redis.llen("celery")) + int(redis.hlen("unacked"))
+@app.task
+def cpu(payload: str) -> None:
+    burn_cpu()
+
+
+TASKS = {"noop": noop, "io": io, "cpu": cpu}
+
+
+def send(task: str, count: int) -> None:
+    for _ in range(count):
+        TASKS[task].delay(PAYLOAD)
+
+
+def send_many(task: str, count: int) -> None:
+    with app.producer_or_acquire() as producer:
+        for _ in range(count):
+            TASKS[task].apply_async((PAYLOAD,), producer=producer)
+
+
+def count_unfinished() -> int:
+    with redis.pipeline() as counts:
+        counts.llen("celery")
+        counts.hlen("unacked")
+        return int(sum(counts.execute()))

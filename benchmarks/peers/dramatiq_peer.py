@@ -1,19 +1,17 @@
-"""Dramatiq on Redis. It acknowledges after the task by default."""
+"""Dramatiq on Redis, with its default middleware."""
 
 from __future__ import annotations
 
 import os
+import time
 
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 from redis import Redis
 
+from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+
 ADDRESS = os.environ["PEERS_ADDRESS"]
-PAYLOAD = "x" * 200
-WORKER = (
-    *("dramatiq", "benchmarks.peers.dramatiq_peer", "--skip-logging"),
-    *("--processes", "1", "--threads", "8"),
-)
 
 dramatiq.set_broker(RedisBroker(url=ADDRESS))
 redis = Redis.from_url(ADDRESS)
@@ -21,12 +19,30 @@ redis = Redis.from_url(ADDRESS)
 
 @dramatiq.actor
 def noop(payload: str) -> None:
-    """Do nothing, to measure only the queue's overhead."""
+    pass
 
 
-def submit() -> None:
-    noop.send(PAYLOAD)
+@dramatiq.actor
+def io(payload: str) -> None:
+    time.sleep(IO_S)
 
 
-def left() -> int:
+@dramatiq.actor
+def cpu(payload: str) -> None:
+    burn_cpu()
+
+
+TASKS = {"noop": noop, "io": io, "cpu": cpu}
+
+
+def send(task: str, count: int) -> None:
+    for _ in range(count):
+        TASKS[task].send(PAYLOAD)
+
+
+send_many = send
+"""Dramatiq has no batch call; a `group` also sends one message at a time."""
+
+
+def count_unfinished() -> int:
     return int(redis.hlen("dramatiq:default.msgs"))

@@ -1,25 +1,65 @@
-"""tq with strict durability and 256 async slots."""
+"""tq's App, with `def` tasks and `async def` variants for the tuned settings."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
+from functools import cache
+from typing import Any
 
-from tq import Client
+from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from tq import App, Client
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
-PAYLOAD = b"x" * 200
-WORKER = (
-    *("tq-worker", "benchmarks.handlers:app", "--broker-addr", ADDRESS),
-    *("--kind", "async", "--concurrency", "256"),
-)
 
-client = Client(ADDRESS)
+app = App(ADDRESS)
 
 
-def submit() -> None:
-    client.submit_task("noop", PAYLOAD)
+@app.task
+def noop(payload: str) -> None:
+    pass
 
 
-def left() -> int:
-    stats = client.stats()
+@app.task
+def io(payload: str) -> None:
+    time.sleep(IO_S)
+
+
+@app.task
+def cpu(payload: str) -> None:
+    burn_cpu()
+
+
+@app.task
+async def async_noop(payload: str) -> None:
+    pass
+
+
+@app.task
+async def async_io(payload: str) -> None:
+    await asyncio.sleep(IO_S)
+
+
+TASKS: dict[str, Any] = {"noop": noop, "io": io, "cpu": cpu, "async_noop": async_noop, "async_io": async_io}
+
+
+def send(task: str, count: int) -> None:
+    for _ in range(count):
+        TASKS[task].send(PAYLOAD)
+
+
+def send_many(task: str, count: int) -> None:
+    TASKS[task].send_many([(PAYLOAD,)] * count)
+
+
+def count_unfinished() -> int:
+    stats = _client().stats()
+    if stats.dead_letter_count:
+        raise RuntimeError(f"{stats.dead_letter_count} tasks failed, so the rate would be wrong")
     return stats.pending_count + stats.in_progress_count
+
+
+@cache
+def _client() -> Client:
+    return Client(ADDRESS)

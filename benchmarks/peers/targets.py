@@ -1,0 +1,120 @@
+"""Measure tq's speed targets, each side by side with what it is compared to, and print a Markdown table."""
+
+from __future__ import annotations
+
+import argparse
+from typing import NamedTuple
+
+from benchmarks.harness import median
+from benchmarks.peers.options import parse_arguments
+from benchmarks.peers.systems import CELERY_QUIET, CORES, DRAMATIQ_PREFETCH, RABBITMQ, TQ, Workers
+from benchmarks.peers.trial import Trial, run_rounds
+from benchmarks.peers.workloads import IO_S
+from tq.config.models import WorkerSection
+
+
+class Ratio(NamedTuple):
+    """The target for `trial` divided by `baseline`: at least `goal`, or for memory less than it."""
+
+    title: str
+    trial: Trial
+    against: str
+    baseline: Trial | float
+    goal: float
+
+    def is_met(self, ratio: float) -> bool:
+        return ratio < self.goal if self.trial.measure == "memory" else ratio >= self.goal
+
+
+DEFAULT = Trial("tq", "drain")
+DELAYED = DEFAULT._replace(sync_delay_ms=5, round_trip_ms=2)
+DRAMATIQ = Trial("dramatiq", "drain", workers=Workers("--processes 1 --threads 4", DRAMATIQ_PREFETCH))
+DRAMATIQ_TITLE = "Dramatiq: 1 process, 4 threads, prefetch 500"
+PREFORK = Workers(f"--concurrency {CORES} --prefetch-multiplier 64 {CELERY_QUIET}", "ACKS_LATE=1")
+SLOTS = WorkerSection().concurrency
+
+RATIOS = {
+    "drain": Ratio("drain, one default worker, `def` no-op", DEFAULT, DRAMATIQ_TITLE, DRAMATIQ, 3),
+    "cluster": Ratio("the same on three nodes", DEFAULT._replace(nodes=3), DRAMATIQ_TITLE, DRAMATIQ, 2),
+    "delays": Ratio(
+        "the same with fsync +5 ms and a 2 ms round trip", DELAYED, "tq with no delay", DEFAULT, 0.5
+    ),
+    "delays-io": Ratio(
+        "10 ms tasks with those delays",
+        DELAYED._replace(workload="io"),
+        f"{SLOTS} slots / 10 ms",
+        SLOTS / IO_S,
+        0.9,
+    ),
+    "sync-interval": Ratio(
+        "`wal_sync_interval_ms: 100`", DEFAULT._replace(wal_sync_interval_ms=100), "tq with 0", DEFAULT, 0.95
+    ),
+    "send": Ratio(
+        "`f.send()` one at a time", Trial("tq", "send"), "Dramatiq", Trial("dramatiq", "send"), 0.8
+    ),
+    "send-many": Ratio(
+        "`send_many`, 1,000 at a time",
+        Trial("tq", "send_many"),
+        "quorum queue, 1,000 confirms at a time",
+        Trial("rabbitmq", "send_many"),
+        2.5,
+    ),
+    "end-to-end": Ratio(
+        "end to end on three nodes, tuned",
+        Trial("tq", "end_to_end", workers=TQ.tuned["noop"], nodes=3),
+        "three-node quorum queue, tuned",
+        Trial("rabbitmq", "end_to_end", workers=RABBITMQ.tuned["noop"], nodes=3),
+        2.5,
+    ),
+    "processes": Ratio(
+        f"drain, process executor, {CORES} children",
+        Trial("tq", "drain", workers=Workers(f"--kind process --concurrency {CORES}")),
+        f"Celery prefork: {CORES} children, late acks, prefetch multiplier 64",
+        Trial("celery", "drain", workers=PREFORK),
+        4,
+    ),
+    "memory": Ratio(
+        "broker RSS with 100,000 waiting tasks",
+        Trial("tq", "memory"),
+        "quorum queue",
+        Trial("rabbitmq", "memory"),
+        1,
+    ),
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.peers.targets", description=__doc__)
+    arguments = parse_arguments(parser, list(RATIOS))
+    ratios = [RATIOS[name] for name in arguments.names]
+    trials = [side for ratio in ratios for side in (ratio.trial, ratio.baseline) if isinstance(side, Trial)]
+    results = run_rounds([trial for trial in trials if trial.measure != "memory"], arguments.rounds)
+    results |= run_rounds([trial for trial in trials if trial.measure == "memory"], 1)
+    print("| measure | tq | against | its figure | ratio (range of rounds) | target | verdict |")
+    print("|---|--:|---|--:|--:|--:|---|")
+    for ratio in ratios:
+        ours = results[ratio.trial]
+        theirs = (
+            results[ratio.baseline] if isinstance(ratio.baseline, Trial) else [ratio.baseline] * len(ours)
+        )
+        print(_row(ratio, ours, theirs))
+
+
+def _row(ratio: Ratio, ours: list[float], theirs: list[float]) -> str:
+    unit, bound = (" MB", "<") if ratio.trial.measure == "memory" else ("/s", "≥")
+    measured = median(ours) / median(theirs)
+    by_round = [one / other for one, other in zip(ours, theirs, strict=True)]
+    cells = (
+        ratio.title,
+        f"{median(ours):,.0f}{unit}",
+        ratio.against,
+        f"{median(theirs):,.0f}{unit}",
+        f"{measured:.2f} ({min(by_round):.2f} to {max(by_round):.2f})",
+        f"{bound} {ratio.goal:g}",
+        "met" if ratio.is_met(measured) else "MISSED",
+    )
+    return f"| {' | '.join(cells)} |"
+
+
+if __name__ == "__main__":
+    main()
