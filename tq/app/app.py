@@ -45,6 +45,7 @@ from tq.app.value_types import Converter, ValueTypes, builtin_converter
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.parsing import Duration, duration_s
+from tq.task import TaskSpec
 
 if TYPE_CHECKING:
     from tq.app.cron import Cron
@@ -334,6 +335,8 @@ class App:
     @property
     def client(self) -> Client:
         """The App's blocking client. Created on first use; thread-safe."""
+        if (client := self._client) is not None:
+            return client
         with self._client_lock:
             if self._client is None:
                 from tq.client.sync import Client  # deferred: most worker processes never send
@@ -358,32 +361,38 @@ class App:
         same errors as `send`.
         """
         prepared = list(calls)
-        tasks = [each.task for each in prepared]
-        try:
-            task_ids = self.client.submit_tasks(tasks, call_timeout=self._send_timeout_s)
-        except BrokerUnavailable as error:
-            self._explain_address(error)
-            raise
-        for name, task_id in self._deduplicated(prepared, task_ids):
-            with suppress(TqError):  # the send succeeded, and the API key may not allow reads
-                matched = self.client.get_task(task_id, call_timeout=KEY_CHECK_SECONDS)
-                _warn_if_other_type(name, matched.task_type)
-        return self._handles(prepared, task_ids)
+        return self._handles(prepared, self.submit_specs(self._specs(prepared)))
 
     async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """`submit_many` for async code."""
         prepared = list(calls)
-        tasks = [each.task for each in prepared]
+        return self._handles(prepared, await self.asubmit_specs(self._specs(prepared)))
+
+    def submit_specs(self, specs: list[TaskSpec]) -> list[str]:
+        """Submit validated tasks and return the broker's ids for them. Every way to send ends here."""
         try:
-            task_ids = await self.async_client.submit_tasks(tasks, call_timeout=self._send_timeout_s)
+            task_ids = self.client.submit_tasks(specs, call_timeout=self._send_timeout_s)
         except BrokerUnavailable as error:
             self._explain_address(error)
             raise
-        for name, task_id in self._deduplicated(prepared, task_ids):
+        for name, task_id in self._deduplicated(specs, task_ids):
+            with suppress(TqError):  # the send succeeded, and the API key may not allow reads
+                matched = self.client.get_task(task_id, call_timeout=KEY_CHECK_SECONDS)
+                _warn_if_other_type(name, matched.task_type)
+        return task_ids
+
+    async def asubmit_specs(self, specs: list[TaskSpec]) -> list[str]:
+        """`submit_specs` for async code."""
+        try:
+            task_ids = await self.async_client.submit_tasks(specs, call_timeout=self._send_timeout_s)
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+        for name, task_id in self._deduplicated(specs, task_ids):
             with suppress(TqError):  # the send succeeded, and the API key may not allow reads
                 matched = await self.async_client.get_task(task_id, call_timeout=KEY_CHECK_SECONDS)
                 _warn_if_other_type(name, matched.task_type)
-        return self._handles(prepared, task_ids)
+        return task_ids
 
     def submit_on_commit(self, call: Prepared[R]) -> Handle[R]:
         """Submit a call built with `.prepare(...)` if the current database transaction commits.
@@ -407,6 +416,12 @@ class App:
         """Return a new task id as a UUID string."""
         return ids.to_text(self._new_id())
 
+    def new_ids(self, count: int) -> list[bytes]:
+        """Return new task ids as bytes."""
+        if count > 1 and self._new_id is ids.new_id:
+            return ids.new_ids(count, self.clock.now_ms(), os.urandom)
+        return [self._new_id() for _ in range(count)]
+
     def close(self) -> None:
         """Close the blocking client. The App reconnects if it is used again."""
         with self._client_lock:
@@ -421,12 +436,17 @@ class App:
         if client is not None:
             await client.close()
 
-    def _deduplicated(self, prepared: list[Prepared[R]], task_ids: list[str]) -> list[tuple[str, str]]:
+    def _specs(self, prepared: list[Prepared[R]]) -> list[TaskSpec]:
+        from tq.client.chunking import to_specs  # deferred, like the clients
+
+        return to_specs([each.task for each in prepared], self.clock.now_ms(), os.urandom)
+
+    def _deduplicated(self, specs: list[TaskSpec], task_ids: list[str]) -> list[tuple[str, str]]:
         """Return the type and matched id of deduplicated sends that are due for a check."""
         due = []
-        for each, task_id in zip(prepared, task_ids, strict=True):
-            if each.task.unique_key and task_id != each.task.task_id:
-                name, context, now_ms = each.task.task_type, CURRENT.get(None), self.clock.monotonic_ms()
+        for spec, task_id in zip(specs, task_ids, strict=True):
+            if spec.unique_key and task_id != ids.to_text(spec.task_id):
+                name, context, now_ms = spec.task_type, CURRENT.get(None), self.clock.monotonic_ms()
                 checked_ms = self._key_checked_ms.get(name)
                 if context is not None and context.task_id == task_id:
                     warn_once(f"{name} was not sent: the running task holds its unique_key; use tq.Snooze")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -26,6 +26,8 @@ Kind = Literal["auto", "async", "thread", "process"]
 _MSGPACK_PREFIXES = (b"\x92", b"", b"\xdc", b"\xdd")
 """First byte of a two-element msgpack array, or of an empty payload. JSON starts with none of these."""
 FALLBACK_NAME = "*"
+CALL_SHAPES_MAX = 256
+"""Valid combinations of arguments remembered per task. Further ones are checked on every send."""
 TRIAL_ID = "00000000-0000-7000-8000-000000000000"
 
 
@@ -62,6 +64,18 @@ class Definition:
         """The signature of the outermost decorator, which may supply some of the function's arguments."""
         return signature_of(self.function, follow_wrapped=False)
 
+    def check_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        """Raise BadRequest unless the arguments match the signature."""
+        # Binding is slow, and depends only on the number of positional arguments and on the keywords.
+        shape = (len(args), *kwargs) if kwargs else len(args)
+        if shape not in self._valid_shapes:
+            try:
+                self.signature.bind(*args, **kwargs)
+            except TypeError as error:
+                raise BadRequest(f"{self.name}{self.signature}: {error}") from None
+            if len(self._valid_shapes) < CALL_SHAPES_MAX:
+                self._valid_shapes.add(shape)
+
     def decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
         """Decode a msgpack or JSON call. Raises BadRequest."""
         if payload[:1] in _MSGPACK_PREFIXES:
@@ -75,6 +89,10 @@ class Definition:
         if isinstance(error, BaseExceptionGroup) and type(error) not in self.retry_on:
             return any(map(self.is_retryable, error.exceptions))
         return isinstance(error, self.retry_on)
+
+    @cached_property
+    def _valid_shapes(self) -> set[object]:
+        return set()
 
     @cached_property
     def _json_arguments(self) -> JsonArguments:

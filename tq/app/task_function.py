@@ -5,25 +5,30 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
+from tq import ids
 from tq.app.context import DIRECT_CALL
-from tq.app.definition import Definition
-from tq.app.handle import Handle
-from tq.app.hints import missing_attribute
+from tq.app.definition import TRIAL_ID, Definition
+from tq.app.handle import ClientProvider, Handle
+from tq.app.hints import missing_attribute, warn_once
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.serialization import STANDARD_TYPES, pack_arguments
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest
+from tq.task import TaskSpec
 
 P = ParamSpec("P")
 C = TypeVar("C")
 R = TypeVar("R")
+
+_OPTION_FIELDS = slice(3, None)
+"""The fields of a TaskSpec after its id, type and payload."""
 
 
 class Prepared(Generic[R]):
@@ -37,16 +42,18 @@ class Prepared(Generic[R]):
         self.types = types
 
 
-class Submitter(Protocol):
+class Submitter(ClientProvider, Protocol):
     """The part of an App that a sender uses."""
 
     clock: Clock
 
     def new_id(self) -> str: ...
 
-    def submit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]: ...
+    def new_ids(self, count: int) -> list[bytes]: ...
 
-    async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]: ...
+    def submit_specs(self, specs: list[TaskSpec]) -> list[str]: ...
+
+    async def asubmit_specs(self, specs: list[TaskSpec]) -> list[str]: ...
 
     def submit_on_commit(self, call: Prepared[R]) -> Handle[R]: ...
 
@@ -58,7 +65,7 @@ class Sender(Generic[P, R]):
         self._app = app
         self._definition = definition
         self._options = options
-        self._signature = definition.signature
+        self._constant_fields: tuple[Any, ...] | None = None
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
@@ -71,50 +78,81 @@ class Sender(Generic[P, R]):
         PayloadTooLarge, QueueFull, BrokerUnavailable (not submitted) or OutcomeUnknown (possibly submitted;
         resend with the same `task_id`).
         """
-        return self._app.submit_many([self._prepare(args, kwargs)])[0]
+        (task_id,) = self._app.submit_specs(self._specs([self._payload(args, kwargs)]))
+        return self._handle(task_id)
 
     delay = send
     """Celery's name for `send`."""
 
     async def asend(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
-        return (await self._app.asubmit_many([self._prepare(args, kwargs)]))[0]
+        (task_id,) = await self._app.asubmit_specs(self._specs([self._payload(args, kwargs)]))
+        return self._handle(task_id)
 
     def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Serialize the call now and submit it if the current database transaction commits.
 
         Needs a framework integration; see `App.submit_on_commit`.
         """
-        return self._app.submit_on_commit(self._prepare(args, kwargs))
+        return self._app.submit_on_commit(self.prepare(*args, **kwargs))
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
-        return self._prepare(args, kwargs)
+        task = self._task(self._payload(args, kwargs), self._app.new_id())
+        return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
 
     def send_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
         """Submit one task per tuple of positional arguments, as one batch.
 
         For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """
-        return self._app.submit_many([self._prepare(_positional(args), {}) for args in calls])
+        return list(map(self._handle, self._app.submit_specs(self._batch(calls))))
 
     async def asend_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
-        return await self._app.asubmit_many([self._prepare(_positional(args), {}) for args in calls])
+        return list(map(self._handle, await self._app.asubmit_specs(self._batch(calls))))
 
-    def _prepare(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Prepared[R]:
-        name = self._definition.name
-        try:
-            self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            raise BadRequest(f"{name}{self._signature}: {error}") from None
-        payload = (
-            cast("bytes", args[0])
-            if self._definition.is_raw
-            else pack_arguments(args, kwargs, of=name, types=self._definition.types)
-        )
-        task = self._options.task(name, payload, new_id=self._app.new_id(), clock=self._app.clock)
-        return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
+    def _batch(self, calls: Iterable[tuple[object, ...]]) -> list[TaskSpec]:
+        payloads = [self._payload(args if type(args) is tuple else _positional(args), {}) for args in calls]
+        if self._options.unique_key and len(payloads) > 1:
+            warn_once(
+                f"{self._definition.name}: the calls of send_many share one unique_key, so only the first is "
+                "sent; use app.submit_many with .options(unique_key=...).prepare(...) for each"
+            )
+        return self._specs(payloads)
+
+    def _payload(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
+        definition = self._definition
+        definition.check_call(args, kwargs)
+        if definition.is_raw:
+            payload = next(iter(args or kwargs.values()), b"")
+            return Task(definition.name, cast("bytes", payload)).payload
+        return pack_arguments(args, kwargs, of=definition.name, types=definition.types)
+
+    def _task(self, payload: bytes, new_id: str) -> Task:
+        name, queue = self._definition.name, self._options.queue
+        task = self._options.task(name, payload, new_id=new_id, clock=self._app.clock)
+        if queue != queue.strip():
+            warn_once(f"{name} is sent to the queue {queue!r}, whose name starts or ends with a space")
+        return task
+
+    def _specs(self, payloads: list[bytes]) -> list[TaskSpec]:
+        """Validate the options once, instead of once per call."""
+        options, fields = self._options, self._constant_fields
+        if fields is None:
+            fields = self._task(b"", TRIAL_ID).spec_with(b"")[_OPTION_FIELDS]
+            # An expiry moves with the clock, and the caller may change a dict or list between sends.
+            if options.expires is None and options.metadata is None and options.dependencies == ():
+                self._constant_fields = fields
+        count, name = len(payloads), self._definition.name
+        task_ids = [ids.from_text(options.task_id)] * count if options.task_id else self._app.new_ids(count)
+        return [
+            TaskSpec._make((task_id, name, payload, *fields))
+            for task_id, payload in zip(task_ids, payloads, strict=True)
+        ]
+
+    def _handle(self, task_id: str) -> Handle[R]:
+        return Handle(self._app, task_id, is_raw=self._definition.is_raw, types=self._definition.types)
 
 
 class TaskFunction(Sender[P, R], Generic[P, C, R]):

@@ -166,3 +166,61 @@ def test_client_accepts_a_task_object_a_uuid_and_a_past_delay(tq_app) -> None:
     assert tq_app.client.get_task(UUID(int=1)).status == "pending"
     with pytest.raises(BadRequest, match="both a Task and"):
         tq_app.client.submit_task(Task("f"), queue="mail")
+
+
+def test_every_way_to_send_builds_the_same_task(app, tq_app) -> None:
+    sender = app.task(add, timeout=7, retry=[1, 2]).options(queue="q", priority=9, max_retries=1, delay="1h")
+
+    async def send_async():
+        sent = [await sender.asend(1, 2), *await sender.asend_many([(1, 2)])]
+        await tq_app.aclose()
+        return sent
+
+    handles = [sender.send(1, 2), sender.send(1, 2), *sender.send_many([(1, 2), [1, 2]])]
+    handles += [*app.submit_many([sender.prepare(1, 2)]), *asyncio.run(send_async())]
+
+    tasks = [tq_app.client.get_task(each.id, with_payload=True) for each in handles]
+    assert len(set(handles)) == 7
+    assert {(each.queue, each.priority, each.max_retries, each.status, each.payload) for each in tasks} == {
+        ("q", 9, 1, "scheduled", b"\x92\x92\x01\x02\x80")
+    }
+
+
+def test_a_valid_call_does_not_excuse_a_later_invalid_one(app, tq_app) -> None:
+    task = app.task(add)
+    task.send(1, b=2)
+    task.send(1, 2)
+
+    for args, kwargs in [((1,), {"a": 2}), ((1,), {}), ((1, 2), {"b": 2})]:
+        with pytest.raises(BadRequest, match="argument"):
+            task.send(*args, **kwargs)
+
+
+def test_a_reused_sender_reads_the_clock_and_its_metadata_again(app, tq_app) -> None:
+    metadata = {"n": "1"}
+    expiring, labelled = app.task(add, expires="1h"), app.task("labelled")(add).options(metadata=metadata)
+    first = expiring.send(1, 2).info().expires_at
+    labelled.send(1, 2)
+
+    tq_app.advance("10m")
+    metadata["n"] = "2"
+
+    assert expiring.send(1, 2).info().expires_at - first == timedelta(minutes=10)
+    assert labelled.send(1, 2).info().metadata == {"n": "2"}
+
+
+def test_a_raw_handler_takes_its_payload_by_position_or_keyword(app, tq_app) -> None:
+    upper = app.handler("upper")(lambda payload: payload.upper())
+    handles = [upper.send(bytearray(b"a")), upper.send(payload=b"b")]
+    tq_app.drain()
+
+    assert [each.result(5) for each in handles] == [b"A", b"B"]
+    with pytest.raises(BadRequest, match="must be bytes"):
+        upper.send("text")
+
+
+def test_a_shared_unique_key_and_a_padded_queue_are_logged(app, tq_app, caplog) -> None:
+    first, second = app.task(add).options(unique_key="k", queue="mail ").send_many([(1, 2), (3, 4)])
+
+    assert first == second
+    assert "only the first is sent" in caplog.text and "the queue 'mail '" in caplog.text
