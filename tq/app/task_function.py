@@ -71,7 +71,7 @@ class Sender(Generic[P, R]):
         """Return a sender with these options overridden. See `SubmitOptions`."""
         return Sender(self._app, self._definition, self._options.merged(changes))
 
-    def send(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit the call and return once the broker has stored it.
 
         Raises BadRequest if the arguments do not match the signature or cannot be serialized,
@@ -84,19 +84,19 @@ class Sender(Generic[P, R]):
     delay = send
     """Celery's name for `send`."""
 
-    async def asend(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
         (task_id,) = await self._app.asubmit_specs(self._specs([self._payload(args, kwargs)]))
         return self._handle(task_id)
 
-    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def send_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Serialize the call now and submit it if the current database transaction commits.
 
         Needs a framework integration; see `App.submit_on_commit`.
         """
         return self._app.submit_on_commit(self.prepare(*args, **kwargs))
 
-    def prepare(self, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
         task = self._task(self._payload(args, kwargs), self._app.new_id())
         return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
@@ -163,14 +163,15 @@ class TaskFunction(Sender[P, R], Generic[P, C, R]):
     """
 
     def __init__(self, app: Submitter, definition: Definition) -> None:
-        super().__init__(app, definition, definition.options)
+        # This comes first, because a function that wraps another task has that task's attributes.
         functools.update_wrapper(
             cast("Callable[..., object]", self),
             definition.function,
             updated=("__dict__",) if inspect.isroutine(definition.function) else (),
         )
+        super().__init__(app, definition, definition.options)
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
         """Call the function in this process, without the broker."""
         task = self.name, self._options.queue
         token = DIRECT_CALL.set(task)

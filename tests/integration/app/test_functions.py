@@ -224,3 +224,19 @@ def test_a_shared_unique_key_and_a_padded_queue_are_logged(app, tq_app, caplog) 
 
     assert first == second
     assert "only the first is sent" in caplog.text and "the queue 'mail '" in caplog.text
+
+
+def test_a_task_that_wraps_another_task_sends_itself(app, tq_app) -> None:
+    inner = app.task("inner")(lambda a, b: a + b)
+    inner.send(1, 2)
+    app.task("outer")(supplying(10)(inner)).send(2)
+
+    assert [(sent.task_type, sent.result) for sent in tq_app.drain()] == [("inner", 3), ("outer", 12)]
+
+
+def test_a_parameter_may_be_named_self(app, tq_app) -> None:
+    task = app.task("link")(lambda other, self: self)
+    handles = [task.send(1, self=2), *app.submit_many([task.prepare(1, self=3)])]
+    tq_app.drain()
+
+    assert [each.result(5) for each in handles] + [task(1, self=4)] == [2, 3, 4]
