@@ -73,7 +73,7 @@ def _overlay(
     if unknown:
         raise ValueError(f"no setting has the flag {', '.join(sorted(unknown))}")
     for flag in known.values():
-        # Compose files and shells often pass an unset variable as empty."not set".
+        # Compose files and shells often pass an unset variable as empty.
         if env.get(flag.variable):
             _put(found, flag, env[flag.variable], Place("environment"), flag.variable)
         given = flags.get(flag.name)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import os
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -16,6 +17,7 @@ from typing import NamedTuple, Protocol
 
 from tq.errors import BadRequest
 from tq.parsing import SCHEME, duration_ms, parse_bool
+from tq.telemetry.logs import get_logger
 from tq.urls import ESCAPING_HINT, url_problem
 
 ADDRESSES_MAX = 100
@@ -24,6 +26,8 @@ TEXT_CHARS_MAX = 4096
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?"
 _HOST = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*{_LABEL}|\[[0-9A-Fa-f:.]+\]")
 _NULL_WORDS = frozenset({"", "null", "none", "~"})
+_SYNONYMS = {"warn": "warning", "err": "error", "fatal": "critical"}
+_BARE_VARIABLE = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)")
 
 
 class InvalidSetting(Exception):
@@ -134,8 +138,9 @@ class Choice:
         return f"one of {', '.join(self.words)}"
 
     def read(self, text: str) -> str:
-        if text.lower() in self.words:
-            return text.lower()
+        for word in (text.lower(), _SYNONYMS.get(text.lower())):
+            if word in self.words:
+                return word
         near = difflib.get_close_matches(text.lower(), self.words, n=1)
         hint = f"did you mean {near[0]}? " if near else ""
         raise InvalidSetting(f"{quoted(text)} is not a valid choice", f"{hint}expected {self.expected}")
@@ -157,6 +162,26 @@ class Text:
             what = "the value" if self.secret else quoted(text)
             raise InvalidSetting(f"{what} is invalid", f"expected {self.expected}")
         return text
+
+
+@dataclass(frozen=True)
+class FilePath:
+    """A path in which a leading `~` is the home directory."""
+
+    expected: str = "a path"
+
+    def read(self, text: str) -> str:
+        path, log = Text(self.expected).read(text), get_logger("config")
+        if variable := _BARE_VARIABLE.search(path):
+            log.warning(
+                "literal_path", f"{path} is used as written; for a variable, write ${{{variable[1]}}}"
+            )
+        expanded = os.path.expanduser(path)
+        # tq 0.1.0 created a directory named `~`. Expanding the path would abandon the data in it.
+        if expanded != path and os.path.exists(path):
+            log.warning("literal_path", f"using {os.path.abspath(path)}, which exists, instead of {expanded}")
+            return path
+        return expanded
 
 
 @dataclass(frozen=True)
@@ -206,7 +231,8 @@ class BrokerAddress:
     expected: str = "host:port or tq://host:port"
 
     def read(self, text: str) -> str:
-        address = text.removeprefix(SCHEME)
+        has_scheme = text.lower().startswith(SCHEME)
+        address = text[len(SCHEME) :].removesuffix("/") if has_scheme else text
         return address if _HOST.fullmatch(address) else Address().read(address)
 
 
@@ -245,7 +271,7 @@ class Listed:
 NODE_ID = Text("letters, digits, dot, dash and underscore, at most 64", r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 PORT = Integer(0, 65535)
 """0 picks a free port."""
-PATH = Text("a path")
+PATH = FilePath()
 ADDRESS = Address()
 
 

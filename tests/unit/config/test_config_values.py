@@ -306,3 +306,35 @@ def test_help_shows_metavars_and_defaults_without_markdown() -> None:
 def test_an_empty_file_logs_a_warning(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tq.broker", "--validate", "--config", file_with("", tmp_path)]
     assert "is empty" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
+
+
+@pytest.mark.parametrize(("text", "level"), [("WARN", "warning"), ("Fatal", "critical"), ("INFO", "info")])
+def test_log_levels_have_their_usual_synonyms(text, level) -> None:
+    assert load_broker(env={"TQ_LOG_LEVEL": text}).monitoring.log_level == level
+
+
+def test_a_worker_takes_every_address_form_that_clients_take() -> None:
+    assert load_worker(env={"TQ_BROKER_ADDR": "TQ://a:1/,tq://b"}).worker.broker_addrs == ("a:1", "b")
+
+
+@pytest.mark.parametrize(
+    ("text", "exists", "expected", "warning"),
+    [
+        ("~/tq", False, "/home/ada/tq", ""),
+        ("~/tq", True, "~/tq", "which exists, instead of /home/ada/tq"),
+        ("$HOME/tq", False, "$HOME/tq", "write ${HOME}"),
+    ],
+)
+def test_a_path_starts_at_home_unless_it_exists_as_written(tmp_path, text, exists, expected, warning) -> None:
+    if exists:
+        (tmp_path / text).mkdir(parents=True)
+    file = file_with(f"persistence:\n  data_dir: {text}", tmp_path)
+    program = f"from tq.config import load_broker; print(load_broker({file!r}).persistence.data_dir)"
+    env = {"HOME": "/home/ada", "PYTHONPATH": str(ROOT)}
+
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, env=env, capture_output=True, text=True, check=True
+    )
+
+    assert done.stdout.strip() == expected
+    assert warning in done.stderr and bool(warning) == bool(done.stderr)
