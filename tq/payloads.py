@@ -14,7 +14,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import IntEnum
 from fractions import Fraction
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -85,6 +85,8 @@ SCALARS: dict[type, Scalar] = {
     IPv4Network: Scalar(114, IPv4Network),
     IPv6Network: Scalar(115, IPv6Network),
     ZoneInfo: Scalar(116, ZoneInfo),
+    IPv4Interface: Scalar(117, IPv4Interface),
+    IPv6Interface: Scalar(118, IPv6Interface),
 }
 SCALAR_OF_CODE = {scalar.code: scalar for scalar in SCALARS.values()}
 TAGS = frozenset(map(int, Tag))

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from tq.app.json_arguments import JsonArguments
 
 Kind = Literal["auto", "async", "thread", "process"]
-_MSGPACK_PREFIXES = (b"\x92", b"", b"\xdc", b"\xdd")
-"""First byte of a two-element msgpack array, or of an empty payload. JSON starts with none of these."""
+_MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")
+"""First byte of a two-element msgpack array. JSON starts with none of these."""
 FALLBACK_NAME = "*"
 CALL_SHAPES_MAX = 256
 """Valid combinations of arguments remembered per task. Further ones are checked on every send."""
@@ -80,6 +80,9 @@ class Definition:
         """Decode a msgpack or JSON call. Raises BadRequest."""
         if payload[:1] in _MSGPACK_PREFIXES:
             return unpack_arguments(payload, self.types)
+        if not payload or payload.isspace():
+            self.check_call((), {})
+            return [], {}
         return self._json_arguments.decode(payload)
 
     def is_retryable(self, error: BaseException) -> bool:

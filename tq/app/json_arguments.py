@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 import json
+from base64 import b64decode
 from collections.abc import Callable, Iterator
 from dataclasses import InitVar
 from functools import partial
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, get_args, get_origin, is_typeddict
 
-from pydantic import ConfigDict, PlainValidator, TypeAdapter, ValidationError
+from pydantic import BeforeValidator, ConfigDict, PlainValidator, TypeAdapter, ValidationError
 
 from tq.app.value_types import ValueTypes, class_hints, function_hints, signature_of
 from tq.errors import BadRequest
@@ -152,6 +153,8 @@ class JsonArguments:
             return hint
         if converter := self._types.registered.get(hint):
             return Annotated[Any, PlainValidator(converter.decode)]
+        if hint is bytes:
+            return Annotated[bytes, BeforeValidator(_from_base64)]
         is_record = (
             is_typeddict(hint) or hasattr(hint, "__attrs_attrs__") or hasattr(hint, "__dataclass_fields__")
         )
@@ -176,3 +179,10 @@ class JsonArguments:
             return kind(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
+
+
+def _from_base64(value: Any) -> Any:
+    """Accept `{"base64": "..."}`, the form in which tq displays bytes. A string stands for its UTF-8."""
+    if isinstance(value, dict) and value.keys() == {"base64"} and isinstance(value["base64"], str):
+        return b64decode("".join(value["base64"].split()), validate=True)
+    return value

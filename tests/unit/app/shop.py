@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import Path, PureWindowsPath
 from typing import Generic, NamedTuple, TypeVar
 from uuid import UUID
@@ -110,6 +110,7 @@ VALUES = [
     PureWindowsPath("c:/a"),
     ip_address("::1"),
     ip_network("192.0.2.0/24"),
+    ip_interface("192.0.2.7/24"),
     {(1, 2)},
     frozenset({Plan.FREE}),
     Plan.FREE,

@@ -18,6 +18,7 @@ def configure(options: Options | None): ...
 def notify(ids: list): ...
 def remind(at: datetime = None): ...
 def ping(): ...
+def upload(name: str, data: bytes): ...
 
 
 def decode(function, document):
@@ -46,7 +47,16 @@ def test_a_mistyped_key_is_an_error(function, document, named):
         (notify, [[7]], ([[7]], {})),
         (remind, {"at": None}, ([], {"at": None})),
         (ping, None, ([], {})),
+        (upload, ["a", {"base64": "/wA=\n"}], (["a", b"\xff\x00"], {})),
+        (upload, ["a", "é"], (["a", "é".encode()], {})),
     ],
 )
 def test_a_document_with_one_meaning_is_accepted(function, document, call):
     assert decode(function, document) == call
+
+
+@pytest.mark.parametrize("payload", [b"", b"\r\n"])
+def test_a_blank_payload_is_a_call_without_arguments(payload):
+    assert App().task(ping).definition.decode_arguments(payload) == ([], {})
+    with pytest.raises(BadRequest, match="'ids'"):
+        App().task(notify).definition.decode_arguments(payload)
