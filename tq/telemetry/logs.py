@@ -19,8 +19,11 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Mapping, MutableMapping
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Literal, TextIO
+from uuid import UUID
 
 from tq import ids
 from tq.clock import Clock, SystemClock
@@ -42,7 +45,7 @@ ITEMS_MAX = 100
 TEXT_CHARS_MAX = 16 * 1024
 """Longer strings are truncated with a marker."""
 
-_LEADING = ("timestamp", "level", "message", "event", "component")
+STANDARD_FIELDS = ("timestamp", "level", "message", "event", "component")
 
 Level = Literal["debug", "info", "warning", "error", "critical"]
 
@@ -204,8 +207,8 @@ def _iso_ms(ms: int) -> str:
 
 def _normalize(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Convert values to JSON types, redact fields and put the standard fields first."""
-    rest = {key: value for key, value in line.items() if key not in _LEADING}
-    return {key: _plain(line[key], key, DEPTH_MAX) for key in _LEADING} | _plain_map(rest, DEPTH_MAX)
+    rest = {key: value for key, value in line.items() if key not in STANDARD_FIELDS}
+    return {key: _plain(line[key], key, DEPTH_MAX) for key in STANDARD_FIELDS} | _plain_map(rest, DEPTH_MAX)
 
 
 def _plain_map(fields: Mapping[Any, object], depth: int) -> dict[str, object]:
@@ -230,6 +233,10 @@ def _plain(value: object, key: str, depth: int) -> object:
             if len(value) == ids.ID_BYTES and key.endswith("_id")
             else _truncate(value.hex())
         )
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, UUID | Decimal | PurePath):
+        return _truncate(str(value))
     if isinstance(value, BaseException):
         return _truncate(f"{type(value).__name__}: {value}")
     if isinstance(value, Mapping) and depth > 0:
@@ -266,9 +273,11 @@ def _as_json(_logger: object, _method: str, line: MutableMapping[str, Any]) -> s
 
 def _as_text(_logger: object, _method: str, line: MutableMapping[str, Any]) -> str:
     """Render as `12:00:00.123Z INFO    broker: broker is ready [ready] addresses={...}`."""
-    timestamp, level, message, event, component = (str(line[key]) for key in _LEADING)
+    timestamp, level, message, event, component = (str(line[key]) for key in STANDARD_FIELDS)
     fields = "".join(
-        f" {key}={_text_value(value)}" for key, value in line.items() if key not in (*_LEADING, "exception")
+        f" {key}={_text_value(value)}"
+        for key, value in line.items()
+        if key not in (*STANDARD_FIELDS, "exception")
     )
     # Escape line breaks so that a message cannot forge a log line.
     message = message.replace("\r", "\\r").replace("\n", "\\n")

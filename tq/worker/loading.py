@@ -10,6 +10,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 
 from tq.app.app import App
+from tq.app.task_function import TaskFunction
 from tq.errors import BadRequest
 
 DEFAULT_ATTRIBUTE = "app"
@@ -61,7 +62,7 @@ def _import_target(path: str) -> object:
             hint = f"; did you mean {module_name}:{apps[0]}?" if apps else ""
             raise BadRequest(f"{path!r}: {module_name} has no {attribute!r}{hint}")
         found = getattr(found, attribute)
-    if callable(found) and not isinstance(found, App):
+    if callable(found) and not isinstance(found, App | TaskFunction):
         found = found()
     return found
 

@@ -62,7 +62,11 @@ class _ApplicationHandler(logs.StandardLogHandler):
         super().emit(record)
 
     def fields(self, record: logging.LogRecord) -> dict[str, object]:
-        extra = {str(name): value for name, value in vars(record).items() if name not in _RECORD_ATTRIBUTES}
+        extra = {
+            f"extra_{name}" if name in logs.STANDARD_FIELDS else str(name): value
+            for name, value in vars(record).items()
+            if name not in _RECORD_ATTRIBUTES
+        }
         context = CURRENT.get(None)
         return extra if context is None else extra | _task_fields(context)
 

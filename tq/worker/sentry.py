@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import copy_context
 from typing import Any, TypeVar
 
 from tq.app.context import CURRENT, TaskContext
 
 T = TypeVar("T")
+
+REPORTS_IN_FLIGHT_MAX = 32
+"""While the SDK is blocked on this many timeouts and crashes, further ones are only logged."""
+_report_slots = threading.BoundedSemaphore(REPORTS_IN_FLIGHT_MAX)
 
 
 def scoped(inner: AbstractContextManager[T], context: TaskContext) -> AbstractContextManager[T]:
@@ -26,11 +32,23 @@ def report_exception(error: BaseException) -> None:
 
 
 def report_failure(context: TaskContext, message: str) -> None:
-    """Report a timeout or crash, which has no exception. Events are grouped by message."""
+    """Report a timeout or crash, which has no exception. Events are grouped by message.
+
+    The caller is the worker's main loop, which sends the heartbeats. The SDK can block for seconds, as when
+    its first event lists the installed packages, so it runs in a thread.
+    """
     sdk = _active_sdk()
-    if sdk is not None:
+    if sdk is not None and _report_slots.acquire(blocking=False):
+        arguments = (_capture_message, sdk, context, message)
+        threading.Thread(target=copy_context().run, args=arguments, name="tq-sentry").start()
+
+
+def _capture_message(sdk: Any, context: TaskContext, message: str) -> None:
+    try:
         with _task_scope(sdk, context, nullcontext()):
             sdk.capture_message(message, level="error", fingerprint=[message])
+    finally:
+        _report_slots.release()
 
 
 def _active_sdk() -> Any:

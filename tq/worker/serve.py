@@ -39,7 +39,7 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
         log.critical("cannot_load", error.text, app=app_path)
         return EXIT_CHECK_FAILED if check else EXIT_USAGE
     except Exception as error:  # noqa: BLE001  the user's module may raise anything
-        log.critical("cannot_load", f"{app_path} cannot be imported: {error!r}", exc_info=error)
+        log.critical("cannot_load", f"{app_path} cannot be imported: {error!r}", exc_info=_trimmed(error))
         return EXIT_CHECK_FAILED if check else EXIT_FAILED
     if checks.has_green_threads():
         log.critical("cannot_start", "tq-worker needs real threads; do not call gevent's patch_all() in it")
@@ -61,6 +61,14 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
             return EXIT_CHECK_FAILED
         log.critical("cannot_start", error.text, app=app_path)
         return EXIT_USAGE
+
+
+def _trimmed(error: Exception) -> Exception:
+    """Drop the frames of the import machinery, so that the traceback starts in the application."""
+    frames = error.__traceback__
+    while frames and frames.tb_frame.f_globals.get("__name__", "").startswith(("tq.worker.", "importlib")):
+        frames = frames.tb_next
+    return error.with_traceback(frames)
 
 
 def _warn_about_other_broker(app: App, address: str) -> None:

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from tests.support.waiting import wait_until
+
 KINDS = ["async", "thread", "process"]
 PING = "@app.task\ndef ping(): return 'pong'\n"
 
@@ -17,7 +19,7 @@ def test_logs_prints_and_tracebacks_carry_the_task_id(project, kind):
         @app.task(kind={kind!r})
         {"async " if kind == "async" else ""}def pack(sku):
             log.debug("hidden")
-            log.info("packed %d", 3, extra=dict(order=7, method_name="post", password=sku))
+            log.info("packed %d", 3, extra=dict(order=7, event="boxed", method_name="post", password=sku))
             log.log(35, "odd")
             current().logger.info("sent %s of %s", 1, 2)
             current().logger.info("shipped", "100% done", boxes=2)
@@ -41,6 +43,7 @@ def test_logs_prints_and_tracebacks_carry_the_task_id(project, kind):
         ("error", "jobs.pack raised: KeyError"),
     ]
     assert (lines[0]["order"], lines[0]["task_type"], lines[3]["event"]) == (7, "jobs.pack", "shipped")
+    assert (lines[0]["event"], lines[0]["extra_event"]) == ("library_log", "boxed")
     assert lines[-1]["exception"].endswith("in pack\n    raise error")
     assert task.error.splitlines()[0] == "KeyError: 'secret-sku'"
     output = worker.log_path.read_text()
@@ -69,12 +72,14 @@ def test_application_log_handlers_keep_working(project):
 
 def test_sentry_receives_each_failure_once_in_every_executor(project):
     project.write("""
-        import json, sentry_sdk
+        import json, os, sentry_sdk, time
         from tq import RetryLater
 
         class FileTransport(sentry_sdk.transport.Transport):
             def capture_envelope(self, envelope):
                 if event := envelope.get_event():
+                    while "message" in event and not os.path.exists("unblocked"):
+                        time.sleep(0.01)
                     with open("events", "ab", buffering=0) as file:
                         file.write(json.dumps(event).encode() + b"\\n")
 
@@ -96,9 +101,12 @@ def test_sentry_receives_each_failure_once_in_every_executor(project):
     project.start()
     failed = {tag: project.finished(project.send(tag[:-1], tag)) for k in KINDS for tag in (k + "1", k + "2")}
     project.finished(project.send("later"))
-    project.finished(project.send("hang", timeout=1))
+    project.finished(project.send("hang", timeout=1))  # settled while the SDK is still blocked
+    (project.directory / "unblocked").touch()
+    path = project.directory / "events"
+    wait_until(lambda: path.read_text().count("\n") > len(failed))
 
-    *events, timeout = map(json.loads, (project.directory / "events").read_text().splitlines())
+    *events, timeout = map(json.loads, path.read_text().splitlines())
     assert timeout["message"] == "jobs.hang timed out"
     for event, (tag, task) in zip(events, failed.items(), strict=True):
         assert event["exception"]["values"][-1]["type"] == "KeyError"
@@ -143,6 +151,12 @@ def test_gevent_patching_is_named(project):
     worker = project.start()
     assert worker.wait() == 70
     assert "gevent" in worker.wait_for_event("cannot_start")["message"]
+
+
+def test_an_import_error_shows_only_the_applications_frames(project):
+    project.write("1 / 0")
+    frames = project.start().wait_for_event("cannot_load")["exception"]
+    assert frames.count('  File "') == 1 and "jobs.py" in frames
 
 
 def test_check_fails_for_an_app_without_tasks(project):

@@ -203,6 +203,11 @@ def test_an_app_that_cannot_be_found_is_explained(path: str, message: str) -> No
     assert message in caught.value.text
 
 
+def test_a_task_is_not_called_as_an_app_factory() -> None:
+    with pytest.raises(BadRequest, match="is TaskFunction, not a tq"):
+        load_app(f"{__name__}:add")
+
+
 def test_a_module_may_give_an_app_or_a_function_that_makes_one() -> None:
     assert load_app(f"{__name__}:APP") is APP
     assert isinstance(load_app("tq.worker.builtin:make_app"), App)

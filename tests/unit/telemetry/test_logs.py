@@ -10,8 +10,11 @@ import sys
 import threading
 import warnings
 from collections.abc import Iterator
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -71,6 +74,13 @@ def test_fields_below_the_level_are_not_formatted() -> None:
 
     json_logs("warning")
     logs.get_logger("x").info("happened", value=Expensive())
+
+
+def test_everyday_values_are_logged_as_text_that_can_be_searched_for() -> None:
+    stream = json_logs()
+    values = [UUID(int=1), date(2030, 1, 2), Decimal("1.10"), Path("/a")]
+    logs.get_logger("x").info("happened", values=values)
+    assert lines_of(stream)[0]["values"] == [str(each) for each in values]
 
 
 def test_a_logger_made_before_configure_follows_it() -> None:
