@@ -24,6 +24,8 @@ from tq.messages import (
     GetTask,
     Health,
     Import,
+    KvGet,
+    KvPut,
     ListTasks,
     Push,
     Reply,
@@ -36,7 +38,7 @@ STOPPING_RETRY_MS = 2_000
 """Roughly the duration of a restart."""
 
 _WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
-_RESOURCE_CHECKED = frozenset({GetTask, ListTasks, GetHealth, Import})
+_RESOURCE_CHECKED = frozenset({GetTask, ListTasks, GetHealth, Import, KvGet, KvPut})
 
 
 class Caller(NamedTuple):
@@ -158,7 +160,7 @@ class Service:
 
     def _handle_checked(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """Start a request that the reply budget or the disk reserve affects."""
-        if isinstance(request, (GetTask, ListTasks)):
+        if isinstance(request, (GetTask, ListTasks, KvGet)):
             if self._replies is not None:
                 answer = partial(
                     self._replies.deliver, peer, partial(self._repeat_read, peer, request), answer
@@ -167,11 +169,14 @@ class Service:
             if isinstance(request, GetHealth):
                 answer = partial(_report_disk, self._disk, answer)
             elif rejection := self._disk.refuse_tasks():
+                if isinstance(request, KvPut):
+                    text = f"puts are rejected while {rejection.text}"
+                    rejection = BrokerUnavailable(text, retry_after_ms=rejection.retry_after_ms)
                 answer(rejection)
                 return
         self._backend.handle(peer, request, answer)
 
-    def _repeat_read(self, peer: Peer, request: GetTask | ListTasks, answer: ReplyCallback) -> None:
+    def _repeat_read(self, peer: Peer, request: GetTask | ListTasks | KvGet, answer: ReplyCallback) -> None:
         if self._stage is _Stage.CLOSED:
             answer(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
         elif isinstance(request, GetTask):

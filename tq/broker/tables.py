@@ -20,7 +20,7 @@ class Table(Enum):
     PAYLOAD = "payload"
     """seq -> payload bytes"""
     EXTRA = "extra"
-    """seq -> task metadata"""
+    """seq -> task metadata; from version 2, also the key-value store"""
     RESULT = "result"
     """seq -> result bytes"""
     ATTEMPT = "attempt"
@@ -39,3 +39,7 @@ class Table(Enum):
     """minute -> completions, dead letters and run time"""
     COUNT = "count"
     """kind number -> finished tasks per state"""
+
+
+KV_TABLE = Table.EXTRA
+"""Holds the rows of `machine.kv_rows`, whose keys are bytes that sort after every seq."""

@@ -31,6 +31,18 @@ from tq.messages.admin import (
     Series,
     TypeStats,
 )
+from tq.messages.kv import (
+    KvChange,
+    KvChanged,
+    KvDelete,
+    KvGet,
+    KvItem,
+    KvPage,
+    KvPut,
+    KvUnwatch,
+    KvWatch,
+    KvWritten,
+)
 from tq.messages.pushes import Abort, Deliver, Drain, Draining, TaskEnded
 from tq.messages.replies import (
     SETTLED_LEASE_LOST,
@@ -87,6 +99,7 @@ from tq.messages.requests import (
     UpdateTask,
     Watch,
 )
+from tq.messages.topics import Publish, Published, Subscribe, TopicMessage, Unsubscribe
 from tq.task import TaskView
 
 Request: TypeAlias = (
@@ -125,6 +138,14 @@ Request: TypeAlias = (
     | Extend
     | Deregister
     | Ping
+    | KvPut
+    | KvGet
+    | KvDelete
+    | KvWatch
+    | KvUnwatch
+    | Publish
+    | Subscribe
+    | Unsubscribe
 )
 Reply: TypeAlias = (
     Done
@@ -148,8 +169,11 @@ Reply: TypeAlias = (
     | Failures
     | DeadLetters
     | Changed
+    | KvWritten
+    | KvPage
+    | Published
 )
-Push: TypeAlias = Deliver | Abort | TaskEnded | Draining | Drain
+Push: TypeAlias = Deliver | Abort | TaskEnded | Draining | Drain | KvChanged | TopicMessage
 
 __all__ = [
     "Abort",
@@ -186,6 +210,16 @@ __all__ = [
     "Health",
     "Heartbeat",
     "Import",
+    "KvChange",
+    "KvChanged",
+    "KvDelete",
+    "KvGet",
+    "KvItem",
+    "KvPage",
+    "KvPut",
+    "KvUnwatch",
+    "KvWatch",
+    "KvWritten",
     "Latency",
     "LEADER",
     "LINEARIZABLE",
@@ -197,6 +231,8 @@ __all__ = [
     "Member",
     "PauseQueue",
     "Ping",
+    "Publish",
+    "Published",
     "Purge",
     "Purged",
     "Push",
@@ -221,11 +257,14 @@ __all__ = [
     "Stats",
     "Submit",
     "Submitted",
+    "Subscribe",
     "TaskEnded",
     "TaskPage",
     "TaskRef",
+    "TopicMessage",
     "TransferLeadership",
     "TypeStats",
+    "Unsubscribe",
     "UpdateTask",
     "Watch",
     "Watching",

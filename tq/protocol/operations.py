@@ -64,6 +64,16 @@ class FrameType(IntEnum):
     DRAIN = 48
     IMPORT_TASKS = 49
     UPDATE_TASK = 50
+    KV_PUT = 54
+    KV_GET = 55
+    KV_DELETE = 56
+    KV_WATCH = 57
+    KV_UNWATCH = 58
+    KV_CHANGED = 59
+    PUBLISH = 60
+    SUBSCRIBE = 61
+    UNSUBSCRIBE = 62
+    TOPIC_MESSAGE = 63
 
 
 class Permission(StrEnum):
@@ -73,6 +83,10 @@ class Permission(StrEnum):
     READ_TASKS = "read_tasks"
     CANCEL_TASKS = "cancel_tasks"
     WORK_TASKS = "work_tasks"
+    READ_KV = "read_kv"
+    WRITE_KV = "write_kv"
+    PUBLISH_TOPICS = "publish_topics"
+    SUBSCRIBE_TOPICS = "subscribe_topics"
     ADMIN = "admin"
     """Includes all other permissions."""
 
@@ -351,6 +365,78 @@ _TABLE = (
         route=Route.LEADER,
     ),
     Operation(
+        messages.KvPut,
+        reply=messages.KvWritten,
+        frame=FrameType.KV_PUT,
+        permission=Permission.WRITE_KV,
+        idempotency=Idempotency.SAFE_WRITE,  # put_id identifies it
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.KvGet,
+        reply=messages.KvPage,
+        frame=FrameType.KV_GET,
+        permission=Permission.READ_KV,
+        idempotency=Idempotency.READ,
+        route=Route.BY_CONSISTENCY,
+        since=2,
+    ),
+    Operation(
+        messages.KvDelete,
+        reply=messages.Done,
+        frame=FrameType.KV_DELETE,
+        permission=Permission.WRITE_KV,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.KvWatch,
+        reply=messages.Done,
+        frame=FrameType.KV_WATCH,
+        permission=Permission.READ_KV,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.KvUnwatch,
+        reply=messages.Done,
+        frame=FrameType.KV_UNWATCH,
+        permission=Permission.READ_KV,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.Publish,
+        reply=messages.Published,
+        frame=FrameType.PUBLISH,
+        permission=Permission.PUBLISH_TOPICS,
+        idempotency=Idempotency.UNSAFE_WRITE,  # delivery is at most once
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.Subscribe,
+        reply=messages.Done,
+        frame=FrameType.SUBSCRIBE,
+        permission=Permission.SUBSCRIBE_TOPICS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.Unsubscribe,
+        reply=messages.Done,
+        frame=FrameType.UNSUBSCRIBE,
+        permission=Permission.SUBSCRIBE_TOPICS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
         messages.Register,
         reply=messages.Registered,
         frame=FrameType.REGISTER,
@@ -429,6 +515,8 @@ _PUSH_FRAMES: dict[type[Push], FrameType] = {
     messages.TaskEnded: FrameType.TASK_ENDED,
     messages.Draining: FrameType.DRAINING,
     messages.Drain: FrameType.DRAIN,
+    messages.KvChanged: FrameType.KV_CHANGED,
+    messages.TopicMessage: FrameType.TOPIC_MESSAGE,
 }
 
 OPERATIONS: dict[type[Request], Operation] = {op.request: op for op in _TABLE}

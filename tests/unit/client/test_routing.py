@@ -178,6 +178,7 @@ def test_only_these_requests_are_not_resent_when_the_outcome_is_unknown() -> Non
         messages.Retry,
         messages.UpdateTask,
         messages.Purge,
+        messages.Publish,
         messages.Backup,
         messages.Claim,
         messages.CancelMany,

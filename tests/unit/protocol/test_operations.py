@@ -64,6 +64,16 @@ GOLDEN = {
     48: "DRAIN",
     49: "IMPORT_TASKS",
     50: "UPDATE_TASK",
+    54: "KV_PUT",
+    55: "KV_GET",
+    56: "KV_DELETE",
+    57: "KV_WATCH",
+    58: "KV_UNWATCH",
+    59: "KV_CHANGED",
+    60: "PUBLISH",
+    61: "SUBSCRIBE",
+    62: "UNSUBSCRIBE",
+    63: "TOPIC_MESSAGE",
 }
 """Append only: a released number is never reused."""
 

@@ -18,6 +18,8 @@ from tq.messages import (
     Delivery,
     Existing,
     Failure,
+    KvChange,
+    KvItem,
     Latency,
     Member,
     Ping,
@@ -63,6 +65,8 @@ NESTED: tuple[Any, ...] = (
     Latency,
     Failure,
     DeadLetterGroup,
+    KvItem,
+    KvChange,
 )
 CLASSES: list[Any] = [HelloReceived, Welcomed, *REQUESTS, *REPLIES, *PUSHES, *NESTED]
 

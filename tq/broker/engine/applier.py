@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
@@ -23,7 +23,7 @@ from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.storage import keys
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.store import Store
-from tq.broker.tables import Table
+from tq.broker.tables import KV_TABLE, Table
 from tq.errors import StoreDamaged
 from tq.task import TaskSpec
 
@@ -56,6 +56,7 @@ class _Batch(NamedTuple):
     payloads: dict[int, bytes]
     metadata: dict[int, dict[str, str]]
     archived: dict[bytes, EndedRecord | None]
+    kv_rows: dict[bytes, bytes | None]
 
 
 class WriteBuffer:
@@ -73,20 +74,23 @@ class WriteBuffer:
         """Start buffering. The store is up to date, and `sequence` is the last number assigned."""
         self._flushed_seq = sequence
 
-    def add(self, outcome: ApplyResult) -> None:
-        """Buffer the writes of an applied entry."""
+    def add(self, outcome: ApplyResult, kv_rows: Mapping[bytes, bytes | None]) -> None:
+        """Buffer the writes of an applied entry, of which `kv_rows` are the key-value store's."""
         if not self._is_open:
             self._is_open = True
             # No copy is needed: nothing else mutates these containers.
-            self._batches.append(_Batch(outcome.writes, outcome.payloads, outcome.metadata, outcome.archived))
+            self._batches.append(
+                _Batch(outcome.writes, outcome.payloads, outcome.metadata, outcome.archived, dict(kv_rows))
+            )
             return
-        rows, payloads, metadata, archived = self._batches[-1]
+        rows, payloads, metadata, archived, buffered_kv_rows = self._batches[-1]
         self._is_compactable = self._is_compactable or bool(outcome.ended)
         rows.pop()  # the previous META row, which this entry supersedes
         rows += outcome.writes
         payloads.update(outcome.payloads)
         metadata.update(outcome.metadata)
         archived.update(outcome.archived)
+        buffered_kv_rows.update(kv_rows)
 
     @property
     def buffered_rows(self) -> int:
@@ -129,6 +133,13 @@ class WriteBuffer:
             if batch.archived:
                 found.extend(task_id for task_id in task_ids if task_id in batch.archived)
         return found
+
+    def kv_row(self, row_key: bytes) -> bytes | None:
+        """Implements `KvRows`."""
+        for batch in reversed(self._batches):
+            if row_key in batch.kv_rows:
+                return batch.kv_rows[row_key]
+        return self._store.get(KV_TABLE, row_key)
 
     def payloads(self, seqs: list[int]) -> dict[int, bytes]:
         """seq -> payload of live tasks."""
@@ -234,7 +245,7 @@ class Applier:
             self._buffered_since = self._loop.time()
             if self._timer is None:
                 self._timer = self._loop.call_later(FLUSH_DELAY_SECONDS_MAX, self._on_flush_timer)
-        self.buffer.add(outcome)
+        self.buffer.add(outcome, self.machine.kv.rows)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
         return outcome

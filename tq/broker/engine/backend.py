@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, Future, TimerHandle
+from asyncio import AbstractEventLoop, Event, Future, TimerHandle
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.leadership import on_elected, on_step_down, renew_leases
+from tq.broker.engine.primitives import Primitives
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
@@ -205,6 +206,7 @@ class NativeBackend:
             dead_letter_retention_ms=settings.dead_letter_retention_ms,
             completed_max=settings.max_completed_tasks,
         )
+        self._primitives = Primitives(loop, store, reads, self._applier.machine, self._proposer, self._now_ms)
         self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version)
 
     def handlers(self) -> HandlerTable:
@@ -216,6 +218,7 @@ class NativeBackend:
             **self._admin.handlers(),
             **self._purger.handlers(),
             **self._backups.handlers(),
+            **self._primitives.handlers(),
             **self._health_reporter.handlers(),
         }
 
@@ -235,7 +238,7 @@ class NativeBackend:
             now_ms=self._now_ms(),
             workers=self._registry.connected_count(),
             commits=self._proposer.commits,
-        )
+        )._replace(primitives=self._primitives.measures())
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         return self._applier.count_new(tasks)
@@ -270,6 +273,7 @@ class NativeBackend:
         self._is_leader = is_leader
         if not is_leader:
             on_step_down(self._registry, self._dispatcher, self._waiters)
+            self._primitives.on_step_down()
             return
         self._entry_clock = EntryClock(self._clock, self._state.clock_ms)
         self._stall_detector.reset()
@@ -287,12 +291,16 @@ class NativeBackend:
             self._tick(partial(done.set_result, None))
             await done
             due_ms = self._applier.machine.next_due_ms()
+        collected = Event()
+        self._primitives.collect(collected.set)
+        await collected.wait()
         self._purger.enforce_retention()
 
     def disconnected(self, peer: Peer) -> None:
         self._workers.disconnected(peer)
         self._waiters.release(peer)
         self._reader.release(peer)
+        self._primitives.release(peer)
         self._reads.drop(peer)
 
     async def stop(self) -> None:
@@ -303,6 +311,7 @@ class NativeBackend:
         for job in self._periodic_jobs:
             job.cancel()
         self._dispatcher.stop()
+        self._primitives.stop()
         self._reader.end_waits()
         await self._backups.close()
         await self._proposer.drain()
@@ -337,6 +346,7 @@ class NativeBackend:
             self._dispatcher.perform_effects(outcome)
         if outcome.ended and self._waiters.any():
             self._reader.notify_waiters(outcome)
+        self._primitives.on_applied()
         notable = self._counters.record(outcome)
         self._admin.on_applied(outcome, notable)
         if (notable or outcome.attempts) and self._log.is_leader:
@@ -358,6 +368,7 @@ class NativeBackend:
         if self._is_leader:
             self._check_for_stall()
             self._workers.close_lost_sessions()
+            self._primitives.sweep()
 
     def _now_ms(self) -> int:
         return self._entry_clock.now_ms(may_jump=not self._state.totals[IN_PROGRESS])

@@ -16,11 +16,13 @@ from tq.broker.machine.commands import (
     COMMAND_CODES,
     Command,
     DeleteTasks,
+    ExpireFields,
     ExtendLeases,
     FreeKinds,
     ImportTasks,
     OpenSession,
     RaiseVersion,
+    ReclaimFields,
     SettleTasks,
     SubmitTasks,
 )
@@ -126,6 +128,8 @@ _DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
     FreeKinds: lambda fields: FreeKinds(tuple(fields[0])),
     ImportTasks: _decode_import,
     RaiseVersion: _decode_raise_version,
+    ExpireFields: lambda fields: ExpireFields(tuple(map(tuple, fields[0]))),
+    ReclaimFields: lambda fields: ReclaimFields(fields[0], fields[1], tuple(fields[2]), fields[3]),
 }
 
 
@@ -136,7 +140,7 @@ _KEY_ENCODERS: dict[Table, Callable[[Any], bytes]] = {
     Table.LIVE: keys.seq_key,
     Table.ENDED: bytes,
     Table.PAYLOAD: keys.seq_key,
-    Table.EXTRA: keys.seq_key,
+    Table.EXTRA: lambda key: key if type(key) is bytes else keys.seq_key(key),
     Table.RESULT: keys.seq_key,
     Table.ATTEMPT: lambda key: keys.attempt_key(*key),
     Table.INDEX: lambda key: keys.index_key(*key),

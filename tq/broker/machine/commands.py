@@ -144,6 +144,39 @@ class FreeKinds(NamedTuple):
     numbers: tuple[int, ...]
 
 
+class PutField(NamedTuple):
+    """Write a field of the key-value store; see `KvPut`. Reply: KvWritten."""
+
+    key: str
+    field: str
+    value: bytes
+    ttl_ms: int = 0
+    seal: bool = False
+    put_id: int = 0
+
+
+class DeleteField(NamedTuple):
+    """Delete a field or, with None, the whole key. Reply: Done."""
+
+    key: str
+    field: str | None = None
+
+
+class ExpireFields(NamedTuple):
+    """Remove each (key, generation, field) whose TTL has passed, skipping the others. Reply: Done."""
+
+    fields: tuple[tuple[str, int, str], ...]
+
+
+class ReclaimFields(NamedTuple):
+    """Remove rows of a deleted key. `next_field` is the first one left, or None. Reply: Done."""
+
+    deleted_ms: int
+    generation: int
+    fields: tuple[str, ...]
+    next_field: str | None
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -162,6 +195,10 @@ Command: TypeAlias = (
     | RaiseVersion
     | ChangeTask
     | FreeKinds
+    | PutField
+    | DeleteField
+    | ExpireFields
+    | ReclaimFields
 )
 
 COMMAND_CODES: dict[type[Command], int] = {
@@ -182,12 +219,23 @@ COMMAND_CODES: dict[type[Command], int] = {
     RaiseVersion: 15,
     ChangeTask: 16,
     FreeKinds: 20,
+    PutField: 23,
+    DeleteField: 24,
+    ExpireFields: 25,
+    ReclaimFields: 26,
 }
 """Each command's code in the log. Codes are never reused."""
+
+KV_VERSION = 2
+"""The cluster version that adds the key-value store and topics."""
 
 GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     ChangeTask: (2, "UpdateTask"),
     FreeKinds: (2, "freeing queue and task type names"),
+    PutField: (KV_VERSION, "the key-value store"),
+    DeleteField: (KV_VERSION, "the key-value store"),
+    ExpireFields: (KV_VERSION, "the key-value store"),
+    ReclaimFields: (KV_VERSION, "the key-value store"),
 }
 """Commands added after version 1: the cluster version each needs, and the feature's name for errors."""
 

@@ -7,6 +7,7 @@ clock. See `DESIGN.md`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol
 
 from tq.broker.machine.commands import (
     Command,
@@ -15,6 +16,8 @@ from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
 from tq.broker.machine.handlers import control, sessions, settle, submit, tick
 from tq.broker.machine.invariants import check_invariants
+from tq.broker.machine.kv import KeyValueStore
+from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
 from tq.broker.machine.scheduler import assign_tasks
@@ -29,11 +32,17 @@ MACHINE_KEY = "machine"
 """The key of the META row; see `MachineState.record`."""
 
 
+class StoredRows(Archive, KvRows, Protocol):
+    """What the machine reads on demand."""
+
+
 class Machine:
     """Only the applier mutates the machine. Others may read its state between entries, on the same thread."""
 
-    def __init__(self, archive: Archive) -> None:
-        self.state = MachineState(archive)
+    def __init__(self, stored: StoredRows) -> None:
+        self.state = MachineState(stored)
+        self.kv = KeyValueStore(stored)
+        self._handlers = _HANDLERS | self.kv.handlers()
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         """Apply one entry. A rejected command yields an error reply and never raises.
@@ -46,11 +55,13 @@ class Machine:
         state = self.state
         assert index > state.index, f"entry {index} applied after {state.index}"
         state.begin_entry(index, now_ms)
-        replies = [_HANDLERS[type(command)](state, command) for command in commands]
+        self.kv.begin_entry()
+        replies = [self._handlers[type(command)](state, command) for command in commands]
         assign_tasks(state)
         if state.runs_ms or state.failed_count:
             update_meter(state)
         changed = list(state.touched.values())
+        self.kv.emit(state)
         _emit(state, changed)
         archived: dict[bytes, EndedRecord | None] = dict.fromkeys(state.deleted)
         archived.update(state.ended_records)
@@ -92,7 +103,7 @@ class Machine:
         rebuild_indexes(self.state)
 
     def digest(self) -> str:
-        """A hash of the whole state; equal on nodes that applied the same entries."""
+        """A hash of the state in memory; equal on nodes that applied the same entries."""
         return digest(self.state)
 
     def check(self) -> None:

@@ -8,7 +8,7 @@ from itertools import accumulate
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from tq.broker.metrics.request_counters import RequestCounters
-from tq.broker.metrics.samples import BackendSamples, Histogram, LogSamples, StoreSamples
+from tq.broker.metrics.samples import BackendSamples, Histogram, LogSamples, PrimitiveSamples, StoreSamples
 
 MS = 1_000
 NS = 1_000_000_000
@@ -62,6 +62,27 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         "tq_commit_seconds",
         "Time from a log entry's proposal to its commit.",
         measures.commits,
+    )
+    if measures.primitives is not None:
+        yield from _of_primitives(measures.primitives)
+
+
+def _of_primitives(measures: PrimitiveSamples) -> Iterator[Metric]:
+    yield _gauge("tq_kv_keys", "Keys in the key-value store.", measures.keys)
+    yield _gauge("tq_kv_fields", "Fields in the key-value store.", measures.fields)
+    yield _gauge("tq_kv_value_bytes", "Total size of their values, uncompressed.", measures.value_bytes)
+    yield _gauge("tq_kv_watches", "Watched keys, counted per connection.", measures.watches)
+    yield _counter(
+        "tq_kv_changes_skipped", "Changes that a watcher had to read instead.", measures.skipped_changes
+    )
+    yield _gauge(
+        "tq_topic_subscriptions", "Subscribed topics, counted per connection.", measures.subscriptions
+    )
+    yield _counter(
+        "tq_topic_messages_delivered", "Messages sent, per subscriber.", measures.delivered_messages
+    )
+    yield _counter(
+        "tq_topic_messages_dropped", "Messages dropped for slow subscribers.", measures.dropped_messages
     )
 
 

@@ -58,6 +58,19 @@ class Labels:
         return name
 
 
+class PrimitiveSamples(NamedTuple):
+    """Metrics of the key-value store and of topics. Keys and topic names are never labels."""
+
+    keys: int
+    fields: int
+    value_bytes: int
+    watches: int
+    skipped_changes: int
+    subscriptions: int
+    delivered_messages: int
+    dropped_messages: int
+
+
 class BackendSamples(NamedTuple):
     """A backend's metrics. Counters start with the process, and labels are already capped.
 
@@ -76,6 +89,7 @@ class BackendSamples(NamedTuple):
     waits: Mapping[str, Histogram]
     commits: Histogram
     cluster_version: int = 0
+    primitives: PrimitiveSamples | None = None
 
 
 class LogSamples(NamedTuple):

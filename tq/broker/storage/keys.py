@@ -10,6 +10,8 @@ value that does not fit. A kind is the number of a (queue, task type) pair. Fiel
     METER                         minute 8
     ENDED, SESSION                id (16 bytes)
     UNIQUE, QUEUE, META           name, UTF-8
+
+EXTRA also holds the key-value store; see `machine.kv_rows`.
 """
 
 from __future__ import annotations

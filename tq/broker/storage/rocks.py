@@ -14,13 +14,14 @@ from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.scrubber import Scrubber
 from tq.broker.storage.store import Write
-from tq.broker.tables import Table
+from tq.broker.tables import KV_TABLE, Table
 
 CACHE_BYTES = 48 * 1024**2
 """Block cache shared by all tables, indexes and filters included."""
 
-_POINT_LOOKUPS = {Table.ENDED, Table.UNIQUE}
-"""Every submit checks whether its id belongs to a finished task, and nearly always misses."""
+_POINT_LOOKUPS = {Table.ENDED, Table.UNIQUE, KV_TABLE}
+"""Every submit checks whether its id belongs to a finished task, and nearly always misses. So does
+the first put to a key."""
 _COLD = {Table.ENDED, Table.RESULT, Table.ATTEMPT}
 _HISTORY = {*_COLD, Table.PAYLOAD, Table.EXTRA, Table.INDEX}
 

@@ -50,12 +50,18 @@ from tq.messages import (
     GroupDeadLetters,
     Heartbeat,
     Import,
+    KvDelete,
+    KvGet,
+    KvPut,
+    KvUnwatch,
+    KvWatch,
     ListFailures,
     ListQueues,
     ListTasks,
     ListWorkers,
     PauseQueue,
     Ping,
+    Publish,
     Purge,
     Register,
     RemoveNode,
@@ -66,7 +72,9 @@ from tq.messages import (
     SetCapacity,
     Settle,
     Submit,
+    Subscribe,
     TransferLeadership,
+    Unsubscribe,
     UpdateTask,
     Watch,
 )
@@ -304,17 +312,21 @@ async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
         await server.close(0)
 
 
+TCP_ONLY = frozenset({KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe})
+
 APIS = {
     "tcp": Api(open_tcp, frozenset()),
     "rest": Api(
         open_rest,
         # Worker requests, backups and imports are not exposed over REST.
-        frozenset({Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister, Backup, Import}),
+        TCP_ONLY
+        | frozenset({Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister, Backup, Import}),
     ),
     "grpc": Api(
         open_grpc,
         # The Work stream's credit replaces Claim, and the standard health service needs no key.
-        frozenset(
+        TCP_ONLY
+        | frozenset(
             {
                 Retry,
                 Purge,

@@ -211,6 +211,10 @@ def test_command_codes_are_never_reused() -> None:
         "ImportTasks": 14,
         "RaiseVersion": 15,
         "ChangeTask": 16,
+        "PutField": 23,
+        "DeleteField": 24,
+        "ExpireFields": 25,
+        "ReclaimFields": 26,
     }
 
 

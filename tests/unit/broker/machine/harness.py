@@ -13,7 +13,7 @@ from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
-from tq.broker.tables import Table
+from tq.broker.tables import KV_TABLE, Table
 from tq.errors import TqError
 from tq.task import COMPLETED, LEGAL_TRANSITIONS
 
@@ -39,6 +39,9 @@ class Rows:
 
     def known(self, task_ids: Sequence[bytes]) -> list[bytes]:
         return [task_id for task_id in task_ids if task_id in self.tables[Table.ENDED]]
+
+    def kv_row(self, row_key: bytes) -> bytes | None:
+        return self.tables[KV_TABLE].get(row_key)
 
     def copy(self) -> Rows:
         return Rows({table: dict(rows) for table, rows in self.tables.items()})
@@ -162,7 +165,7 @@ def check_rows(node: Node) -> None:
         assert stored == counts[number]
     assert {keys.seq_of(key) for key in tables[Table.PAYLOAD]} == seqs
     for table in (Table.EXTRA, Table.RESULT, Table.ATTEMPT):
-        assert {keys.seq_of(key) for key in tables[table]} <= seqs
+        assert {keys.seq_of(key) for key in tables[table] if key[0] != 0xFF} <= seqs
     small: list[tuple[Table, object, RowValue]] = []
     small += [(Table.SESSION, session_id, session.record()) for session_id, session in state.sessions.items()]
     small += [(Table.UNIQUE, name, tuple(held)) for name, held in state.unique.items()]

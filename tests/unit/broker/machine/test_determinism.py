@@ -20,12 +20,16 @@ from tq.broker.machine.commands import (
     ClaimTasks,
     CloseSession,
     Command,
+    DeleteField,
     DeleteTasks,
     DrainSessions,
+    ExpireFields,
     ExtendLeases,
     ImportTasks,
     OpenSession,
+    PutField,
     RaiseVersion,
+    ReclaimFields,
     RetryTask,
     SetPause,
     SettleTasks,
@@ -170,6 +174,10 @@ def test_numbers_of_commands_in_the_log_never_change() -> None:
         ImportTasks: 14,
         RaiseVersion: 15,
         ChangeTask: 16,
+        PutField: 23,
+        DeleteField: 24,
+        ExpireFields: 25,
+        ReclaimFields: 26,
     } == COMMAND_CODES
 
 

@@ -54,7 +54,7 @@ def test_caller_has_all_permissions_without_authentication(tmp_path: Path) -> No
             me = await get(broker, "/me")
 
         assert (me["name"], me["keys_on"], me["node_id"]) == ("anonymous", False, "node1")
-        assert len(me["permissions"]) == 5
+        assert len(me["permissions"]) == 9
 
     run(scenario())
 
