@@ -21,6 +21,12 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCES = {
     "tq/client/sync.py": "tq/client/aio.py",
     "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
+    "tq/client/sync_kv.py": "tq/client/aio_kv.py",
+    "tq/client/sync_topics.py": "tq/client/aio_topics.py",
+    "tq/client/transport/sync_listener.py": "tq/client/transport/aio_listener.py",
+    "tq/client/transport/sync_stream.py": "tq/client/transport/aio_stream.py",
+    "tq/client/transport/sync_transport.py": "tq/client/transport/aio_transport.py",
+    "tq/client/transport/sync_writer.py": "tq/client/transport/aio_writer.py",
     "tq/integrations/rustq/sync.py": "tq/integrations/rustq/aio.py",
 }
 """The source of each generated file."""
@@ -33,9 +39,11 @@ RULES = [
     (r"\b__aenter__\b", "__enter__"),
     (r"\b__aexit__\b", "__exit__"),
     (r"\bAsyncClient\b", "Client"),
+    (r"\b__aiter__\b", "__iter__"),
+    (r"\bAsync(Iterator|KeyValue|Stream|Subscription|Topics|Watch)\b", r"\1"),
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
-    (r"\baio_(connection|pool|runner|waits)\b", r"sync_\1"),
+    (r"\baio_(connection|kv|listener|pool|runner|stream|topics|transport|waits|writer)\b", r"sync_\1"),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
 ]
 """(pattern, replacement), applied in order to the whole text."""
@@ -49,6 +57,12 @@ Generated from `{source}` by `scripts/unasync.py`. Do not edit.
 TITLES = {
     "tq/client/sync.py": "client",
     "tq/client/transport/sync_pool.py": "connection pool",
+    "tq/client/sync_kv.py": "key-value store client",
+    "tq/client/sync_topics.py": "topics client",
+    "tq/client/transport/sync_listener.py": "listener for watches and subscriptions",
+    "tq/client/transport/sync_stream.py": "watches and subscriptions",
+    "tq/client/transport/sync_transport.py": "transport: all that a client owns in one process",
+    "tq/client/transport/sync_writer.py": "client's background writer",
     "tq/integrations/rustq/sync.py": "Queue and Worker of rustq",
 }
 

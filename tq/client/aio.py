@@ -12,6 +12,8 @@ from typing import Self, TypeVar, cast
 from uuid import UUID
 
 from tq import ids, messages
+from tq.client.aio_kv import AsyncKeyValue
+from tq.client.aio_topics import AsyncTopics
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.info import TaskInfo, TaskList, state_of
@@ -19,7 +21,8 @@ from tq.client.routing import parse_addresses
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import CONNECT_SECONDS
-from tq.client.transport.aio_pool import ConnectionPool, PoolOptions
+from tq.client.transport.aio_pool import PoolOptions
+from tq.client.transport.aio_transport import ClientTransport
 from tq.client.transport.aio_waits import clock, current_scope, is_scope_closed
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
@@ -96,8 +99,18 @@ class AsyncClient:
         )
         self._clock = SystemClock()
         self._rng = random.Random()
-        self._pools: dict[object, ConnectionPool] = {}
+        self._pools: dict[object, ClientTransport] = {}
         self._is_closed = False
+
+    @property
+    def kv(self) -> AsyncKeyValue:
+        """The replicated key-value store."""
+        return AsyncKeyValue(self._pool, self._timeout_for)
+
+    @property
+    def topics(self) -> AsyncTopics:
+        """Publish and subscribe."""
+        return AsyncTopics(self._pool, self._timeout_for)
 
     async def __aenter__(self) -> Self:
         return self
@@ -108,7 +121,7 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Writes in flight raise OutcomeUnknown. Idempotent."""
+        """Wait for `_nowait` writes, then disconnect. Other writes in flight raise OutcomeUnknown."""
         self._is_closed = True
         pool = self._pools.pop(current_scope(), None)
         if pool is not None:
@@ -430,7 +443,7 @@ class AsyncClient:
         except TqError:
             return False
 
-    def _pool(self) -> ConnectionPool:
+    def _pool(self) -> ClientTransport:
         """Return the connection pool of the current event loop or process."""
         scope = current_scope()
         pool = self._pools.get(scope)
@@ -439,7 +452,7 @@ class AsyncClient:
         if self._is_closed:
             raise BadRequest("this client is closed; create a new one")
         # setdefault is atomic, so racing threads get the same pool.
-        pool = self._pools.setdefault(scope, ConnectionPool(self._options, self._rng))
+        pool = self._pools.setdefault(scope, ClientTransport(self._options, self._rng))
         for closed_scope in [each for each in self._pools if is_scope_closed(each)]:  # type: ignore[arg-type]
             stale = self._pools.pop(closed_scope, None)
             if stale is not None:

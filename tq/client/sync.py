@@ -19,10 +19,13 @@ from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_sp
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.info import TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
+from tq.client.sync_kv import KeyValue
+from tq.client.sync_topics import Topics
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
 from tq.client.tls import client_context
 from tq.client.transport.sync_connection import CONNECT_SECONDS
-from tq.client.transport.sync_pool import ConnectionPool, PoolOptions
+from tq.client.transport.sync_pool import PoolOptions
+from tq.client.transport.sync_transport import ClientTransport
 from tq.client.transport.sync_waits import clock, current_scope, is_scope_closed
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
@@ -99,8 +102,18 @@ class Client:
         )
         self._clock = SystemClock()
         self._rng = random.Random()
-        self._pools: dict[object, ConnectionPool] = {}
+        self._pools: dict[object, ClientTransport] = {}
         self._is_closed = False
+
+    @property
+    def kv(self) -> KeyValue:
+        """The replicated key-value store."""
+        return KeyValue(self._pool, self._timeout_for)
+
+    @property
+    def topics(self) -> Topics:
+        """Publish and subscribe."""
+        return Topics(self._pool, self._timeout_for)
 
     def __enter__(self) -> Self:
         return self
@@ -111,7 +124,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close all connections. Writes in flight raise OutcomeUnknown. Idempotent."""
+        """Wait for `_nowait` writes, then disconnect. Other writes in flight raise OutcomeUnknown."""
         self._is_closed = True
         pool = self._pools.pop(current_scope(), None)
         if pool is not None:
@@ -423,7 +436,7 @@ class Client:
         except TqError:
             return False
 
-    def _pool(self) -> ConnectionPool:
+    def _pool(self) -> ClientTransport:
         """Return the connection pool of the current event loop or process."""
         scope = current_scope()
         pool = self._pools.get(scope)
@@ -432,7 +445,7 @@ class Client:
         if self._is_closed:
             raise BadRequest("this client is closed; create a new one")
         # setdefault is atomic, so racing threads get the same pool.
-        pool = self._pools.setdefault(scope, ConnectionPool(self._options, self._rng))
+        pool = self._pools.setdefault(scope, ClientTransport(self._options, self._rng))
         for closed_scope in [each for each in self._pools if is_scope_closed(each)]:  # type: ignore[arg-type]
             stale = self._pools.pop(closed_scope, None)
             if stale is not None:

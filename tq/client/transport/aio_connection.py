@@ -17,7 +17,7 @@ from tq.client.tls import explained, hung_up, unanswered
 from tq.client.transport.inflight import InflightRequests, TaskWatch
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
-from tq.messages import Ping, Push, Reply, Request
+from tq.messages import Done, Ping, Push, Reply, Request
 from tq.protocol.events import Welcomed
 from tq.task import TaskView
 
@@ -169,6 +169,31 @@ class ClientConnection(asyncio.Protocol):
             await future
         finally:
             self._inflight.unwatch(watch)
+
+    async def call_many(self, requests: Sequence[Request], deadline: float) -> list[Reply | TqError]:
+        """Pipeline requests, and return the reply or error of each."""
+        futures = [self.request(request, deadline) for request in requests]
+        return cast("list[Reply | TqError]", await asyncio.gather(*futures, return_exceptions=True))
+
+    def collect_pushes(self) -> None:
+        """Keep key changes and topic messages for `take_pushes`."""
+        self._inflight.collect_pushes()
+
+    def take_pushes(self) -> list[Push]:
+        return self._inflight.take_pushes()
+
+    async def wait_for_push(self, deadline: float) -> None:
+        """Return at a push, `wake`, a close or the deadline. Only one caller may wait."""
+        future: asyncio.Future[Reply] = self._loop.create_future()
+        self._inflight.wait_for_push(_FutureWaiter(future, deadline))
+        if deadline < self._expire_at and self.is_open:
+            self._expire_by(deadline)
+        await future
+
+    def wake(self) -> None:
+        """End the current or next `wait_for_push`."""
+        if (waiter := self._inflight.wake()) is not None:
+            waiter.settle(Done())
 
     async def _call_when_drained(self, request: Request, deadline: float) -> Reply:
         await self.drained(deadline)

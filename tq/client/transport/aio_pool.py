@@ -103,6 +103,26 @@ class ConnectionPool:
                     pause_s = 0.0  # The shared connection attempt has its own backoff.
                 await pause(pause_s)
 
+    async def try_many(self, requests: Sequence[Request], timeout_s: float) -> list[Reply | TqError]:
+        """Pipeline requests once, without retries, and return the reply or error of each."""
+        deadline = self._now_s() + timeout_s
+        try:
+            connection = await self.connect(timeout_s)
+        except TqError as error:
+            return [error] * len(requests)
+        replies = await connection.call_many(requests, deadline)
+        if errors := [reply for reply in replies if isinstance(reply, TqError)]:
+            self.report(connection, errors[-1])
+        return replies
+
+    async def connect(self, timeout_s: float) -> ClientConnection:
+        """Return the first connection, opening it if needed. Pass its errors to `report`."""
+        return await self._connected(self._slots[0], self._now_s() + timeout_s, None)
+
+    def report(self, connection: ClientConnection, error: TqError) -> None:
+        """Move to another node if this error from a connection of `connect` calls for it."""
+        self._fail_over(self._slots[0], connection, error)
+
     async def close(self) -> None:
         """Close every connection. Idempotent."""
         with self._mutex:

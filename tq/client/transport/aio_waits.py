@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from typing import Any
 
 
 class Signal:
@@ -40,3 +42,16 @@ current_scope = asyncio.get_running_loop
 
 def is_scope_closed(loop: asyncio.AbstractEventLoop) -> bool:
     return loop.is_closed()
+
+
+Future = asyncio.Future
+current_runner = asyncio.current_task
+
+
+def new_future() -> Future[Any]:
+    return asyncio.get_running_loop().create_future()
+
+
+def spawn(work: Callable[[], Coroutine[Any, Any, None]], name: str, *, is_daemon: bool) -> object:
+    """Run `work` in a task, and return what `current_runner` gives there. Keep a reference to it."""
+    return asyncio.create_task(work(), name=name, context=Context())

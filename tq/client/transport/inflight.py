@@ -31,12 +31,14 @@ from tq.messages import (
     Done,
     Draining,
     Existing,
+    KvChanged,
     Push,
     Reply,
     Request,
     Submit,
     Submitted,
     TaskEnded,
+    TopicMessage,
     Watch,
     Watching,
 )
@@ -182,6 +184,9 @@ class InflightRequests:
         self._watches: dict[bytes, list[TaskWatch]] = {}
         self._unsent_watch_ids: list[bytes] = []
         self._batcher = SubmitBatcher()
+        self._pushes: list[Push] | None = None
+        self._push_waiter: Waiter | None = None
+        self._is_woken = False
         self._last_id = 0
         self._last_sent_id = 0
         self.requests_max = limits.REQUESTS_MAX
@@ -288,6 +293,7 @@ class InflightRequests:
         watching, self._watches = self._watches, {}
         self._unsent_watch_ids.clear()
         self._fail_batch(cause)
+        self._end_push_wait()
         for request_id, waiter in waiting.items():
             if request_id > self._last_sent_id:
                 waiter.settle(
@@ -317,6 +323,11 @@ class InflightRequests:
                 watch.waiter.settle(BrokerUnavailable("the wait timed out"))
             elif watch.waiter.deadline < earliest:
                 earliest = watch.waiter.deadline
+        if self._push_waiter is not None:
+            if self._push_waiter.deadline <= now:
+                self._end_push_wait()
+            else:
+                earliest = min(earliest, self._push_waiter.deadline)
         return earliest
 
     @property
@@ -326,8 +337,36 @@ class InflightRequests:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether any request or watch is outstanding."""
-        return self.waiting_count > 0 or bool(self._watches)
+        """Whether any request, watch or wait for pushes is outstanding."""
+        return self.waiting_count > 0 or bool(self._watches) or self._push_waiter is not None
+
+    # ------------------------------------------------------------ key changes and topic messages
+
+    def collect_pushes(self) -> None:
+        """Keep them for `take_pushes` from now on."""
+        self._pushes = []
+
+    def take_pushes(self) -> list[Push]:
+        pushes, self._pushes = self._pushes, []
+        return pushes or []
+
+    def wait_for_push(self, waiter: Waiter) -> None:
+        """Settle the one waiter with Done at a push, a wake-up, a close or its deadline."""
+        self._push_waiter = waiter
+        if self._pushes or self._is_woken or self.close_reason is not None:
+            self._is_woken = False
+            self._end_push_wait()
+
+    def wake(self) -> Waiter | None:
+        """Return the waiter for the caller to settle. If there is none, the next wait ends at once."""
+        waiter, self._push_waiter = self._push_waiter, None
+        self._is_woken = waiter is None
+        return waiter
+
+    def _end_push_wait(self) -> None:
+        waiter, self._push_waiter = self._push_waiter, None
+        if waiter is not None:
+            waiter.settle(Done())
 
     # ------------------------------------------------------------ submitting
 
@@ -357,6 +396,10 @@ class InflightRequests:
             self._on_tasks_ended(push.tasks)
         elif isinstance(push, Draining):
             self.draining = push
+            self._end_push_wait()
+        elif self._pushes is not None and isinstance(push, KvChanged | TopicMessage):
+            self._pushes.append(push)
+            self._end_push_wait()
         if self._on_push is not None:
             self._on_push(push)
 

@@ -32,7 +32,7 @@ from tq.client.tls import explained, hung_up, unanswered
 from tq.client.transport.inflight import InflightRequests, TaskWatch
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
-from tq.messages import Ping, Reply, Request
+from tq.messages import Ping, Push, Reply, Request
 from tq.protocol.events import Welcomed
 from tq.task import TaskView
 
@@ -189,6 +189,50 @@ class ClientConnection:
             self._leave(waiter)
             with self._mutex, self._step:
                 self._inflight.unwatch(watch)
+
+    def call_many(self, requests: Sequence[Request], deadline: float) -> list[Reply | TqError]:
+        """Pipeline requests, and return the reply or error of each."""
+        waiters = [ThreadWaiter(deadline) for _ in requests]
+        with self._mutex, self._step:
+            for request, waiter in zip(requests, waiters, strict=True):
+                try:
+                    self._inflight.send(request, waiter)
+                except TqError as error:
+                    waiter.settle(error)
+            self._expect()
+            self._write()
+        replies: list[Reply | TqError] = []
+        for waiter in waiters:
+            try:
+                replies.append(self._wait(waiter))
+            except TqError as error:
+                replies.append(error)
+        return replies
+
+    def collect_pushes(self) -> None:
+        """Keep key changes and topic messages for `take_pushes`."""
+        with self._mutex:
+            self._inflight.collect_pushes()
+
+    def take_pushes(self) -> list[Push]:
+        with self._mutex:
+            return self._inflight.take_pushes()
+
+    def wait_for_push(self, deadline: float) -> None:
+        """Return at a push, `wake`, a close or the deadline. Only one thread may wait."""
+        waiter = ThreadWaiter(deadline)
+        with self._mutex, self._step:
+            self._inflight.wait_for_push(waiter)
+            self._expect()
+        with suppress(TqError):  # the ping of `wake` failed; `is_usable` tells whether that matters
+            self._wait(waiter)
+
+    def wake(self) -> None:
+        """End the current or next `wait_for_push`. Only data interrupts a poll, so this sends a ping."""
+        with self._mutex, self._step:
+            if (waiter := self._inflight.wake()) is not None:
+                self._inflight.send(Ping(), waiter)
+                self._write()
 
     # ------------------------------------------------------------ state
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import os
 import threading
 import time
 from collections.abc import Callable
+from typing import Any
 
 
 class Signal:
@@ -52,3 +54,21 @@ current_scope = os.getpid
 def is_scope_closed(pid: int) -> bool:
     """Whether the connections were inherited from a parent process."""
     return pid != os.getpid()
+
+
+Future = concurrent.futures.Future
+current_runner = threading.current_thread
+
+
+def new_future() -> Future[Any]:
+    """Return a future that cannot be cancelled."""
+    future: Future[Any] = Future()
+    future.set_running_or_notify_cancel()
+    return future
+
+
+def spawn(work: Callable[[], None], name: str, *, is_daemon: bool) -> object:
+    """Run `work` in a thread, and return what `current_runner` gives there."""
+    thread = threading.Thread(target=work, name=name, daemon=is_daemon)
+    thread.start()
+    return thread
