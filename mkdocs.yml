@@ -27,6 +27,7 @@ nav:
       - Migrate from rustq: rustq.md
   - Reference:
       - Python clients: client.md
+      - Key-value store and topics: kv.md
       - tq-admin: admin.md
       - Configuration: configuration.md
       - REST: rest.md

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.errors import BrokerUnavailable, TqError
-from tq.messages import Reply, TaskPage
+from tq.messages import KvPage, Reply, TaskPage
 from tq.task import TaskView
 
 LARGE_BYTES = 256 * 1024
@@ -109,6 +109,8 @@ class ReplyBudget:
 def _data_bytes(reply: Reply | TqError) -> int:
     if type(reply) is TaskView:
         return len(reply.payload or b"") + len(reply.result or b"") + len(reply.error)
+    if type(reply) is KvPage:
+        return sum(len(item.value) for item in reply.items)
     return sum(map(_data_bytes, reply.tasks)) if type(reply) is TaskPage else 0
 
 

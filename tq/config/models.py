@@ -30,7 +30,17 @@ from tq.config.values import (
 )
 from tq.telemetry.logs import FORMATS, LEVELS
 
-PERMISSIONS = ("submit_tasks", "read_tasks", "cancel_tasks", "work_tasks", "admin")
+PERMISSIONS = (
+    "submit_tasks",
+    "read_tasks",
+    "cancel_tasks",
+    "work_tasks",
+    "read_kv",
+    "write_kv",
+    "publish_topics",
+    "subscribe_topics",
+    "admin",
+)
 SECOND_MS, DAY_MS = 1000, 86_400_000
 DAYS_MAX = 3650
 SECRET_CHARS_MIN = 16

@@ -7,7 +7,10 @@
  *   {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
  *   Status
  */
-/** @typedef {'submit_tasks'|'read_tasks'|'cancel_tasks'|'work_tasks'|'admin'} Permission */
+/**
+ * @typedef {'submit_tasks'|'read_tasks'|'cancel_tasks'|'work_tasks'|'read_kv'|'write_kv'|'publish_topics'
+ *   |'subscribe_topics'|'admin'} Permission
+ */
 
 /**
  * @typedef {object} Attempt One run. outcome: null while it runs.

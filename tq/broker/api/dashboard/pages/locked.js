@@ -33,6 +33,10 @@ const LABELS = {
   submit_tasks: 'submit and retry tasks',
   cancel_tasks: 'cancel tasks',
   work_tasks: 'run a worker',
+  read_kv: 'read the key-value store',
+  write_kv: 'write to the key-value store',
+  publish_topics: 'publish to topics',
+  subscribe_topics: 'subscribe to topics',
   admin: 'do everything',
 };
 
