@@ -73,6 +73,7 @@ def of_task(task: TaskView) -> Document:
         "dependencies": [ids.to_text(task_id) for task_id in task.dependencies],
         "unique_key": task.unique_key or None,
         "metadata": dict(task.metadata),
+        "result_ttl": seconds(task.result_ttl_ms) if task.result_ttl_ms else None,
     }
 
 

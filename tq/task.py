@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Uuid
+from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Since, Uuid
 from tq.limits import PAYLOAD_BYTES_MAX as PAYLOAD_BYTES_MAX
 from tq.retry import DEFAULT_RETRY, DelayMs, RetryPolicy
 
@@ -118,6 +118,8 @@ class TaskSpec(NamedTuple):
     expires_at_ms: the task expires if it has not started by then; 0 means never.
     unique_key: deduplication key. A submit returns the task that has this key if that task is unfinished or
     younger than its `unique_ttl_ms`.
+    result_ttl_ms: how long the task is kept after it completes, and at least `unique_ttl_ms`; 0 means the
+    broker's retention.
     """
 
     task_id: Uuid
@@ -135,6 +137,7 @@ class TaskSpec(NamedTuple):
     unique_key: Annotated[str, Bounds(0, UNIQUE_KEY_CHARS_MAX)] = ""
     unique_ttl_ms: DelayMs = 0
     metadata: dict[str, str] = {}  # noqa: RUF012  never mutated; sharing it saves an allocation per task
+    result_ttl_ms: Annotated[DelayMs, Since(2)] = 0
 
     @property
     def retry_policy(self) -> RetryPolicy:
@@ -224,6 +227,7 @@ class TaskView(NamedTuple):
     payload_bytes, result_bytes: sizes, even if the data was not requested; -1 if absent or not loaded.
     progress: the latest report of a running task.
     metadata: empty in lists.
+    result_ttl_ms: 0 if the broker's retention applies.
     """
 
     task_id: Uuid
@@ -255,6 +259,7 @@ class TaskView(NamedTuple):
     metadata: dict[str, str] = {}  # noqa: RUF012  never mutated
     progress: Annotated[tuple[int, LongText], Columns("permille", "text")] | None = None
     result_bytes: IntOrUnset = -1
+    result_ttl_ms: int = 0
 
     @property
     def status(self) -> str:

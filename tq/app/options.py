@@ -77,6 +77,7 @@ class OptionChanges(TypedDict, total=False):
     dependencies: Sequence[str | UUID | HasId]
     metadata: Mapping[str, str] | None
     task_id: str | UUID | None
+    result_ttl: Duration | None
 
 
 ExceptionTypes: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
@@ -92,6 +93,7 @@ class TaskDefaults(TypedDict, total=False):
     retry: RetryLike | None
     unique_ttl: Duration | None
     expires: Duration | None
+    result_ttl: Duration | None
 
 
 class TaskOptions(TaskDefaults, total=False):
@@ -112,6 +114,7 @@ class SubmitOptions:
     after its submission.
     dependencies: ids or handles of tasks that must complete first.
     task_id: a UUID string. Sending the same id again returns the existing task.
+    result_ttl: how long the task and its result are kept after it completes.
     """
 
     delay: Duration | None = None
@@ -127,6 +130,7 @@ class SubmitOptions:
     dependencies: Sequence[str | UUID | HasId] = ()
     metadata: Mapping[str, str] | None = None
     task_id: str | UUID | None = None
+    result_ttl: Duration | None = None
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
@@ -160,6 +164,7 @@ class SubmitOptions:
             unique_key=self.unique_key,
             unique_ttl=self.unique_ttl if self.unique_key else None,
             metadata=self.metadata or {},
+            result_ttl=self.result_ttl,
         )
 
 

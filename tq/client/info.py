@@ -138,6 +138,11 @@ class TaskInfo(NamedTuple):
     def expires_at(self) -> datetime | None:
         return from_epoch_ms(self.view.expires_at_ms)
 
+    @property
+    def result_ttl(self) -> float | None:
+        """Seconds that the task is kept after it completes, or None for the broker's retention."""
+        return self.view.result_ttl_ms / 1000 or None
+
     def result_or_raise(self) -> bytes:
         """Return the result. Raises TaskFailed unless the task has completed."""
         if self.succeeded:

@@ -150,6 +150,7 @@ class Client:
         unique_key: str = "",
         unique_ttl: Duration | None = None,
         metadata: Mapping[str, str] = _NO_METADATA,
+        result_ttl: Duration | None = None,
         call_timeout: Duration | None = None,
     ) -> str:
         """Submit a task and return its id once it is durable (on a quorum, in a cluster).
@@ -165,6 +166,7 @@ class Client:
         dependencies: ids of tasks that must complete first.
         expires_at: the task expires if it has not started by then.
         unique_key: return the id of the task with this key if it is unfinished or within its `unique_ttl`.
+        result_ttl: how long to keep the task after it completes, instead of the broker's retention.
 
         Raises BadRequest, PayloadTooLarge or PermissionDenied immediately, and QueueFull, RateLimited or
         BrokerUnavailable after retrying until the deadline. OutcomeUnknown names the id to resubmit with.
@@ -185,6 +187,7 @@ class Client:
             unique_key=unique_key,
             unique_ttl=unique_ttl,
             metadata=metadata,
+            result_ttl=result_ttl,
         )
         if isinstance(task_type, Task):
             if task_id is not None or spec != TaskSpec(spec.task_id, spec.task_type):

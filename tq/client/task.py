@@ -68,6 +68,7 @@ class Task:
         unique_key: str = "",
         unique_ttl: Duration | None = None,
         metadata: Mapping[str, str] = _NO_METADATA,
+        result_ttl: Duration | None = None,
     ) -> None:
         """As `AsyncClient.submit_task`. Raises BadRequest naming the field, PayloadTooLarge."""
         self._spec = task_spec(
@@ -86,6 +87,7 @@ class Task:
             unique_key=unique_key,
             unique_ttl=unique_ttl,
             metadata=metadata,
+            result_ttl=result_ttl,
         )
 
     @property
@@ -138,6 +140,7 @@ def task_spec(
     unique_key: str,
     unique_ttl: Duration | None,
     metadata: Mapping[str, str],
+    result_ttl: Duration | None = None,
 ) -> TaskSpec:
     """Validate the arguments and build a TaskSpec. Raises BadRequest or PayloadTooLarge."""
     _check_name(task_type, "task_type")
@@ -172,6 +175,7 @@ def task_spec(
         _unique_key(unique_key) if unique_key else "",
         0 if unique_ttl is None else _bounded_ms(unique_ttl, "unique_ttl", 1, DELAY_MS_MAX),
         _metadata(metadata) if metadata else {},
+        0 if result_ttl is None else _bounded_ms(result_ttl, "result_ttl", 1, DELAY_MS_MAX),
     )
 
 

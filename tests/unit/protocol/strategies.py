@@ -116,6 +116,7 @@ tasks = (
         unique_key=lines,
         unique_ttl_ms=delays,
         metadata=maps,
+        result_ttl_ms=delays,
     )
     .map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
     .map(lambda task: task._replace(delay_ms=0) if task.schedule_at_ms else task)
@@ -167,6 +168,7 @@ views = st.builds(
     metadata=maps,
     progress=st.none() | st.tuples(numbers, texts),
     result_bytes=st.integers(-1, 2**63 - 1),
+    result_ttl_ms=numbers,
 )
 deliveries = st.builds(
     Delivery, ids, tokens, lines, blobs, numbers, numbers, lines, numbers, numbers, numbers, maps

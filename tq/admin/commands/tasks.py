@@ -201,6 +201,10 @@ def submit(
         list[str] | None,
         typer.Option(metavar="ID", help="Run only after this task has completed. Repeatable."),
     ] = None,
+    result_ttl: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="Keep the task this long after it completes, such as 10m."),
+    ] = None,
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait for the result; exit with 1 unless the task completes.")
     ] = False,
@@ -231,6 +235,7 @@ def submit(
             unique_key=unique_key,
             unique_ttl=None,
             metadata={},
+            result_ttl=result_ttl,
         )
     _explain_options(context, start_at)
     with connected_for_write(options) as client:

@@ -235,6 +235,7 @@ def _policy(task: TaskView) -> list[tuple[str, Cell]]:
         ("timeout", duration(task.timeout_ms)),
         ("retries", f"{task.retry_count} of {task.max_retries}"),
         ("unique key", task.unique_key),
+        ("result ttl", duration(task.result_ttl_ms) if task.result_ttl_ms else ""),
         ("depends on", ", ".join(ids.to_text(task_id) for task_id in task.dependencies)),
         ("metadata", ", ".join(f"{key}={value}" for key, value in sorted(task.metadata.items()))),
     ]

@@ -13,9 +13,10 @@ from typing import TypeAlias
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.codec import pack_entry, unpack_entry
-from tq.broker.machine.commands import GATED_COMMANDS, Command
+from tq.broker.machine.commands import GATED_COMMANDS, Command, SubmitTasks
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.task_fields import find_gated_field
+from tq.broker.machine.versions import BASE_VERSION, SUPPORTED_VERSION
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.replication.raft import messages
@@ -115,7 +116,7 @@ class Proposer:
                 )
             )
             return
-        if type(command) in GATED_COMMANDS and (error := self.check_version(*GATED_COMMANDS[type(command)])):
+        if self._version() < SUPPORTED_VERSION and (error := self._check_command(command)):
             answer(error)
             return
         self._waiting.append((command, answer, tasks, size, new))
@@ -123,6 +124,13 @@ class Proposer:
         self._is_urgent = self._is_urgent or not may_linger or len(self._waiting) >= LINGERING_COMMANDS_MAX
         if self._in_flight is None and not self._is_due:
             self._schedule()
+
+    def _check_command(self, command: Command) -> Unsupported | None:
+        if isinstance(command, SubmitTasks):
+            gate = find_gated_field(command.tasks, self._version())
+        else:
+            gate = GATED_COMMANDS.get(type(command))
+        return None if gate is None else self.check_version(*gate)
 
     def check_version(self, required: int, feature: str) -> Unsupported | None:
         """Return the error that keeps a feature out of the log while an older member could fail on it."""

@@ -105,8 +105,10 @@ def sampled_digest(state: MachineState) -> bytes:
 def _digest_parts(state: MachineState) -> Iterator[object]:
     yield state.record(), state.totals, state.tiers, sorted(state.meter.items())
     yield len(state.kinds), len(state.sessions), len(state.unique), len(state.pauses), len(state.dependents)
-    for number in _sample(range(1, len(state.kinds) + 1), SAMPLED_KINDS, state.index):
-        kind = state.kinds_by_number[number]
+    for number in _sample(range(1, state.last_kind + 1), SAMPLED_KINDS, state.index):
+        kind = state.kinds_by_number.get(number)
+        if kind is None:
+            continue
         yield kind.queue, kind.task_type, kind.paused, kind.counts
         yield kind.peek().record() if kind.mask else None
     # Sorted, because a restored node holds its sessions and leases in a different order.

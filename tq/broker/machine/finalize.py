@@ -129,6 +129,8 @@ def _archive(state: MachineState, task: LiveTask, reason: str, lease: Lease | No
         lease.started_ms if lease else 0,
     )
     state.ended_records[task.task_id] = record
+    if task.extras is not None and task.extras.result_ttl_ms and (key := record.expiry_key()):
+        state.write(Table.INDEX, key, task.task_id)
 
 
 def _on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:

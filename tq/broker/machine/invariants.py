@@ -34,6 +34,9 @@ def _check_counts(state: MachineState) -> None:
         if task.state == PENDING:
             tiers[task.policy.tier] += 1
     assert state.tiers == tiers, "tiers count the pending tasks"
+    listed = [kind for kinds in state.kinds_by_queue.values() for kind in kinds]
+    assert len(listed) == len(live) == len(state.kinds), "every kind is registered by name, number and queue"
+    assert all(state.kinds_by_queue.values()), "a listed queue has a kind"
     totals = [0] * 10
     for kind in state.kinds.values():
         name = f"{kind.queue}/{kind.task_type}"

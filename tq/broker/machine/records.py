@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.retry import DEFAULT_RETRY, RetryPolicy
-from tq.task import IN_PROGRESS, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
+from tq.task import COMPLETED, IN_PROGRESS, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
 
 if TYPE_CHECKING:
     from tq.broker.machine.ready_queue import ReadyQueue
@@ -38,8 +38,13 @@ class TaskPolicy:
         return self.retry or DEFAULT_RETRY
 
 
-ExtrasRecord: TypeAlias = tuple[tuple[bytes, ...], int, str, int, bool]
-"""(dependencies, expires_at_ms, unique_key, schedule_at_ms, has_metadata)"""
+ExtrasRecord: TypeAlias = tuple[Any, ...]
+"""The arguments of `TaskExtras`, in order. Those added after version 1 are omitted unless one is set."""
+
+EXPIRY_CLASS = ord("t")
+"""The index class of completed tasks that have a result TTL; see `EndedRecord.expiry_key`."""
+EXPIRY_SECOND_MAX = 2**32 - 1
+"""The latest expiry that fits in an index key, in the year 2106."""
 
 
 class TaskExtras:
@@ -49,7 +54,15 @@ class TaskExtras:
     has_metadata: whether delivery must read a metadata row from the store.
     """
 
-    __slots__ = ("dependencies", "expires_at_ms", "has_metadata", "missing", "schedule_at_ms", "unique_key")
+    __slots__ = (
+        "dependencies",
+        "expires_at_ms",
+        "has_metadata",
+        "missing",
+        "result_ttl_ms",
+        "schedule_at_ms",
+        "unique_key",
+    )
 
     def __init__(
         self,
@@ -58,22 +71,20 @@ class TaskExtras:
         unique_key: str = "",
         schedule_at_ms: int = 0,
         has_metadata: bool = False,
+        result_ttl_ms: int = 0,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
         self.unique_key = unique_key
         self.schedule_at_ms = schedule_at_ms
         self.has_metadata = has_metadata
+        self.result_ttl_ms = result_ttl_ms
         self.missing = 0
 
     def record(self) -> ExtrasRecord:
-        return (
-            self.dependencies,
-            self.expires_at_ms,
-            self.unique_key,
-            self.schedule_at_ms,
-            self.has_metadata,
-        )
+        row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
+        added = (self.result_ttl_ms,)
+        return row + added if any(added) else row
 
 
 class Lease(NamedTuple):
@@ -184,6 +195,17 @@ class EndedRecord(NamedTuple):
     worker_id: str = ""
     token: int = 0
     started_ms: int = 0
+
+    def expiry_key(self) -> tuple[int, int, int] | None:
+        """Return the INDEX key that schedules this task's deletion, if it completed and has a result TTL.
+
+        The second of expiry, rounded up, takes the place of the kind.
+        """
+        extras = extras_from_record(self.extras) if self.state == COMPLETED else None
+        if extras is None or not extras.result_ttl_ms:
+            return None
+        second = (self.ended_ms + extras.result_ttl_ms + 999) // 1000
+        return EXPIRY_CLASS, min(second, EXPIRY_SECOND_MAX), self.seq
 
 
 def extras_from_record(record: ExtrasRecord | None) -> TaskExtras | None:

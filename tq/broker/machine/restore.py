@@ -49,6 +49,7 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         state.index, state.clock_ms, state.sequence = record[:3]
         # Without this field, any existing task may have been imported.
         state.imported_seq = record[4] if len(record) > 4 else state.sequence
+        state.last_kind = record[5] if len(record) > 5 else 0
     elif table is Table.KIND:
         state.add_kind(key, record[0], record[1])
     elif table is Table.QUEUE:

@@ -40,7 +40,9 @@ from tq.task import (
 POLICIES_MAX = 10_000
 """Size of the policy cache. It is cleared when full; policies in use are unaffected."""
 KINDS_MAX = 100_000
-"""Limit on (queue, task type) pairs. They are never freed, so generated names could exhaust memory."""
+"""Limit on (queue, task type) pairs in use, because generated names could exhaust memory."""
+KIND_NUMBER_MAX = 2**32 - 1
+"""The highest kind number that fits in a key. Numbers are never reused."""
 DEPENDENTS_MAX = 1_000
 """From version 2, the dependents that an entry resolves at once. The rest are deferred to ticks."""
 DEFERRED_PREFIX = "unresolved/"
@@ -123,6 +125,7 @@ class MachineState:
         # Above this seq, tasks are in order of creation time. Imported tasks may be older than their seq
         # suggests.
         self.imported_seq = 0
+        self.last_kind = 0
         self.live_tasks: dict[bytes, LiveTask] = {}
         self.kinds: dict[tuple[str, str], ReadyQueue] = {}
         self.kinds_by_number: dict[int, ReadyQueue] = {}
@@ -147,7 +150,9 @@ class MachineState:
     def record(self) -> tuple[int, ...]:
         """Return the META row. Version 1 has only the first three fields."""
         row = (self.index, self.clock_ms, self.sequence)
-        return row if self.version == BASE_VERSION else (*row, self.version, self.imported_seq)
+        return (
+            row if self.version == BASE_VERSION else (*row, self.version, self.imported_seq, self.last_kind)
+        )
 
     # ------------------------------------------------------------ one entry
 
@@ -186,12 +191,13 @@ class MachineState:
 
     def new_kind(self, queue: str, task_type: str) -> ReadyQueue:
         """Create and persist a kind."""
-        kind = self.add_kind(len(self.kinds) + 1, queue, task_type)
+        kind = self.add_kind(self.last_kind + 1, queue, task_type)
         self.write(Table.KIND, kind.number, (queue, task_type))
         return kind
 
     def add_kind(self, number: int, queue: str, task_type: str) -> ReadyQueue:
         kind = ReadyQueue(number, queue, task_type)
+        self.last_kind = max(self.last_kind, number)
         kind.paused = queue in self.pauses
         kind.groups = [group for group in self.groups.values() if group.serves(kind)]
         self.kinds[queue, task_type] = self.kinds_by_number[number] = kind

@@ -154,10 +154,13 @@ def check_rows(node: Node) -> None:
         record = node.rows.get(task_id)
         assert record is not None
         index[keys.index_key(INDEX_CLASS[record.state], record.kind, record.seq)] = task_id
+        if expiry_key := record.expiry_key():
+            index[keys.index_key(*expiry_key)] = task_id
         counts[record.kind][record.state - COMPLETED] += 1
         seqs.add(record.seq)
     assert tables[Table.LIVE] == live_rows
     assert tables[Table.INDEX] == index
+    assert set(tables[Table.COUNT]) <= set(tables[Table.KIND]) == set(map(keys.kind_key, counts))
     for number, one in state.kinds_by_number.items():
         assert one.counts[COMPLETED:] == counts[number]
         row = tables[Table.COUNT].get(keys.kind_key(number))

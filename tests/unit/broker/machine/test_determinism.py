@@ -25,6 +25,7 @@ from tq.broker.machine.commands import (
     DrainSessions,
     ExpireFields,
     ExtendLeases,
+    FreeKinds,
     ImportTasks,
     OpenSession,
     PutField,
@@ -66,6 +67,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         return ChangeTask(
             rng.choice(list(state.live_tasks)), rng.choice((None, 0, 150, 255)), rng.random() < 0.5
         )
+    if state.version > 1 and rng.random() < 0.1:
+        return FreeKinds(tuple(state.kinds_by_number))
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []
@@ -75,6 +78,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
             "delay_ms": rng.choice((0, 0, 50)),
         }
         fields |= {"timeout_ms": rng.choice((1_000, 60_000)), "unique_key": rng.choice(("", "", "k"))}
+        if state.version > 1:
+            fields["result_ttl_ms"] = rng.choice((0, 2_000))
         return SubmitTasks((spec(number, dependencies=depend, **fields), spec(number + 100, **fields)))
     if roll < 13 and running:
         live = rng.choice(running)
@@ -178,6 +183,7 @@ def test_numbers_of_commands_in_the_log_never_change() -> None:
         DeleteField: 24,
         ExpireFields: 25,
         ReclaimFields: 26,
+        FreeKinds: 20,
     } == COMMAND_CODES
 
 

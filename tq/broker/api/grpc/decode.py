@@ -198,6 +198,11 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problem
         if not task.unique_key:
             unique_ttl_ms = 0
             problems.add(place + "unique_ttl_seconds", "is given without a unique_key")
+    result_ttl_ms = 0
+    if task.result_ttl_seconds:
+        result_ttl_ms = problems.ms(
+            task.result_ttl_seconds, place + "result_ttl_seconds", DELAY_MS_MAX, low_ms=1
+        )
     schedule_at_ms = (
         problems.timestamp(task.schedule_at, place + "schedule_at") if task.HasField("schedule_at") else 0
     )
@@ -223,6 +228,7 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problem
         task.unique_key,
         unique_ttl_ms,
         _metadata_of(task, place),
+        result_ttl_ms,
     )
 
 

@@ -57,6 +57,7 @@ def task(view: TaskView) -> pb.Task:
         dependencies=[to_text(task_id) for task_id in view.dependencies],
         unique_key=view.unique_key,
         metadata=view.metadata,
+        result_ttl_seconds=view.result_ttl_ms / 1000,
     )
     _add_timestamps(message, view)
     if view.payload is not None:

@@ -22,13 +22,16 @@ from itertools import islice
 from typing import NamedTuple
 
 from tq.broker.backend import ReplyCallback
+from tq.broker.engine.admin.result_expiry import ExpiredResults
 from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, bucket_rows, plan_list, read_page
-from tq.broker.machine.commands import CancelTask, DeleteTasks
+from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds
+from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import BadRequest, TqError
@@ -95,8 +98,10 @@ class _Span(NamedTuple):
 
 
 class OldTaskScanner:
-    def __init__(self, store: Store, state: MachineState) -> None:
+    def __init__(self, store: Store, state: MachineState, *, honours_result_ttl: bool) -> None:
+        """honours_result_ttl: skip the tasks that will be deleted when their own TTL passes."""
         self._store = store
+        self._honours_result_ttl = honours_result_ttl
         self._live_tasks = state.live_tasks
         self._spans: dict[Bucket, list[_Span]] = {}
 
@@ -134,7 +139,7 @@ class OldTaskScanner:
         """Return the span read, and whether all later tasks are too recent."""
         last_seq, count, first_ms = start, 0, search.now_ms
         for seq, task_id in rows:
-            times = self._times(task_id, search.state)
+            times = self._times(task_id, search)
             if times is not None:
                 created_ms, touched_ms = times
                 if created_ms > search.before_ms and seq > search.imported_seq:
@@ -145,8 +150,9 @@ class OldTaskScanner:
             last_seq, count = seq, count + 1
         return _Span(last_seq, count, first_ms), False
 
-    def _times(self, task_id: bytes, state: int) -> tuple[int, int] | None:
-        """Return (created_ms, updated_ms), or None if the task has left this state."""
+    def _times(self, task_id: bytes, search: AgeSearch) -> tuple[int, int] | None:
+        """Return (created_ms, updated_ms), or None if the task has left the searched state."""
+        state = search.state
         if state < COMPLETED:
             task = self._live_tasks.get(task_id)
             return None if task is None or task.state != state else (task.created_ms, task.updated_ms)
@@ -154,7 +160,8 @@ class OldTaskScanner:
         if value is None:
             return None
         record = unpack_ended(value)
-        return record.created_ms, record.ended_ms
+        is_skipped = self._honours_result_ttl and record.expiry_key() is not None
+        return record.created_ms, max(search.now_ms, search.before_ms + 1) if is_skipped else record.ended_ms
 
 
 def _remember(spans: list[_Span], at: int, span: _Span) -> None:
@@ -202,7 +209,9 @@ class Purger:
         """A retention or `completed_max` of 0 means no limit."""
         self._store = store
         self._completed_max = completed_max
-        self._old_tasks = OldTaskScanner(store, state)
+        self._purge_scanner = OldTaskScanner(store, state, honours_result_ttl=False)
+        self._retention_scanner = OldTaskScanner(store, state, honours_result_ttl=True)
+        self._expired_results = ExpiredResults(store)
         self._reads = reads
         self._state = state
         self._proposer = proposer
@@ -223,14 +232,32 @@ class Purger:
         if request.state not in STATES or request.state == IN_PROGRESS:
             answer(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
             return
-        self._advance(self._search(request), answer, pause_s=0)
+        self._advance(self._purge_scanner, self._search(request), answer, pause_s=0)
 
     def enforce_retention(self) -> None:
-        """Delete tasks past their retention, in chunks. Call about once a minute."""
+        """Delete tasks past their retention, in chunks, then free unused kinds. Call about once a minute."""
         if self._is_enforcing:
             return
         self._is_enforcing = True
-        self._purge_next_state([state for state, ms in self._retention_ms.items() if ms])
+        self._delete_expired_results(self._now_ms())
+
+    def _delete_expired_results(self, now_ms: int) -> None:
+        def on_deleted(reply: Reply | TqError) -> None:
+            if isinstance(reply, Purged) and reply.more and reply.purged:
+                self._delete_expired_results(now_ms)
+            else:
+                self._purge_next_state([state for state, ms in self._retention_ms.items() if ms])
+
+        def on_read(task_ids: list[bytes] | Exception) -> None:
+            if isinstance(task_ids, Exception):
+                self._is_enforcing = False
+            else:
+                self._delete(COMPLETED, task_ids, len(task_ids) == RETENTION_CHUNK, on_deleted)
+
+        log_ms = self._state.clock_ms
+        self._reads.call(
+            lambda: self._expired_results.read(now_ms=now_ms, log_ms=log_ms, limit=RETENTION_CHUNK), on_read
+        )
 
     def _purge_next_state(self, states: list[int]) -> None:
         if not states:
@@ -242,13 +269,13 @@ class Purger:
             more = isinstance(reply, Purged) and reply.more
             self._purge_next_state(states if more else states[1:])
 
-        self._advance(self._search(request), purged, pause_s=PAUSE_SECONDS)
+        self._advance(self._retention_scanner, self._search(request), purged, pause_s=PAUSE_SECONDS)
 
     def _trim_completed(self, cursor: int) -> None:
-        """Delete the earliest submitted completed tasks beyond the count limit, ending the pass."""
+        """Delete the earliest submitted completed tasks beyond the count limit."""
         excess = self._state.totals[COMPLETED] - self._completed_max
         if not self._completed_max or excess <= 0:
-            self._is_enforcing = False
+            self._free_kinds(list(self._state.kinds.values()))
             return
         request = ListTasks(COMPLETED, limit=min(excess, RETENTION_CHUNK), cursor=cursor, oldest_first=True)
         plan = plan_list(self._state, request)
@@ -264,11 +291,29 @@ class Purger:
                 if isinstance(reply, Purged) and reply.more and next_cursor:
                     self._trim_completed(next_cursor)
                 else:
-                    self._is_enforcing = False
+                    self._free_kinds(list(self._state.kinds.values()))
 
             self._delete(COMPLETED, [task_id for _, task_id in rows], excess > len(rows), on_deleted)
 
         self._reads.call(lambda: read_page(self._store, self._state, plan, request), on_page)
+
+    def _free_kinds(self, kinds: list[ReadyQueue]) -> None:
+        """Free those of the kinds that have no task, a chunk at a time, ending the pass."""
+        if not kinds or self._state.version == BASE_VERSION:
+            self._is_enforcing = False
+            return
+        unused = tuple([kind.number for kind in kinds[-RETENTION_CHUNK:] if not any(kind.counts)])
+        del kinds[-RETENTION_CHUNK:]
+        if unused:
+            self._proposer.add(
+                FreeKinds(unused),
+                lambda reply: self._free_kinds([] if isinstance(reply, TqError) else kinds),
+                tasks=len(unused),
+            )
+        elif kinds:
+            self._call_later(0, lambda: self._free_kinds(kinds))
+        else:
+            self._is_enforcing = False
 
     def _search(self, request: Purge) -> AgeSearch:
         state = request.state
@@ -282,7 +327,9 @@ class Purger:
         before_ms = self._now_ms() - request.older_than_ms
         return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
 
-    def _advance(self, search: AgeSearch, answer: ReplyCallback, *, pause_s: float) -> None:
+    def _advance(
+        self, scanner: OldTaskScanner, search: AgeSearch, answer: ReplyCallback, *, pause_s: float
+    ) -> None:
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         if search.is_done:
             self._delete(search.state, search.found[: search.limit], search.has_more, answer)
@@ -292,12 +339,12 @@ class Purger:
             if isinstance(result, Exception):
                 answer(_as_error(result))
             elif search.is_done or not pause_s:
-                self._advance(search, answer, pause_s=pause_s)
+                self._advance(scanner, search, answer, pause_s=pause_s)
             else:
-                self._call_later(pause_s, lambda: self._advance(search, answer, pause_s=pause_s))
+                self._call_later(pause_s, lambda: self._advance(scanner, search, answer, pause_s=pause_s))
 
         search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
-        self._reads.call(lambda: self._old_tasks.step(search), stepped)
+        self._reads.call(lambda: scanner.step(search), stepped)
 
     def _delete(self, state: int, task_ids: list[bytes], more: bool, answer: ReplyCallback) -> None:
         """Delete tasks in chunks, cancelling waiting ones first."""

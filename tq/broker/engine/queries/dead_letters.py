@@ -110,8 +110,8 @@ class DeadLetterScanner:
     def _read(self, kinds: Sequence[int], below: int) -> list[DeadLetterRow]:
         """Runs on the disk thread."""
         state_class = INDEX_CLASS[DEAD_LETTER]
-        counts = {kind: self._state.kinds_by_number[kind].counts[DEAD_LETTER] for kind in kinds}
-        buckets = [((state_class, kind), count) for kind, count in counts.items()]
+        existing = filter(None, map(self._state.kinds_by_number.get, kinds))
+        buckets = [((state_class, kind.number), kind.counts[DEAD_LETTER]) for kind in existing]
         scans = scan_newest_first(self._store, self._state, buckets, below, wanted=STEP_ROWS)
         index = list(islice(merge(*scans, reverse=True), STEP_ROWS))
         values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
@@ -340,7 +340,9 @@ class _GroupBuilder:
     def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
         """total: the number of dead letters, which may have changed during the scan."""
         groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
-        shown = tuple(_group_view(group, kinds[group.row.kind]) for group in groups)
+        shown = tuple(
+            _group_view(group, kinds[group.row.kind]) for group in groups if group.row.kind in kinds
+        )
         return DeadLetters(shown, max(total, self.scanned), self.scanned)
 
 

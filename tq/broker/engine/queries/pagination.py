@@ -135,9 +135,9 @@ def _reversed_rows(store: Store, state_class: int, kind: int, below: int) -> Ite
 
 def _rows_in(state: MachineState, bucket: Bucket) -> int:
     """Count all rows in the bucket; the pending class includes running tasks."""
-    state_class, kind = bucket
-    counts = state.kinds_by_number[kind].counts
-    return sum([counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
+    state_class, number = bucket
+    kind = state.kinds_by_number.get(number)
+    return sum([kind.counts[one] for one in STATES if INDEX_CLASS[one] == state_class]) if kind else 0
 
 
 def _count(bucket: tuple[Bucket, int]) -> int:

@@ -7,12 +7,14 @@ from collections.abc import Callable
 from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import EndedRecord, LiveTask
+from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.retry import DEFAULT_RETRY
 from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
+
+_NO_EXTRAS = TaskExtras()
 
 
 def live_view(machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
@@ -76,6 +78,7 @@ def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None)
             expires_at_ms=extras.expires_at_ms,
             dependencies=extras.dependencies,
             unique_key=extras.unique_key,
+            result_ttl_ms=extras.result_ttl_ms,
         )
     if lease is not None:
         view = view._replace(
@@ -118,8 +121,12 @@ class ViewReader:
         if value is None:
             return None
         record = unpack_ended(value)
+        kind = self._kinds.get(record.kind)
+        if kind is None:
+            # The task was deleted and its kind freed after this read was queued.
+            return None
         past = self._attempts(record.seq) if record.counters is not None or record.state != COMPLETED else ()
-        view = ended_view(task_id, record, self._kinds[record.kind], past)
+        view = ended_view(task_id, record, kind, past)
         if record.state == COMPLETED and (with_result or whole):
             result = self._store.get(Table.RESULT, keys.seq_key(record.seq)) or b""
             self._count(len(result))
@@ -144,7 +151,7 @@ class ViewReader:
 def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tuple[Attempt, ...]) -> TaskView:
     """Build a finished task's view, without its result. past: its unsuccessful attempts."""
     counters = record.counters or NO_COUNTERS
-    extras = record.extras or ((), 0, "", 0, False)
+    extras = extras_from_record(record.extras) or _NO_EXTRAS
     completed = record.state == COMPLETED
     if completed:
         last = Attempt(
@@ -167,7 +174,7 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
         priority=record.priority,
         created_ms=record.created_ms,
         updated_ms=record.ended_ms,
-        schedule_at_ms=extras[3],
+        schedule_at_ms=extras.schedule_at_ms,
         timeout_ms=record.timeout_ms,
         max_retries=record.max_retries,
         # Neither a fatal error nor the failure that exhausted max_retries was retried.
@@ -179,8 +186,9 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
         started_ms=record.started_ms,
         ended_ms=record.ended_ms,
         token=record.token,
-        expires_at_ms=extras[1],
+        expires_at_ms=extras.expires_at_ms,
         retry=record.retry or DEFAULT_RETRY,
-        dependencies=tuple(extras[0]),
-        unique_key=extras[2],
+        dependencies=extras.dependencies,
+        unique_key=extras.unique_key,
+        result_ttl_ms=extras.result_ttl_ms,
     )

@@ -1,8 +1,16 @@
-"""Commands that cancel, change, retry or delete tasks, pause queues and raise the cluster version."""
+"""Commands that cancel, change, retry or delete tasks, pause queues, free kinds and raise the version."""
 
 from __future__ import annotations
 
-from tq.broker.machine.commands import CancelTask, ChangeTask, DeleteTasks, RaiseVersion, RetryTask, SetPause
+from tq.broker.machine.commands import (
+    CancelTask,
+    ChangeTask,
+    DeleteTasks,
+    FreeKinds,
+    RaiseVersion,
+    RetryTask,
+    SetPause,
+)
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
@@ -158,6 +166,8 @@ def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None
     state.ended_records.pop(task_id, None)
     state.write(Table.ENDED, task_id, None)
     state.write(Table.INDEX, (INDEX_CLASS[record.state], record.kind, record.seq), None)
+    if record.extras is not None and (key := record.expiry_key()):
+        state.write(Table.INDEX, key, None)
     state.deleted[task_id] = None
 
 
@@ -192,6 +202,26 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
     return Done()
 
 
+def free_kinds(state: MachineState, command: FreeKinds) -> Done:
+    queues: dict[str, None] = {}
+    for number in command.numbers:
+        kind = state.kinds_by_number.get(number)
+        if kind is None or any(kind.counts):
+            continue
+        del state.kinds_by_number[number], state.kinds[kind.queue, kind.task_type]
+        state.changed_counts.pop(number, None)
+        state.write(Table.KIND, number, None)
+        state.write(Table.COUNT, number, None)
+        queues[kind.queue] = None
+    for queue in queues:
+        kept = [kind for kind in state.kinds_by_queue[queue] if kind.number in state.kinds_by_number]
+        if kept:
+            state.kinds_by_queue[queue] = kept
+        else:
+            del state.kinds_by_queue[queue]
+    return Done()
+
+
 def raise_version(state: MachineState, command: RaiseVersion) -> Done:
     if state.version == BASE_VERSION:
         # Version 1 does not store this, so restarted nodes disagree on it. Use a common upper bound.
@@ -206,5 +236,6 @@ HANDLERS: CommandHandlers = {
     RetryTask: retry_task,
     DeleteTasks: delete_tasks,
     SetPause: set_pause,
+    FreeKinds: free_kinds,
     RaiseVersion: raise_version,
 }

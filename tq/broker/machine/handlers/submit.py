@@ -9,7 +9,7 @@ from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.handlers.settle import error_summary
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras
-from tq.broker.machine.state import KINDS_MAX, CommandHandlers, MachineState, UniqueKeyOwner
+from tq.broker.machine.state import KIND_NUMBER_MAX, KINDS_MAX, CommandHandlers, MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.errors import BadRequest
@@ -84,16 +84,22 @@ def _check_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> Bad
 def check_kind_limit(
     state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
 ) -> BadRequest | None:
-    """Return an error if these tasks would exceed KINDS_MAX."""
-    if len(state.kinds) + len(tasks) <= KINDS_MAX:
+    """Return an error if these tasks would exceed KINDS_MAX or KIND_NUMBER_MAX."""
+    capacity = min(KINDS_MAX - len(state.kinds), KIND_NUMBER_MAX - state.last_kind)
+    if len(tasks) <= capacity:
         return None
     fresh = {
         (spec.queue, spec.task_type): None
         for spec in tasks
         if (spec.queue, spec.task_type) not in state.kinds
     }
-    if len(state.kinds) + len(fresh) <= KINDS_MAX:
+    if len(fresh) <= capacity:
         return None
+    if state.last_kind + len(fresh) > KIND_NUMBER_MAX:
+        return BadRequest(
+            f"tasks[].queue, tasks[].task_type: this cluster has created {state.last_kind} pairs of queue and"
+            " task type and can create no more; use existing names"
+        )
     return BadRequest(
         f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use, and"
         f" {KINDS_MAX} is the limit; put variable data in the payload, not in these names"
@@ -142,8 +148,9 @@ def _add(state: MachineState, spec: TaskSpec) -> int:
         dependencies,
         expires_at_ms,
         unique_key,
-        _,
+        unique_ttl_ms,
         metadata,
+        result_ttl_ms,
     ) = spec
     kind = state.kinds.get((queue, task_type)) or state.new_kind(queue, task_type)
     policy = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
@@ -151,8 +158,10 @@ def _add(state: MachineState, spec: TaskSpec) -> int:
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
     extras = None
-    if due_ms or dependencies or expires_at_ms or unique_key or metadata:
-        extras = TaskExtras(dependencies, expires_at_ms, unique_key, due_ms, has_metadata=bool(metadata))
+    if due_ms or dependencies or expires_at_ms or unique_key or metadata or result_ttl_ms:
+        # Deleting a task frees its unique key, so it is kept at least as long as the key.
+        result_ttl_ms = result_ttl_ms and max(result_ttl_ms, unique_ttl_ms)
+        extras = TaskExtras(dependencies, expires_at_ms, unique_key, due_ms, bool(metadata), result_ttl_ms)
     task = LiveTask(task_id, seq, policy, PENDING, now_ms, extras)
     if extras is None:
         state.add_task(task)

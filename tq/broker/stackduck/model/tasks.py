@@ -102,6 +102,8 @@ def _check_supported(spec: TaskSpec) -> None:
         option = "unique_key"
     elif spec.expires_at_ms:
         option = "expires_at"
+    elif spec.result_ttl_ms:
+        option = "result_ttl"
     elif spec.timeout_ms not in (DEFAULT_TIMEOUT_MS, LEASE_MS):
         option = "timeout_seconds: every attempt has 30 minutes"
     elif spec.metadata and not spec.metadata.keys() <= _METADATA:

@@ -120,6 +120,7 @@ def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpe
         task.unique_key,
         task.unique_ttl,
         task.metadata,
+        task.result_ttl,
     )
 
 

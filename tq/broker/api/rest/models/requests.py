@@ -186,6 +186,11 @@ class NewTask(StrictBody):
         Field(default_factory=dict, max_length=METADATA_MAX, description="At most 64 KiB in all."),
         OR_NULL,
     ]
+    result_ttl: Annotated[
+        Delay,
+        OR_NULL,
+        Field(description="Seconds to keep the task after it completes; 0 for the broker's retention."),
+    ] = 0
 
 
 class NewTasks(StrictBody):

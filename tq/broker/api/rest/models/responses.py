@@ -130,6 +130,7 @@ class TaskShown(BaseModel):
     dependencies: list[Id]
     unique_key: str | None
     metadata: dict[str, str]
+    result_ttl: float | None = None
     payload_decoded: DecodedValue | None = None
     result_decoded: DecodedValue | None = None
 
