@@ -12,7 +12,7 @@ class Table(Enum):
     __hash__ = object.__hash__
 
     META = "meta"
-    """name -> `MachineState.record` or, from version 2, a chunk of deferred dependents"""
+    """name -> `MachineState.record` or, from version 2, the position in a set of deferred dependents"""
     LIVE = "live"
     """seq -> unfinished task"""
     ENDED = "ended"
@@ -26,7 +26,7 @@ class Table(Enum):
     ATTEMPT = "attempt"
     """(seq, attempt number) -> finished attempt"""
     INDEX = "index"
-    """(index class, kind number, seq) -> task id; used to list tasks"""
+    """(index class, kind number, seq) -> task id; used to list tasks and to expire results"""
     KIND = "kind"
     """kind number -> (queue, task type)"""
     SESSION = "session"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from operator import attrgetter
 
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
@@ -49,40 +50,48 @@ def finish_task(
         dependents = state.dependents.pop(task.task_id, None)
         if dependents is None:
             continue
-        ordered = sorted(dependents.values(), key=_seq)
         if state.version > BASE_VERSION:
-            if len(ordered) > state.dependents_budget:
-                _defer(state, task.task_id, end, ordered)
+            if len(dependents) > state.dependents_budget:
+                _defer(state, task, dependents)
                 continue
-            state.dependents_budget -= len(ordered)
-        for dependent in ordered:
+            state.dependents_budget -= len(dependents)
+        for dependent in sorted(dependents.values(), key=_seq):
             if end == COMPLETED:
                 _on_dependency_completed(state, dependent)
             else:
                 stack.append((dependent, DEAD_LETTER, failed_dependency_reason(task.task_id, end), None))
 
 
-def _defer(state: MachineState, dependency: bytes, end: int, dependents: list[LiveTask]) -> None:
-    for start in range(0, len(dependents), DEPENDENTS_MAX):
-        task_ids = tuple([task.task_id for task in dependents[start : start + DEPENDENTS_MAX]])
-        chunk = DeferredDependents(state.next_sequence(), dependency, end, task_ids)
-        state.deferred.append(chunk)
-        state.write(Table.META, chunk.key, chunk)
+def _defer(state: MachineState, task: LiveTask, dependents: dict[bytes, LiveTask]) -> None:
+    """Leave the dependents to later ticks. The cost does not depend on their number."""
+    first_order = next(iter(dependents.values())).order
+    deferred = DeferredDependents(
+        state.next_sequence(), task.task_id, task.seq, task.state, first_order, dependents
+    )
+    state.add_deferred(deferred)
+    state.write(Table.META, deferred.key, deferred.record())
 
 
 def resolve_deferred(state: MachineState) -> None:
     """Resolve up to DEPENDENTS_MAX deferred dependents, oldest first."""
     budget = DEPENDENTS_MAX
-    while state.deferred and len(state.deferred[0].task_ids) <= budget:
-        chunk = state.deferred.popleft()
-        budget -= len(chunk.task_ids)
-        state.write(Table.META, chunk.key, None)
-        reason = failed_dependency_reason(chunk.dependency, chunk.end)
-        for task in chunk.tasks(state.live_tasks):
-            if chunk.end == COMPLETED:
+    while state.deferred and budget:
+        deferred = state.deferred[0]
+        batch = list(islice(deferred.tasks.values(), budget))
+        budget -= len(batch) or 1
+        reason = failed_dependency_reason(deferred.dependency, deferred.end)
+        for task in batch:
+            # An earlier task of the batch may have dead-lettered this one.
+            if deferred.tasks.pop(task.task_id, None) is None:
+                continue
+            deferred.first_order = task.order + 1
+            if deferred.end == COMPLETED:
                 _on_dependency_completed(state, task)
             else:
                 finish_task(state, task, DEAD_LETTER, reason=reason)
+        state.write(Table.META, deferred.key, deferred.record() if deferred.tasks else None)
+        if not deferred.tasks:
+            state.remove_first_deferred()
 
 
 def failed_dependency_reason(task_id: bytes, end: int) -> str:
@@ -152,6 +161,8 @@ def _release_extras(state: MachineState, task: LiveTask, extras: TaskExtras, old
             siblings = state.dependents.get(dependency)
             if siblings is not None and siblings.pop(task.task_id, None) is not None and not siblings:
                 del state.dependents[dependency]
+            for deferred in state.deferred_by_dependency.get(dependency, ()):
+                deferred.tasks.pop(task.task_id, None)
     if extras.expires_at_ms and not task.attempts:
         state.timers.mark_stale()
     if extras.unique_key:

@@ -63,9 +63,7 @@ def _check_task(state: MachineState, task: LiveTask) -> None:
     if task.state == BLOCKED:
         assert task.extras is not None, f"{name} is blocked by nothing"
         links = [one for one in state.dependents.values() if one.get(task.task_id) is task]
-        deferred = sum(
-            task.order < chunk.sequence and task.task_id in chunk.task_ids for chunk in state.deferred
-        )
+        deferred = sum(one.tasks.get(task.task_id) is task for one in state.deferred)
         assert len(links) + deferred == task.extras.missing > 0, f"{name}: missing counts what it waits for"
 
 
@@ -135,6 +133,12 @@ def _check_dependents(state: MachineState) -> None:
                 "a dependent is blocked"
             )
             assert task.seq > state.live_tasks[task_id].seq, "a task depends on earlier ones only"
+    for deferred in state.deferred:
+        assert all(task.state == BLOCKED and deferred.covers(task) for task in deferred.tasks.values()), (
+            "a deferred dependent is blocked and can be found after a restart"
+        )
+    for tasks in (*state.dependents.values(), *(deferred.tasks for deferred in state.deferred)):
+        assert list(tasks.values()) == sorted(tasks.values(), key=_order), "dependents are kept in order"
 
 
 def _check_timers(state: MachineState) -> None:

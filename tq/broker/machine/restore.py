@@ -41,8 +41,7 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
     if table is Table.LIVE:
         _restore_task(state, key, record)
     elif table is Table.META and key.startswith(DEFERRED_PREFIX):
-        chunk = DeferredDependents(*record)
-        state.deferred.append(chunk._replace(task_ids=tuple(chunk.task_ids)))
+        state.add_deferred(DeferredDependents(*record))
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
@@ -113,6 +112,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
 def rebuild_indexes(state: MachineState) -> None:
     timers: list[Timer] = []
     pending: list[LiveTask] = []
+    blocked: list[LiveTask] = []
     for task in state.live_tasks.values():
         if task.state == PENDING:
             pending.append(task)
@@ -124,9 +124,9 @@ def rebuild_indexes(state: MachineState) -> None:
         if extras.expires_at_ms and not task.attempts:
             timers.append((extras.expires_at_ms, task.seq, EXPIRY, task))
         if task.state == BLOCKED:
-            link_dependencies(state, task, extras)
-    for chunk in state.deferred:
-        _restore_deferred(state, chunk)
+            blocked.append(task)
+    for task in sorted(blocked, key=_order):
+        _relink(state, task)
     # Rows arrive in seq order, which is nearly ready order, so this sort is almost linear.
     pending.sort(key=_order)
     for task in pending:
@@ -140,15 +140,22 @@ def rebuild_indexes(state: MachineState) -> None:
         session.update_availability()
 
 
-def _restore_deferred(state: MachineState, chunk: DeferredDependents) -> None:
-    """Make the chunk's tasks wait for the chunk, and not for their dependency if it has been retried."""
-    linked = state.dependents.get(chunk.dependency, {})
-    for task in chunk.tasks(state.live_tasks):
-        assert task.extras is not None, "a dependent has extras"
-        if linked.pop(task.task_id, None) is None:
-            task.extras.missing += 1
-    if not linked:
-        state.dependents.pop(chunk.dependency, None)
+def _relink(state: MachineState, task: LiveTask) -> None:
+    """Link a blocked task to its live dependencies and to the deferred updates that it waits for."""
+    extras = task.extras
+    assert extras is not None, "a dependent has extras"
+    link_dependencies(state, task, extras)
+    for dependency in dict.fromkeys(extras.dependencies):
+        for deferred in state.deferred_by_dependency.get(dependency, ()):
+            if not deferred.covers(task):
+                continue
+            deferred.tasks[task.task_id] = task
+            # If the dependency has been retried, the task still waits for the update and not for the new run.
+            linked = state.dependents.get(dependency, {})
+            if linked.pop(task.task_id, None) is None:
+                extras.missing += 1
+            elif not linked:
+                del state.dependents[dependency]
 
 
 def _order(task: LiveTask) -> int:
@@ -171,7 +178,8 @@ def _parts(state: MachineState) -> Iterator[object]:
         yield task.record()
     for session in sorted(state.sessions.values(), key=_session_id):
         yield session.session_id, session.record()
-    yield from state.deferred
+    for deferred in state.deferred:
+        yield deferred.record(), list(deferred.tasks)
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())

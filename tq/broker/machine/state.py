@@ -9,8 +9,9 @@ Rules for this package:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from copy import copy
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from tq.broker.machine.commands import Command
@@ -95,24 +96,31 @@ class Pause(NamedTuple):
     since_ms: int
 
 
-class DeferredDependents(NamedTuple):
-    """Blocked tasks that have yet to be updated for a dependency that finished in state `end`."""
+@dataclass(slots=True)
+class DeferredDependents:
+    """Blocked tasks that have yet to be updated for a dependency that finished in state `end`.
+
+    The row does not list the tasks. They are the blocked ones that name the dependency and `covers` accepts.
+    tasks: by id, in ascending order of `LiveTask.order`.
+    """
 
     sequence: int
     dependency: bytes
+    dependency_seq: int
     end: int
-    task_ids: tuple[bytes, ...]
+    first_order: int
+    tasks: dict[bytes, LiveTask] = field(default_factory=dict)
 
     @property
     def key(self) -> str:
         return f"{DEFERRED_PREFIX}{self.sequence:020d}"
 
-    def tasks(self, live_tasks: dict[bytes, LiveTask]) -> Iterator[LiveTask]:
-        """Yield those still waiting. One that was retried or resubmitted since has a later order."""
-        for task_id in self.task_ids:
-            task = live_tasks.get(task_id)
-            if task is not None and task.order < self.sequence:
-                yield task
+    def record(self) -> tuple[object, ...]:
+        return self.sequence, self.dependency, self.dependency_seq, self.end, self.first_order
+
+    def covers(self, task: LiveTask) -> bool:
+        """A task with an earlier order is resolved. One that was retried since has a later order."""
+        return self.first_order <= task.order < self.sequence and self.dependency_seq < task.seq
 
 
 class MachineState:
@@ -134,11 +142,12 @@ class MachineState:
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
         self.unique: dict[str, UniqueKeyOwner] = {}
         self.pauses: dict[str, Pause] = {}
-        # Task id -> the tasks blocked on it, by id.
+        # Task id -> the tasks blocked on it, by id, in ascending order of `LiveTask.order`.
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
         # Groups that may have become able to lease since the scheduler last ran.
         self.woken: list[ConsumerGroup] = []
         self.deferred: deque[DeferredDependents] = deque()
+        self.deferred_by_dependency: dict[bytes, list[DeferredDependents]] = {}
         self.timers = TimerHeap()
         self.deadlines = LeaseDeadlines()
         self.meter: dict[int, MinuteCounts] = {}
@@ -287,6 +296,16 @@ class MachineState:
         if task.seq in self.touched:
             self.attempts = [(task if owner is stale else owner, attempt) for owner, attempt in self.attempts]
         return task
+
+    def add_deferred(self, deferred: DeferredDependents) -> None:
+        self.deferred.append(deferred)
+        self.deferred_by_dependency.setdefault(deferred.dependency, []).append(deferred)
+
+    def remove_first_deferred(self) -> None:
+        dependency = self.deferred.popleft().dependency
+        del self.deferred_by_dependency[dependency][0]
+        if not self.deferred_by_dependency[dependency]:
+            del self.deferred_by_dependency[dependency]
 
     def release(self, task: LiveTask) -> Lease:
         """Remove a running task's lease. The caller sets its next state."""

@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.broker.machine.harness import describe_result
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
+from tq.broker.engine.codec import pack_writes
 from tq.broker.machine import finalize, state
 from tq.broker.machine.commands import (
     CancelTask,
@@ -93,3 +94,22 @@ def test_restarted_node_agrees_under_random_commands(scenario: Scenario, seed: i
         expected = describe_result(scenario.apply(*commands))
 
         assert describe_result(restarted.apply(len(scenario.log), scenario.now_ms, commands)) == expected
+
+
+def test_ending_a_dependency_writes_the_same_rows_for_any_number_of_dependents(scenario: Scenario) -> None:
+    scenario.submit(spec(1), spec(2), *[spec(n, dependencies=[1 if n < 6 else 2]) for n in range(3, 60)])
+
+    few, many = (pack_writes(scenario.cancel(number).writes) for number in (1, 2))
+
+    assert [len(value or b"") for *_, value in few] == [len(value or b"") for *_, value in many]
+
+
+def test_dependents_that_depend_on_each_other_are_finished_once(scenario: Scenario) -> None:
+    scenario.submit(
+        spec(1), spec(2, dependencies=[1]), *[spec(n, dependencies=[1, n - 1]) for n in LEAVES[1:]]
+    )
+
+    scenario.cancel(1)
+    run_ticks(scenario)
+
+    assert {scenario.state(n) for n in LEAVES} == {DEAD_LETTER}
