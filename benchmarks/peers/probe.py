@@ -20,14 +20,11 @@ from lab.processes import Process, ProcessFailed, program, stop_on_signals, wait
 WARM_UP_S = 0.3
 WINDOW_S = 1.2
 END_TO_END_S = 3.0
-FILL_S = 1.5
 POLL_S = 0.025
 START_S_MAX = 60.0
 BATCH = 1_000
 SINGLE_SENDS_PER_CHECK = 20
-BACKLOG_MIN = 3_000
-"""More than any worker prefetches."""
-BACKLOG_MAX = {"noop": 100_000, "io": 100_000, "cpu": BACKLOG_MIN + int(CORES / CPU_S)}
+BACKLOG_MAX = {"noop": 100_000, "io": 100_000, "cpu": 3_000 + int(CORES / CPU_S)}
 IN_FLIGHT_MAX = 5_000
 """End to end, the producer pauses while this many tasks are unfinished."""
 WAITING_TASKS = 100_000
@@ -91,12 +88,10 @@ class Probe:
         return (total - unfinished) / (time.perf_counter() - began)
 
     def _fill_backlog(self) -> int:
-        """Send for FILL_S, so that a faster system gets a larger backlog. Returns its size."""
-        sent, deadline = 0, time.perf_counter() + FILL_S
+        """Send for a fixed time, so that a faster system gets a larger backlog. Returns its size."""
+        sent, deadline = 0, time.perf_counter() + self._system.fill_s
         with self._unsynced_redis():
-            while sent < BACKLOG_MAX[self._workload] and (
-                time.perf_counter() < deadline or sent < BACKLOG_MIN
-            ):
+            while sent < BACKLOG_MAX[self._workload] and time.perf_counter() < deadline:
                 self._peer.send_many(self._task, BATCH)
                 sent += BATCH
         if (stored := self._peer.count_unfinished()) != sent:

@@ -46,6 +46,8 @@ class System(NamedTuple):
     defaults: str
     guarantee: str
     tuned: Mapping[str, Workers]
+    fill_s: float = 1.5
+    """How long to send the backlog that is then drained."""
 
     def workers(self, settings: str, workload: str) -> Workers:
         return self.tuned[workload] if settings == "tuned" else Workers()
@@ -81,7 +83,7 @@ CELERY = System(
     guarantee="By default acknowledges before the task, so a crash loses it; tuned, after it. No results.",
     tuned={
         "noop": _CELERY_SOLO,
-        "io": Workers(f"--pool gevent --concurrency 100 {CELERY_QUIET}", "ACKS_LATE=1", CORES),
+        "io": Workers(f"--pool gevent --concurrency 25 {CELERY_QUIET}", "ACKS_LATE=1", 2 * CORES),
         "cpu": _CELERY_SOLO,
     },
 )
@@ -141,6 +143,7 @@ RABBITMQ = System(
         "io": Workers("--ack-every 100 --nonblocking-io", "PREFETCH=1000"),
         "cpu": Workers("--ack-every 20", "PREFETCH=100", CORES),
     },
+    fill_s=3.0,  # it drains several times as fast as it fills
 )
 
 SYSTEMS = {system.name: system for system in (TQ, CELERY, DRAMATIQ, TASKIQ, REPID, RABBITMQ)}
