@@ -81,3 +81,5 @@ HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 100, 3_600_000
 HEARTBEAT_MS_ADVISED = 15_000
 FACTOR_PERMILLE_MAX = 1_000_000
 """A backoff factor above 1,000 is almost certainly a unit mistake."""
+PREFETCH_WAIT_MS_MAX = 75
+"""A prefetched task starts within this time or is returned, so that changes to the queue take effect soon."""

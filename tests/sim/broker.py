@@ -25,7 +25,7 @@ from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.messages import Heartbeat, Register, Settle
+from tq.messages import Heartbeat, Prefetch, Register, Settle
 from tq.task import TaskSpec
 
 GRACE_MS = 2_000
@@ -174,6 +174,10 @@ class Broker:
     def settle(self, peer: Peer, request: Settle, answer: ReplyCallback) -> None:
         if self._may_attend(answer):
             self._workers.settle(peer, request, answer)
+
+    def prefetch(self, peer: Peer, request: Prefetch, answer: ReplyCallback) -> None:
+        if self._may_attend(answer):
+            self._workers.prefetch(peer, request, answer)
 
     def heartbeat(self, peer: Peer, answer: ReplyCallback) -> None:
         if self._may_attend(answer):

@@ -9,11 +9,13 @@ from tests.sim.clients import HOP_SECONDS, TASK_TYPE
 from tests.sim.history import History
 from tests.sim.node import Process, SimNode
 from tests.sim.world import World
-from tq.errors import TqError
+from tq.errors import TqError, Unsupported
+from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import (
     SETTLED_OK,
     Abort,
     Deliver,
+    Prefetch,
     Push,
     Register,
     Registered,
@@ -28,7 +30,8 @@ BEAT_SECONDS = 1.0
 LOOK_SECONDS = 0.3
 ANSWER_SECONDS = 2.0
 RUN_SECONDS = (0.002, 0.2)
-CAPACITY = 16
+CAPACITY = 2
+PREFETCH = 14
 CAUSES = (Cause.DONE,) * 9 + (Cause.ERROR,)
 
 Lease = tuple[bytes, int]
@@ -63,6 +66,8 @@ class Worker:
         self._is_registered = False
         self._asked = 0.0
         self._running: set[Lease] = set()
+        self._prefetched: list[Lease] = []
+        self._unconfirmed: list[Lease] = []
         self._finished: dict[Lease, Cause] = {}
         self._sent: set[Lease] = set()
         self.is_dead = False
@@ -96,6 +101,8 @@ class Worker:
             self._leave()
         elif self._is_registered:
             self._beat(self._connection)
+            started, self._unconfirmed = self._unconfirmed, []
+            self._prefetch(Prefetch(PREFETCH, started=tuple(one for one in started if one in self._running)))
             self._settle()
 
     def _register(self) -> None:
@@ -105,6 +112,7 @@ class Worker:
         process = self._rng.choice(leading)
         connection = self._connection = Connection(process, self._hop, self)
         self._asked = self._world.now
+        self._prefetched.clear()
         holds = tuple(sorted(self._running | set(self._finished)))
         request = Register(
             self._session_id,
@@ -165,20 +173,52 @@ class Worker:
         if isinstance(push, Deliver):
             for task in push.tasks:
                 lease = (task.task_id, task.token)
-                if lease in self._running or lease in self._finished:
+                if lease in self._running or lease in self._finished or lease in self._prefetched:
                     continue
-                self._running.add(lease)
                 self._history.counts["deliveries"] += 1
-                self._world.after(self._rng.uniform(*RUN_SECONDS), partial(self._finish, lease))
+                if task.is_prefetched:
+                    self._prefetched.append(lease)
+                    self._world.after(PREFETCH_WAIT_MS_MAX / 1000, partial(self._give_back, lease))
+                else:
+                    self._start(lease)
+            self._fill_slots()
         elif isinstance(push, Abort):
             for task_id, token, _ in push.items:
                 self._running.discard((task_id, token))
+
+    def _start(self, lease: Lease) -> None:
+        self._running.add(lease)
+        self._world.after(self._rng.uniform(*RUN_SECONDS), partial(self._finish, lease))
+
+    def _fill_slots(self) -> None:
+        while self._prefetched and len(self._running) < CAPACITY:
+            self._unconfirmed.append(self._prefetched.pop(0))
+            self._start(self._unconfirmed[-1])
+            self._history.counts["prefetched and started"] += 1
+
+    def _give_back(self, overdue: Lease) -> None:
+        if overdue in self._prefetched and not self.is_dead:
+            returned, self._prefetched = self._prefetched, []
+            self._history.counts["prefetched and returned"] += len(returned)
+            self._prefetch(Prefetch(0, returned=tuple(returned)))
+
+    def _prefetch(self, request: Prefetch) -> None:
+        connection = self._connection
+        if connection is None or connection.process.broker is None:
+            return
+
+        def answer(reply: Reply | TqError) -> None:
+            if isinstance(reply, TqError) and not isinstance(reply, Unsupported):
+                self._hop(lambda: self.dismissed(connection))
+
+        connection.process.loop.call_soon(connection.process.broker.prefetch, connection, request, answer)
 
     def _finish(self, lease: Lease) -> None:
         if self.is_dead or lease not in self._running:
             return
         self._running.discard(lease)
         self._finished[lease] = self._rng.choice(CAUSES)
+        self._fill_slots()
         self._settle()
 
     def _settle(self) -> None:

@@ -394,6 +394,12 @@ class WorkerSection:
         "Include exception messages in logged tracebacks. They may quote task arguments.",
         flag="log-error-text",
     )
+    prefetch: int = setting(
+        1_000,
+        Integer(0, 10_000),
+        "Most tasks to hold beyond the slots. The actual number adapts to the workload; 0 disables it.",
+        flag="prefetch N",
+    )
 
 
 _REDIS_URL = Optional(ServerUrl(Text("redis://host:port/db", r"rediss?://\S+", secret=True)), "none")

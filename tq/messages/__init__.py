@@ -86,6 +86,7 @@ from tq.messages.requests import (
     ListWorkers,
     PauseQueue,
     Ping,
+    Prefetch,
     Purge,
     Register,
     RemoveNode,
@@ -133,6 +134,7 @@ Request: TypeAlias = (
     | Register
     | Heartbeat
     | SetCapacity
+    | Prefetch
     | Claim
     | Settle
     | Extend
@@ -233,6 +235,7 @@ __all__ = [
     "Ping",
     "Publish",
     "Published",
+    "Prefetch",
     "Purge",
     "Purged",
     "Push",

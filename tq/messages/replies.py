@@ -213,7 +213,10 @@ SETTLED_OK, SETTLED_LEASE_LOST = 0, 1
 
 
 class Delivery(NamedTuple):
-    """A leased task. The fencing `token` increases with each lease; `attempt` starts at 1."""
+    """A leased task. The fencing `token` increases with each lease; `attempt` starts at 1.
+
+    is_prefetched: leased beyond the capacity. The worker starts it promptly or returns it; see `Prefetch`.
+    """
 
     task_id: Uuid
     token: int
@@ -226,6 +229,7 @@ class Delivery(NamedTuple):
     created_ms: int
     max_retries: int
     metadata: dict[str, str] = {}  # noqa: RUF012  never mutated
+    is_prefetched: bool = False
 
 
 class Claimed(NamedTuple):

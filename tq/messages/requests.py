@@ -30,6 +30,7 @@ RetriesOrKeep: TypeAlias = Annotated[int, Bounds(-1, RETRIES_MAX)]
 Fingerprint: TypeAlias = Annotated[str, Bounds(0, limits.FINGERPRINT_CHARS_MAX)]
 _Consistency: TypeAlias = Annotated[int, Bounds(LOCAL, LINEARIZABLE)]
 _Slots: TypeAlias = Annotated[int, Bounds(0, limits.CAPACITY_MAX)]
+_Leases: TypeAlias = Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)]
 _Permille: TypeAlias = Annotated[int, Bounds(0, 1000)]
 _ProgressText: TypeAlias = Annotated[str, Bounds(0, limits.PROGRESS_CHARS_MAX, multiline=True, truncate=True)]
 _Progress: TypeAlias = Annotated[
@@ -211,7 +212,7 @@ class Register(NamedTuple):
     queues: Annotated[tuple[Name, ...], Bounds(1, limits.NAMES_MAX)]
     task_types: Annotated[tuple[Name, ...], Bounds(1, limits.NAMES_MAX)]
     capacity: _Slots
-    holds: Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)] = ()
+    holds: _Leases = ()
     heartbeat_ms: Annotated[int, Bounds(limits.HEARTBEAT_MS_MIN, limits.HEARTBEAT_MS_MAX)] = 15_000
     host: str = ""
     pid: int = 0
@@ -232,6 +233,18 @@ class SetCapacity(NamedTuple):
     """Change the number of slots; 0 stops new deliveries."""
 
     capacity: _Slots
+
+
+class Prefetch(NamedTuple):
+    """Let the session hold `limit` leases beyond its capacity, and report on earlier prefetched ones.
+
+    started: they are now running, so losing the worker counts as an attempt.
+    returned: they will not be started. Each goes back to its place and uses no attempt number.
+    """
+
+    limit: _Slots
+    started: _Leases = ()
+    returned: _Leases = ()
 
 
 class Claim(NamedTuple):

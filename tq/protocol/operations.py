@@ -74,6 +74,7 @@ class FrameType(IntEnum):
     SUBSCRIBE = 61
     UNSUBSCRIBE = 62
     TOPIC_MESSAGE = 63
+    PREFETCH = 65
 
 
 class Permission(StrEnum):
@@ -461,6 +462,16 @@ _TABLE = (
         idempotency=Idempotency.SAFE_WRITE,
         route=Route.SESSION,
         while_draining=True,
+    ),
+    Operation(
+        messages.Prefetch,
+        reply=messages.Done,
+        frame=FrameType.PREFETCH,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.SESSION,
+        while_draining=True,
+        since=2,
     ),
     Operation(
         messages.Claim,

@@ -115,9 +115,13 @@ def _own_frames(frames: TracebackType | None) -> TracebackType | None:
 class RunningAttempt:
     """An attempt between delivery and settle.
 
-    Owned by the main loop, except that the executor writes `runner` and `stop_seen`.
+    Owned by the main loop, except that the executor writes `runner` and `stop_seen`, and may call
+    `PrefetchBuffer.take_after`.
 
     key: (task_id, token). Two leases of one task are separate attempts.
+    started_ms: when it started or, while `is_waiting` in the prefetch buffer, when it arrived (monotonic).
+    is_confirmed: the broker counts it as started.
+    successor: the attempt that took over its slot.
     stop_cause, stop_ms: why it was asked to stop (a Cause, or -1) and when (monotonic).
     ended: the slot is free, even if the handler is still running.
     runner: the event loop, thread or child process that runs it, or None while it waits for one.
@@ -129,12 +133,15 @@ class RunningAttempt:
         "definition",
         "delivery",
         "ended",
+        "is_confirmed",
+        "is_waiting",
         "key",
         "started_ms",
         "stop_cause",
         "stop_ms",
         "stop_reason",
         "stop_seen",
+        "successor",
         "runner",
     )
 
@@ -150,11 +157,20 @@ class RunningAttempt:
         self.stop_seen = False
         self.ended = False
         self.runner: object = None
+        self.is_waiting = False
+        self.is_confirmed = not delivery.is_prefetched
+        self.successor: RunningAttempt | None = None
 
     @property
     def name(self) -> str:
         """The task's name in messages."""
         return self.delivery.task_type if self.definition.is_fallback else self.definition.name
+
+    def begin(self, now_ms: int) -> None:
+        """Start a prefetched attempt. Its wait does not count toward the timeout."""
+        self.started_ms = now_ms
+        self.context.begin()
+        self.is_waiting = False
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""

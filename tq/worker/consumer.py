@@ -1,8 +1,8 @@
 """Tracks attempts from delivery to result, and enforces timeouts and cancellation.
 
 - Everything runs on the main loop and never waits for user code.
-- An attempt leaves `_runs` exactly once, in `_end`: its handler either finished or was abandoned.
-- Settling an attempt frees its slot at the broker, so the worker never holds more tasks than slots.
+- A started attempt leaves `_runs` exactly once, in `_end`: its handler either finished or was abandoned.
+- The broker sends an ordinary task only for a free slot. A prefetched one waits in the buffer for one.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ from tq.worker.attempt import (
 )
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.prefetch import PrefetchController
+from tq.worker.prefetch_buffer import PrefetchBuffer
 from tq.worker.result_sender import LeaseKey, ResultSender
 
 SWEEP_S = 0.1
@@ -54,6 +56,8 @@ class Consumer:
         *,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
+        slots: int,
+        prefetch: PrefetchController,
         results: ResultSender,
         heartbeats: HeartbeatSender,
         on_idle: Callable[[], None],
@@ -66,6 +70,10 @@ class Consumer:
         self._log_error_text = log_error_text
         self._loop = loop
         self._clock = clock
+        self._free_slots = slots
+        self._prefetch = prefetch
+        self.buffer = PrefetchBuffer(clock)
+        self._buffer_timer: asyncio.TimerHandle | None = None
         self._results = results
         self._heartbeats = heartbeats
         self._on_idle = on_idle
@@ -89,7 +97,12 @@ class Consumer:
 
     @property
     def running(self) -> int:
-        return len(self._runs)
+        return len(self._runs) - len(self.buffer)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no task is running or prefetched."""
+        return not self._runs
 
     @property
     def abandoned(self) -> int:
@@ -97,7 +110,7 @@ class Consumer:
         return sum(executor.abandoned for executor in self._executors.values())
 
     def keys(self) -> Iterable[LeaseKey]:
-        """Return the leases of all running attempts."""
+        """Return the leases of all running attempts. Call `drop_prefetched` first."""
         return self._runs.keys()
 
     def open(self, executors: Mapping[str, Executor]) -> None:
@@ -109,11 +122,13 @@ class Consumer:
     def close(self) -> None:
         if self._sweeper is not None:
             self._sweeper.cancel()
+        if self._buffer_timer is not None:
+            self._buffer_timer.cancel()
 
     # Broker events
 
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
-        """Start the tasks, skipping any that are already running or waiting to be settled."""
+        """Start or buffer the tasks, skipping any that are already running or waiting to be settled."""
         now_ms = self._clock.monotonic_ms()
         unsettled = set(self._results.keys()) if self._results.count else ()
         for delivery in deliveries:
@@ -128,7 +143,28 @@ class Consumer:
                 delivery, definition, TaskContext(delivery, self._heartbeats, self._clock, now_ms), now_ms
             )
             self._runs[key] = run
-            self._executors[definition.lane].start(run)
+            if delivery.is_prefetched:
+                self.buffer.add(run)
+            else:
+                self._start(run)
+        if self.buffer:
+            self._fill_slots()
+            if self._buffer_timer is None:
+                self._watch_buffer()
+
+    def drop_prefetched(self) -> list[LeaseKey]:
+        """Forget the tasks that have not started, and return their leases."""
+        keys = [run.key for run in self.buffer.clear()]
+        for key in keys:
+            del self._runs[key]
+        if keys and not self._runs:
+            self._on_idle()
+        return keys
+
+    def return_prefetched(self) -> None:
+        """Give the tasks that have not started back to the broker."""
+        if keys := self.drop_prefetched():
+            self._prefetch.give_back(keys)
 
     def abort(self, push: Abort) -> None:
         """Stop cancelled tasks."""
@@ -149,6 +185,7 @@ class Consumer:
 
     def release_all(self, reason: str) -> None:
         """Stop all attempts and requeue their tasks without using a retry."""
+        self.return_prefetched()
         for run in list(self._runs.values()):
             self._stop(run, RELEASED, reason)
 
@@ -161,11 +198,30 @@ class Consumer:
 
     # Internals
 
+    def _start(self, run: RunningAttempt) -> None:
+        self._free_slots -= 1
+        self._executors[run.definition.lane].start(run)
+
+    def _fill_slots(self) -> None:
+        while self._free_slots > 0 and (run := self.buffer.take()) is not None:
+            self._start(run)
+
+    def _watch_buffer(self) -> None:
+        self._buffer_timer = None
+        if (left_ms := self.buffer.overdue_in_ms()) is None:
+            return
+        if left_ms > 0:
+            self._buffer_timer = self._loop.call_later(left_ms / 1000, self._watch_buffer)
+        else:
+            self.return_prefetched()
+
     def _end(self, run: RunningAttempt, result: AttemptResult) -> None:
         run.ended = True
         del self._runs[run.key]
         self._heartbeats.discard(run.key)
-        took_ms = self._clock.monotonic_ms() - run.started_ms
+        successor, run.successor = run.successor, None
+        took_ms = (successor.started_ms if successor else self._clock.monotonic_ms()) - run.started_ms
+        self._prefetch.record_task(took_ms)
         name = run.definition.name
         self.ended[name, result.cause] += 1
         self.run_ms[name] += took_ms
@@ -174,10 +230,19 @@ class Consumer:
         # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
         task_id, token = run.key
         self._results.add(SettleItem(task_id, token, *result))
+        if successor is None:
+            self._free_slots += 1
+            self._fill_slots()
         if not self._runs:
             self._on_idle()
 
     def _stop(self, run: RunningAttempt, cause: int, reason: str) -> None:
+        if self.buffer.remove(run):
+            del self._runs[run.key]
+            self._results.add(SettleItem(*run.key, cause, error=reason))
+            if not self._runs:
+                self._on_idle()
+            return
         was_stopped = run.stop_cause >= 0
         run.mark_stopped(cause, reason, self._clock.monotonic_ms())
         if not was_stopped:
@@ -189,7 +254,9 @@ class Consumer:
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
         self._throttle.tick(now_ms)
-        for run in list(self._runs.values()):
+        runs = [run for run in self._runs.values() if not run.is_waiting]
+        self._confirm([run for run in runs if not run.is_confirmed])
+        for run in runs:
             if run.stop_cause >= 0:
                 if late_ms > LATE_MS:
                     run.stop_ms += late_ms
@@ -203,6 +270,12 @@ class Consumer:
                     )
                 else:
                     self._stop(run, TIMEOUT, f"{name} ran longer than its {limit}")
+
+    def _confirm(self, runs: list[RunningAttempt]) -> None:
+        for run in runs:
+            run.is_confirmed = True
+        if runs:
+            self._prefetch.confirm([run.key for run in runs])
 
     def _abandon(self, run: RunningAttempt) -> None:
         if run.ended:

@@ -11,6 +11,7 @@ class WorkerCounts(NamedTuple):
     abandoned: handlers that failed to stop and still hold a thread or an event loop.
     unsettled: results that the broker has not acknowledged.
     connected: 1 while registered.
+    returned: prefetched tasks given back to the broker unstarted.
 
     `completed` to `requeued` count attempts by outcome. `periodic_errors` counts failed cron submissions.
     """
@@ -28,3 +29,5 @@ class WorkerCounts(NamedTuple):
     dead_lettered: int
     requeued: int
     periodic_errors: int
+    prefetch_limit: int = 0
+    returned: int = 0

@@ -72,6 +72,8 @@ def _of_counts(counts: WorkerCounts) -> Iterator[Metric]:
     yield gauge("tq_worker_connected", "1 while registered with a broker.", counts.connected)
     yield gauge("tq_worker_slots", "Maximum number of concurrent tasks.", counts.slots)
     yield gauge("tq_worker_running", "Running tasks.", counts.running)
+    yield gauge("tq_worker_prefetch_limit", "Tasks that may be held beyond the slots.", counts.prefetch_limit)
+    yield counter("tq_worker_prefetch_returned", "Prefetched tasks returned unstarted.", counts.returned)
     yield gauge("tq_worker_unsettled", "Results not yet acknowledged by the broker.", counts.unsettled)
     yield gauge("tq_worker_abandoned", "Abandoned handlers that still hold a thread.", counts.abandoned)
     yield counter(

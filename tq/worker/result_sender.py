@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
@@ -42,15 +43,24 @@ class Requester(Protocol):
 
 
 class ResultSender:
-    """Bounded by the worker's slots, because an unsettled task still holds its credit at the broker."""
+    """Bounded by the worker's slots and prefetch, because an unsettled task keeps its lease."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, rng: random.Random, on_empty: Callable[[], None]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        on_empty: Callable[[], None],
+        on_commit: Callable[[float], None],
     ) -> None:
-        """`on_empty` is called whenever the last pending result is acknowledged."""
+        """`on_empty` is called whenever the last pending result is acknowledged.
+
+        `on_commit` receives the round trip of each acknowledged Settle, in seconds.
+        """
         self._loop = loop
         self._rng = rng
         self._on_empty = on_empty
+        self._on_commit = on_commit
+        self._sent_s = 0.0
         self._connection: Requester | None = None
         self._waiting: deque[SettleItem] = deque()
         self._in_flight: list[SettleItem] = []
@@ -105,6 +115,7 @@ class ResultSender:
             return
         self._in_flight, batch_bytes = self._take_batch()
         wait_s = SETTLE_WAIT_S + batch_bytes / BYTES_PER_S_MIN
+        self._sent_s = time.perf_counter()  # uvloop's clock has only milliseconds
         future = self._connection.request(Settle(tuple(self._in_flight)), self._loop.time() + wait_s)
         future.add_done_callback(self._on_reply)
 
@@ -127,6 +138,7 @@ class ResultSender:
             reply = future.result()
             assert isinstance(reply, Settled)
             self._count(batch, reply.codes)
+            self._on_commit(time.perf_counter() - self._sent_s)
         elif not isinstance(error, TqError) or error.outcome is not Outcome.REJECTED:
             self._failures += 1
             self._unconfirmed.update((item.task_id, item.token) for item in batch)

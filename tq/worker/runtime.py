@@ -24,6 +24,7 @@ from tq.app.definition import Kind, Registry
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
+from tq.limits import CAPACITY_MAX
 from tq.messages import Abort, Delivery, Drain, Reply
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
@@ -38,6 +39,7 @@ from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.lease_keeper.launcher import run_lease_keeper
+from tq.worker.prefetch import PrefetchController
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
 from tq.worker.startup import StartupSettings
 
@@ -78,6 +80,7 @@ class WorkerOptions:
     app_path: MODULE:APP, which child processes import. Required for tasks of kind `process`.
     metrics_port: None disables metrics, and 0 picks a free port.
     max_tasks, max_memory: limits after which the worker exits to be replaced. Memory is RSS in bytes.
+    prefetch: the most tasks to hold beyond the slots. The actual number adapts.
     startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
     """
 
@@ -95,6 +98,7 @@ class WorkerOptions:
     max_tasks: int | None = None
     max_memory: int | None = None
     startup: StartupSettings | None = None
+    prefetch: int = 1_000
 
 
 class Worker:
@@ -122,12 +126,15 @@ class Worker:
         self._connect_options = connect
         self._registry = app.registry(options.kind)
         self._identity = _identity(self._registry, options)
-        self._results = ResultSender(loop, rng, self._on_settled)
+        self._prefetch = PrefetchController(loop, min(options.prefetch, CAPACITY_MAX - options.concurrency))
+        self._results = ResultSender(loop, rng, self._on_settled, self._prefetch.record_commit)
         self._heartbeats = HeartbeatSender(loop, self._clock, self._on_lost)
         self._consumer = Consumer(
             self._registry,
             loop=loop,
             clock=self._clock,
+            slots=options.concurrency,
+            prefetch=self._prefetch,
             results=self._results,
             heartbeats=self._heartbeats,
             on_idle=self._on_idle,
@@ -210,11 +217,14 @@ class Worker:
             dead_lettered=self._consumer.dead_lettered,
             requeued=self._consumer.ended_by(RELEASED),
             periodic_errors=self._periodic.errors if self._periodic else 0,
+            prefetch_limit=self._prefetch.limit,
+            returned=self._prefetch.returned,
         )
 
     # ConnectionListener
 
     def held_leases(self) -> list[LeaseKey]:
+        self._consumer.drop_prefetched()  # unlisted leases are delivered again
         return [*self._consumer.keys(), *self._results.keys()]
 
     def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
@@ -222,18 +232,23 @@ class Worker:
         self._results.discard(set(lost))
         self._results.connect(connection)
         self._heartbeats.connect(connection)
+        self._prefetch.connect(connection)
 
     def on_disconnected(self) -> None:
         self._results.disconnect()
         self._heartbeats.disconnect()
+        self._prefetch.disconnect()
 
     def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
         self._delivered += len(deliveries)
         self._idle.clear()
         self._settled.clear()
         self._consumer.deliver(deliveries)
-        if self._options.max_tasks and self._delivered >= self._options.max_tasks:
-            self._recycle(f"it received {self._delivered} tasks")
+        received = self._delivered - self._prefetch.returned
+        if self._options.max_tasks and received >= self._options.max_tasks:
+            self._recycle(f"it received {received} tasks")
+        if self._recycling.is_set() or self._drain_requested.is_set():
+            self._consumer.return_prefetched()
 
     def on_abort(self, push: Abort) -> None:
         self._consumer.abort(push)
@@ -311,10 +326,10 @@ class Worker:
     def _make_executors(self) -> Mapping[str, Executor]:
         """Create the executors that the tasks need, and always the async one, which runs the hooks."""
         kinds = {definition.lane for definition in self._registry.values()}
-        finished = self._consumer.finished
-        executors: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished)}
+        finished, buffer = self._consumer.finished, self._consumer.buffer
+        executors: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished, buffer)}
         if "thread" in kinds:
-            executors["thread"] = ThreadExecutor(self._app, self._loop, finished)
+            executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer)
         if "process" in kinds:
             if not self._options.app_path:
                 raise BadRequest(
@@ -337,6 +352,7 @@ class Worker:
             grace_s=self._options.grace_s,
         )
         self._connection.set_capacity(0)
+        self._consumer.return_prefetched()
         grace_ends = self._loop.time() + self._options.grace_s
         await self._finish_runs(grace_ends)
         seen = SendBufferProbe()
@@ -362,11 +378,12 @@ class Worker:
 
     async def _finish_runs(self, grace_ends: float) -> None:
         """Wait for running tasks until `grace_ends` (loop time), then requeue the rest."""
-        while self._consumer.running and not self._stop_requested.is_set():
+        while not self._consumer.is_idle and not self._stop_requested.is_set():
             left_s = grace_ends - self._loop.time()
             if left_s <= 0:
                 break
             await self._wait_idle(left_s, or_event=self._stop_requested)
+        self._consumer.return_prefetched()
         if self._consumer.running:
             log.warning(
                 "handing_back",
@@ -385,7 +402,7 @@ class Worker:
             wait.cancel()
 
     async def _until_idle(self) -> bool:
-        while self._consumer.running:
+        while not self._consumer.is_idle:
             self._idle.clear()
             await self._idle.wait()
         return True
@@ -395,7 +412,7 @@ class Worker:
         is_empty = False
         while not is_empty:
             await asyncio.sleep(BURST_POLL_S)
-            if self._connection.is_registered and not self._consumer.running and not self._results.count:
+            if self._connection.is_registered and self._consumer.is_idle and not self._results.count:
                 delivered = self._delivered
                 is_empty = await self._connection.caught_up() and delivered == self._delivered
         log.info("burst_done", "the queues are empty", delivered=self._delivered)
@@ -429,6 +446,7 @@ class Worker:
         if self._metrics is not None:
             self._metrics.close()
         self._consumer.close()
+        self._prefetch.disconnect()
         for executor in self._executors.values():
             await executor.close()
 

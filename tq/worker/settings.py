@@ -17,6 +17,7 @@ from tq.worker.startup import StartupSettings
 def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOptions:
     return WorkerOptions(
         concurrency=section.concurrency,
+        prefetch=section.prefetch,
         kind=cast("Kind", section.kind),
         queues=section.queues,
         worker_id=section.worker_id or "",

@@ -33,7 +33,7 @@ EXIT_TIMEOUT_S = 30.0
 LAST_REPORT_TIMEOUT_S = 1.0
 """A process that the child forked may keep its link open after it exits."""
 STARTUP_FAILURES = (EXIT_USAGE, EXIT_FAILED, EXIT_REFUSED)
-_GAUGES = ("slots", "running", "abandoned", "unsettled", "connected")
+_GAUGES = ("slots", "running", "abandoned", "unsettled", "connected", "prefetch_limit")
 
 
 class CombinedTotals:

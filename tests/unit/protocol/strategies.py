@@ -40,6 +40,7 @@ from tq.messages import (
     Member,
     PauseQueue,
     Ping,
+    Prefetch,
     Purge,
     QueueStats,
     QueueView,
@@ -328,6 +329,9 @@ requests = st.one_of(
         listed(st.tuples(ids, st.integers(0, 1000), texts)),
     ),
     st.builds(SetCapacity, st.integers(0, 10_000)),
+    st.builds(
+        Prefetch, st.integers(0, 10_000), *[st.lists(st.tuples(ids, tokens), max_size=1).map(tuple)] * 2
+    ),
     st.builds(Claim, st.integers(1, 1000), st.integers(0, 30_000)),
     st.builds(Settle, batches(settled)),
     st.builds(Extend, listed(st.tuples(ids, tokens, st.integers(1, 30 * 24 * 3600 * 1000)))),

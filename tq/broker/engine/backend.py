@@ -212,7 +212,7 @@ class NativeBackend:
     def handlers(self) -> HandlerTable:
         """Merge the request tables of all components."""
         return {
-            **TaskHandlers(self._proposer, self._limits).handlers(),
+            **TaskHandlers(self._loop, self._proposer, self._limits, self._state).handlers(),
             **self._workers.handlers(),
             **self._reader.handlers(),
             **self._admin.handlers(),

@@ -25,6 +25,7 @@ from tq.broker.machine.commands import (
     ReclaimFields,
     SettleTasks,
     SubmitTasks,
+    UpdatePrefetch,
 )
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
@@ -113,13 +114,18 @@ def _decode_open_session(fields: list[Any]) -> OpenSession:
     return command._replace(
         queues=tuple(command.queues),
         task_types=tuple(command.task_types),
-        holds=tuple((task_id, token) for task_id, token in command.holds),
+        holds=_decode_leases(command.holds),
     )
+
+
+def _decode_leases(rows: Iterable[Any]) -> tuple[tuple[bytes, int], ...]:
+    return tuple((task_id, token) for task_id, token in rows)
 
 
 _DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
     SubmitTasks: _decode_submit,
     OpenSession: _decode_open_session,
+    UpdatePrefetch: lambda fields: UpdatePrefetch(fields[0], fields[1], *map(_decode_leases, fields[2:])),
     SettleTasks: lambda fields: SettleTasks(fields[0], tuple(SettleItem(*item) for item in fields[1])),
     ExtendLeases: lambda fields: ExtendLeases(
         fields[0], tuple((item[0], item[1], item[2]) for item in fields[1])

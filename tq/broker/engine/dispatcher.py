@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
-from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks
+from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
-from tq.broker.machine.records import LiveTask
+from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
+from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, SettleItem
 from tq.task import LEASE_SLACK_MS, Cause, lease_ms
 
@@ -25,6 +26,8 @@ READ_MAX = 16
 """Payloads per store read. More is no faster, and each can be 10 MiB."""
 POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
 """Exponential backoff for checking whether a slow worker has caught up."""
+ISOLATION_SECONDS = 0.1
+"""How long a worker gets no other task after a suspect one, so that its death can be attributed."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
 
@@ -118,6 +121,10 @@ class TaskDispatcher:
 
     def _deliver(self, effect: DeliverTasks) -> None:
         session_id, tasks = effect
+        if isolated := _leases_in_mode(tasks, ISOLATED):
+            self._loop.call_later(
+                ISOLATION_SECONDS, self._propose, UpdatePrefetch(session_id, None, isolated)
+            )
         if session_id in self._claims:
             deliveries = self._read_chunk(tasks)
             self.end_claim(session_id, *deliveries)
@@ -169,6 +176,13 @@ class TaskDispatcher:
             del self._unsent[peer]
             return
         now_ms, renew_ms, has_to_wait = self._clock.monotonic_ms(), RENEW_MS, is_behind(peer)
+        if now_ms - renewed_ms > PREFETCH_WAIT_MS_MAX and (late := _leases_in_mode(tasks, PREFETCHED)):
+            # The connection is the bottleneck, so other workers should have these tasks.
+            self._propose(UpdatePrefetch(session_id, 0, returned=late))
+            for lease in late:
+                del unsent[lease]
+            self._loop.call_soon(self._send_next, peer, renewed_ms, poll_s)
+            return
         if has_to_wait:
             renew_ms = lease_ms(min([task.policy.timeout_ms for task in tasks])) // 2
         if now_ms - renewed_ms >= renew_ms:
@@ -231,7 +245,14 @@ class TaskDispatcher:
             task.created_ms,
             policy.max_retries,
             self._buffer.metadata(task.seq) if extras is not None and extras.has_metadata else {},
+            lease.mode == PREFETCHED,
         )
+
+
+def _leases_in_mode(tasks: Sequence[LiveTask], mode: int) -> tuple[tuple[bytes, int], ...]:
+    return tuple(
+        [(task.task_id, task.lease.token) for task in tasks if task.lease and task.lease.mode == mode]
+    )
 
 
 def _is_held(task: LiveTask, session_id: bytes | None, token: int) -> bool:

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+from asyncio import AbstractEventLoop
+
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
-from tq.errors import BadRequest, TqError
-from tq.messages import Cancel, Retry, Submit, UpdateTask
+from tq.broker.machine.records import PREFETCHED
+from tq.broker.machine.state import MachineState
+from tq.errors import BadRequest, InvalidStatus, TqError
+from tq.messages import Cancel, Reply, Retry, Submit, UpdateTask
+from tq.task import PENDING
+
+PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
+"""Long enough for a worker to return a prefetched task or report that it has started."""
 
 
 class TaskHandlers:
-    def __init__(self, proposer: Proposer, limits: DepthLimits) -> None:
+    def __init__(
+        self, loop: AbstractEventLoop, proposer: Proposer, limits: DepthLimits, state: MachineState
+    ) -> None:
+        self._loop = loop
+        self._state = state
         self._limits = limits
         self._proposer = proposer
 
@@ -35,7 +47,7 @@ class TaskHandlers:
         self._proposer.add(SubmitTasks(tasks), answer, tasks=touched, size=size, new=count)
 
     def _cancel(self, peer: Peer, request: Cancel, answer: ReplyCallback) -> None:
-        self._proposer.add(CancelTask(request.task_id, request.force), answer)
+        self._change_waiting(CancelTask(request.task_id, request.force), answer)
 
     def _retry(self, peer: Peer, request: Retry, answer: ReplyCallback) -> None:
         self._proposer.add(RetryTask(request.task_id, request.max_retries), answer)
@@ -44,4 +56,20 @@ class TaskHandlers:
         if request.priority is None and not request.run_now:
             answer(BadRequest("nothing to update; set priority, run_now or both"))
         else:
-            self._proposer.add(ChangeTask(request.task_id, request.priority, request.run_now), answer)
+            self._change_waiting(ChangeTask(request.task_id, request.priority, request.run_now), answer)
+
+    def _change_waiting(
+        self, command: CancelTask | ChangeTask, answer: ReplyCallback, polls: int = 0
+    ) -> None:
+        """Propose a command that a running task rejects. A prefetched task may come back, so retry."""
+
+        def applied(reply: Reply | TqError) -> None:
+            task = self._state.live_tasks.get(command.task_id)
+            # It is pending if a later command in the same entry returned it.
+            may_be_waiting = task and (task.lease.mode == PREFETCHED if task.lease else task.state == PENDING)
+            if isinstance(reply, InvalidStatus) and may_be_waiting and polls < PREFETCH_POLLS_MAX:
+                self._loop.call_later(PREFETCH_POLL_SECONDS, self._change_waiting, command, answer, polls + 1)
+            else:
+                answer(reply)
+
+        self._proposer.add(command, applied)

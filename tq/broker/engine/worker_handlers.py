@@ -33,6 +33,7 @@ from tq.broker.machine.commands import (
     ExtendLeases,
     OpenSession,
     SettleTasks,
+    UpdatePrefetch,
 )
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
@@ -49,6 +50,7 @@ from tq.messages import (
     DrainWorker,
     Extend,
     Heartbeat,
+    Prefetch,
     Register,
     Registered,
     Reply,
@@ -98,6 +100,7 @@ class WorkerHandlers:
             Register: self.register,
             Heartbeat: self.heartbeat,
             SetCapacity: self.set_capacity,
+            Prefetch: self.prefetch,
             Claim: self.claim,
             Settle: self.settle,
             Extend: self.extend,
@@ -206,6 +209,12 @@ class WorkerHandlers:
             answer(reply)
 
         self._propose(ChangeCapacity(session_id, request.capacity), changed)
+
+    def prefetch(self, peer: Peer, request: Prefetch, answer: ReplyCallback) -> None:
+        session_id = self._session_of(peer, answer)
+        if session_id is not None:
+            touched = len(request.started) + len(request.returned)
+            self._proposer.add(UpdatePrefetch(session_id, *request), answer, tasks=touched or 1)
 
     def drain(self, peer: Peer, request: DrainWorker, answer: ReplyCallback) -> None:
         def drained(reply: Reply | TqError) -> None:

@@ -138,6 +138,15 @@ class ChangeTask(NamedTuple):
     run_now: bool
 
 
+class UpdatePrefetch(NamedTuple):
+    """See the Prefetch request. A `limit` of None keeps the current one. Reply: Done or LeaseLost."""
+
+    session_id: bytes
+    limit: int | None
+    started: tuple[tuple[bytes, int], ...] = ()
+    returned: tuple[tuple[bytes, int], ...] = ()
+
+
 class FreeKinds(NamedTuple):
     """Forget the kinds with these numbers, skipping any that has a task. Reply: Done."""
 
@@ -194,6 +203,7 @@ Command: TypeAlias = (
     | ImportTasks
     | RaiseVersion
     | ChangeTask
+    | UpdatePrefetch
     | FreeKinds
     | PutField
     | DeleteField
@@ -218,6 +228,7 @@ COMMAND_CODES: dict[type[Command], int] = {
     ImportTasks: 14,
     RaiseVersion: 15,
     ChangeTask: 16,
+    UpdatePrefetch: 17,
     FreeKinds: 20,
     PutField: 23,
     DeleteField: 24,
@@ -231,6 +242,7 @@ KV_VERSION = 2
 
 GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     ChangeTask: (2, "UpdateTask"),
+    UpdatePrefetch: (2, "Prefetch"),
     FreeKinds: (2, "freeing queue and task type names"),
     PutField: (KV_VERSION, "the key-value store"),
     DeleteField: (KV_VERSION, "the key-value store"),

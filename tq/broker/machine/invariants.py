@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import LiveTask
+from tq.broker.machine.records import ISOLATED, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, is_live
@@ -94,6 +94,10 @@ def _check_session(state: MachineState, session: Session) -> None:
     group = session.group
     assert group.members.get(session.position) is session, "a session is in its group"
     assert (group.free >> session.position & 1) == session.can_lease(), "the free mask matches can_lease"
+    assert (group.prefetching >> session.position & 1) == session.can_prefetch(), "the prefetch mask matches"
+    leases = [state.live_tasks[task_id].lease for task_id in session.held if task_id in state.live_tasks]
+    isolated = sum(lease is not None and lease.mode == ISOLATED for lease in leases)
+    assert isolated == session.is_isolating, "a session isolates one task at a time"
     assert session.credit >= 0, "credit is not negative"
     for task_id, token in session.held.items():
         task = state.live_tasks.get(task_id)
@@ -122,7 +126,9 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
         assert best.rank() == min(kind.rank() for kind in group.ready.values()), (
             "a group takes the best it sees"
         )
-        assert not group.free or group.is_awake, "a ready task waits beside a free slot that could run it"
+        assert not group.free | group.prefetching or group.is_awake, (
+            "a ready task waits beside a free slot that could run it"
+        )
 
 
 def _check_dependents(state: MachineState) -> None:

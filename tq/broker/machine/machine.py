@@ -14,7 +14,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
-from tq.broker.machine.handlers import control, sessions, settle, submit, tick
+from tq.broker.machine.handlers import control, prefetch, sessions, settle, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
 from tq.broker.machine.kv_rows import KvRows
@@ -26,7 +26,14 @@ from tq.broker.machine.wait_reason import wait_reason
 from tq.broker.tables import Table
 from tq.task import COMPLETED
 
-_HANDLERS = control.HANDLERS | sessions.HANDLERS | settle.HANDLERS | submit.HANDLERS | tick.HANDLERS
+_HANDLERS = (
+    control.HANDLERS
+    | prefetch.HANDLERS
+    | sessions.HANDLERS
+    | settle.HANDLERS
+    | submit.HANDLERS
+    | tick.HANDLERS
+)
 
 MACHINE_KEY = "machine"
 """The key of the META row; see `MachineState.record`."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.retry import DEFAULT_RETRY, RetryPolicy
-from tq.task import COMPLETED, IN_PROGRESS, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
+from tq.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
 
 if TYPE_CHECKING:
     from tq.broker.machine.ready_queue import ReadyQueue
@@ -52,12 +52,14 @@ class TaskExtras:
 
     missing: the number of incomplete dependencies; recomputed on restore.
     has_metadata: whether delivery must read a metadata row from the store.
+    is_suspect: it may have killed a worker; see "Prefetch" in `DESIGN.md`.
     """
 
     __slots__ = (
         "dependencies",
         "expires_at_ms",
         "has_metadata",
+        "is_suspect",
         "missing",
         "result_ttl_ms",
         "schedule_at_ms",
@@ -72,6 +74,7 @@ class TaskExtras:
         schedule_at_ms: int = 0,
         has_metadata: bool = False,
         result_ttl_ms: int = 0,
+        is_suspect: bool = False,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -79,12 +82,17 @@ class TaskExtras:
         self.schedule_at_ms = schedule_at_ms
         self.has_metadata = has_metadata
         self.result_ttl_ms = result_ttl_ms
+        self.is_suspect = is_suspect
         self.missing = 0
 
     def record(self) -> ExtrasRecord:
         row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
-        added = (self.result_ttl_ms,)
+        added = (self.result_ttl_ms, self.is_suspect)
         return row + added if any(added) else row
+
+
+STARTED, PREFETCHED, ISOLATED = 0, 1, 2
+"""Lease modes; see "Prefetch" in `DESIGN.md`. The last two become STARTED when the start is confirmed."""
 
 
 class Lease(NamedTuple):
@@ -95,6 +103,11 @@ class Lease(NamedTuple):
     token: int
     started_ms: int
     deadline_ms: int
+    mode: int = STARTED
+
+    def record(self) -> tuple[object, ...]:
+        """Version 1 has no mode."""
+        return self if self.mode else self[:-1]
 
 
 class LiveTask:
@@ -168,7 +181,7 @@ class LiveTask:
             self.attempts,
             None if self.counters is NO_COUNTERS else self.counters,
             None if self.extras is None else self.extras.record(),
-            self.lease if self.state == IN_PROGRESS else None,
+            None if self.lease is None else self.lease.record(),
         )
 
 

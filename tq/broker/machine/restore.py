@@ -8,7 +8,7 @@ from typing import Any
 
 from tq.broker.machine.handlers.sessions import get_or_create_group
 from tq.broker.machine.handlers.submit import link_dependencies
-from tq.broker.machine.records import Lease, LiveTask, decode_retry_policy, extras_from_record
+from tq.broker.machine.records import ISOLATED, Lease, LiveTask, decode_retry_policy, extras_from_record
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import (
     DEFERRED_PREFIX,
@@ -83,7 +83,9 @@ def _restore_task(state: MachineState, seq: int, record: Any) -> None:
         task.lease = Lease(*lease)
         state.deadlines.add(task, task.lease.deadline_ms)
         # The session exists, because closing one releases its leases in the same entry.
-        state.sessions[task.lease.session_id].held[task_id] = task.lease.token
+        session = state.sessions[task.lease.session_id]
+        session.held[task_id] = task.lease.token
+        session.is_isolating |= task.lease.mode == ISOLATED
     state.live_tasks[task_id] = task
     policy.kind.counts[task_state] += 1
     state.totals[task_state] += 1
@@ -104,6 +106,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     session.revoked = dict.fromkeys((task_id, token) for task_id, token in revoked)
     # Older rows have no draining flag.
     session.is_draining = len(record) > 10 and record[10]
+    session.prefetch = record[11] if len(record) > 11 else 0
     group.join(session, position)
     session.queues, session.task_types = tuple(queues), tuple(task_types)
     session.host, session.pid, session.version = host, pid, version

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
-from tq.broker.machine.records import Lease, LiveTask
+from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.task import EXPIRED, IN_PROGRESS, lease_ms
@@ -15,7 +15,8 @@ def assign_tasks(state: MachineState) -> None:
     """Lease each group's best ready tasks to its free sessions until either runs out.
 
     Only groups that gained tasks or capacity in this entry can have both. To spread the work, the first group
-    rotates between entries and the sessions of a group are served round robin.
+    rotates between entries and the sessions of a group are served round robin. Free slots in any group
+    are filled before any session prefetches.
     """
     leased: dict[bytes, list[LiveTask]] = {}
     if state.undelivered:
@@ -32,25 +33,31 @@ def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> 
         session = state.sessions.get(session_id)
         tasks = [state.live_tasks[task_id] for task_id in task_ids if session and task_id in session.held]
         if tasks:
-            leased[session_id] = sorted(tasks, key=_order)
+            leased[session_id] = sorted(tasks, key=_redelivery_order)
 
 
 def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
-    groups = [group for group in state.woken if group.ready and group.free]
+    free = [group for group in state.woken if group.ready and group.free]
+    prefetching = [group for group in state.woken if group.ready and group.prefetching]
     for group in state.woken:
         group.is_awake = False
     state.woken.clear()
-    if len(groups) > 1:
-        groups.sort(key=_key)
-        turn = _spread(state.index, len(groups))
-        groups = groups[turn:] + groups[:turn]
     overdue_max = TICK_TASKS_MAX
-    for group in groups:
-        overdue_max -= _serve(state, group, leased, overdue_max)
+    for groups, mode in ((free, STARTED), (prefetching, PREFETCHED)):
+        if len(groups) > 1:
+            groups.sort(key=_key)
+            turn = _spread(state.index, len(groups))
+            groups = groups[turn:] + groups[:turn]
+        for group in groups:
+            overdue_max -= _serve(state, group, leased, overdue_max, mode)
 
 
 def _serve(
-    state: MachineState, group: ConsumerGroup, leased: dict[bytes, list[LiveTask]], overdue_max: int
+    state: MachineState,
+    group: ConsumerGroup,
+    leased: dict[bytes, list[LiveTask]],
+    overdue_max: int,
+    mode: int,
 ) -> int:
     """Lease tasks to one group and return how many were found expired.
 
@@ -58,7 +65,7 @@ def _serve(
     """
     overdue = 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
-    while group.ready and group.free:
+    while group.ready and (positions := group.prefetching if mode else group.free):
         kind = group.best()
         task = kind.pop()
         if task.extras is not None and _is_overdue(state, task):
@@ -69,27 +76,36 @@ def _serve(
             overdue += 1
             finish_task(state, task, EXPIRED, reason=expired_reason())
             continue
-        session = group.next_free(position)
+        is_suspect = task.extras is not None and task.extras.is_suspect
+        if is_suspect and mode == PREFETCHED:
+            # It waits for a free slot, and nothing overtakes it.
+            kind.requeue(task, task.policy.priority)
+            group.wake()
+            break
+        session = group.next_of(positions, position)
         position = session.position
-        _lease(state, task, session)
+        _lease(state, task, session, ISOLATED if is_suspect else mode)
         if session.session_id in leased:
             leased[session.session_id].append(task)
         else:
             leased[session.session_id] = [task]
         if not session.can_lease():
             group.free &= ~(1 << position)
+            if session.prefetch and not session.can_prefetch():
+                group.prefetching &= ~(1 << position)
     return overdue
 
 
-def _lease(state: MachineState, task: LiveTask, session: Session) -> None:
+def _lease(state: MachineState, task: LiveTask, session: Session, mode: int) -> None:
     now_ms = state.clock_ms
     deadline_ms = now_ms + lease_ms(task.policy.timeout_ms)
-    task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms)
+    task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms, mode)
     task.attempts += 1
     state.leased.append((task.policy.kind, now_ms - task.updated_ms))
     state.transition(task, IN_PROGRESS)
     state.deadlines.add(task, deadline_ms)
-    if not session.has_free_slot():
+    session.is_isolating = mode == ISOLATED
+    if mode != PREFETCHED and not session.has_free_slot():
         session.credit -= 1
         state.changed_sessions[session.session_id] = session
     session.held[task.task_id] = state.index
@@ -112,5 +128,6 @@ def _key(group: ConsumerGroup) -> tuple[tuple[str, ...], tuple[str, ...]]:
     return group.key
 
 
-def _order(task: LiveTask) -> int:
-    return task.order
+def _redelivery_order(task: LiveTask) -> tuple[bool, int]:
+    """Prefetched tasks go last, so that they cannot take a slot that another was promised."""
+    return task.lease is not None and task.lease.mode == PREFETCHED, task.order

@@ -10,7 +10,9 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush, heapreplace
 
 from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import ISOLATED, Lease
 
+NO_SESSION = "this session is closed; register again"
 RANKS_SPARE = 64
 """Slack in a group's heap, beyond two entries per ready kind, before it is rebuilt."""
 
@@ -19,7 +21,8 @@ class ConsumerGroup:
     """Sessions with the same queues and task types. No task types means every type.
 
     members: sessions by position.
-    occupied, free: bit masks of the positions that have a session, and that can take a lease.
+    occupied, free, prefetching: bit masks of the positions that have a session, that can start a task, and
+    that can take a prefetched one.
     slots: the members' total capacity.
     ready: the non-empty, unpaused kinds.
     ranks: a heap of (rank, kind number) with a lower bound for each ready kind, corrected lazily.
@@ -35,6 +38,7 @@ class ConsumerGroup:
         "ready",
         "slots",
         "occupied",
+        "prefetching",
         "task_types",
         "woken",
     )
@@ -49,6 +53,7 @@ class ConsumerGroup:
         self.members: dict[int, Session] = {}
         self.occupied = 0
         self.free = 0
+        self.prefetching = 0
         self.slots = 0
         self.ready: dict[int, ReadyQueue] = {}
         self.ranks: list[tuple[int, int]] = []
@@ -74,14 +79,15 @@ class ConsumerGroup:
         del self.members[session.position]
         self.occupied &= ~bit
         self.free &= ~bit
+        self.prefetching &= ~bit
         self.slots -= session.slots
 
-    def next_free(self, after: int) -> Session:
-        """Return the next free session after a position, wrapping around. One must exist."""
-        above = self.free >> (after + 1)
+    def next_of(self, positions: int, after: int) -> Session:
+        """Return the session at the next of these positions, wrapping around. The mask must not be 0."""
+        above = positions >> (after + 1)
         if above:
             return self.members[after + (above & -above).bit_length()]
-        return self.members[(self.free & -self.free).bit_length() - 1]
+        return self.members[(positions & -positions).bit_length() - 1]
 
     def wake(self) -> None:
         if not self.is_awake:
@@ -127,6 +133,8 @@ class Session:
     held: task id -> token, for its leases.
     revoked: (task id, token) of cancelled or timed-out attempts. Each uses a slot until settled.
     credit: leases beyond the capacity, requested by a claim.
+    prefetch: how many prefetched leases it may hold beyond the capacity.
+    is_isolating: it holds an isolated lease, and gets no other until that one is confirmed or ends.
     is_draining: it gets no more leases, even after registering again.
     """
 
@@ -137,8 +145,10 @@ class Session:
         "held",
         "host",
         "is_draining",
+        "is_isolating",
         "pid",
         "position",
+        "prefetch",
         "queues",
         "session_id",
         "task_types",
@@ -156,6 +166,8 @@ class Session:
         self.task_types: tuple[str, ...] = ()
         self.capacity = 0
         self.credit = 0
+        self.prefetch = 0
+        self.is_isolating = False
         self.host = ""
         self.pid = 0
         self.version = ""
@@ -173,18 +185,26 @@ class Session:
         return self.capacity > len(self.held) + len(self.revoked)
 
     def can_lease(self) -> bool:
-        if self.is_draining:
+        if self.is_draining or self.is_isolating:
             return False
         return self.credit > 0 or self.capacity > len(self.held) + len(self.revoked)
 
+    def can_prefetch(self) -> bool:
+        if not self.prefetch or not self.capacity or self.is_draining or self.is_isolating:
+            return False
+        return self.capacity + self.prefetch > len(self.held) + len(self.revoked)
+
+    def end_isolation(self, lease: Lease) -> None:
+        if lease.mode == ISOLATED:
+            self.is_isolating = False
+
     def update_availability(self) -> None:
-        """Update the group's free mask. Call after capacity, credit, held or revoked changes."""
-        group = self.group
-        if self.can_lease():
-            group.free |= 1 << self.position
+        """Update the group's masks. Call after anything changes that `can_lease` or `can_prefetch` reads."""
+        group, bit = self.group, 1 << self.position
+        group.free = group.free | bit if self.can_lease() else group.free & ~bit
+        group.prefetching = group.prefetching | bit if self.can_prefetch() else group.prefetching & ~bit
+        if (group.free | group.prefetching) & bit:
             group.wake()
-        else:
-            group.free &= ~(1 << self.position)
 
     def resize(self, capacity: int) -> None:
         self.group.slots -= self.slots
@@ -196,7 +216,7 @@ class Session:
         self.is_draining = True
 
     def record(self) -> tuple[object, ...]:
-        return (
+        row = (
             self.worker_id,
             self.queues,
             self.task_types,
@@ -209,3 +229,4 @@ class Session:
             tuple(self.revoked),
             self.is_draining,
         )
+        return (*row, self.prefetch) if self.prefetch else row

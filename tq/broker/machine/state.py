@@ -260,6 +260,11 @@ class MachineState:
         self.transition(task, PENDING)
         task.policy.kind.append(task, task.policy.priority)
 
+    def requeue(self, task: LiveTask) -> None:
+        """Make a task whose lease was released pending again, at its original position."""
+        self.transition(task, PENDING)
+        task.policy.kind.requeue(task, task.policy.priority)
+
     def wait_until(self, task: LiveTask, state: int, due_ms: int) -> None:
         """Park a task as SCHEDULED or RETRYING."""
         task.due_ms = due_ms
@@ -313,7 +318,10 @@ class MachineState:
         assert lease is not None, f"task {task.task_id.hex()} is running without a lease"
         task.lease = None
         self.deadlines.remove(task, lease.deadline_ms)
-        del self.sessions[lease.session_id].held[task.task_id]
+        session = self.sessions[lease.session_id]
+        del session.held[task.task_id]
+        if session.is_isolating:
+            session.end_isolation(lease)
         return lease
 
     def revoke(self, task: LiveTask, reason: str) -> Lease:
@@ -321,6 +329,7 @@ class MachineState:
         lease = self.release(task)
         session = self.sessions[lease.session_id]
         session.revoked[task.task_id, lease.token] = None
+        session.update_availability()
         self.changed_sessions[lease.session_id] = session
         self.effects.append(RevokeLease(lease.session_id, task.task_id, lease.token, reason))
         return lease

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tq.broker.machine.records import LiveTask
+from tq.broker.machine.records import PREFETCHED, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.ids import to_text
 from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED
@@ -28,6 +28,8 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
         return _why_blocked(state, task)
     lease = task.lease
     assert lease is not None, f"task {task.task_id.hex()} is running without a lease"
+    if lease.mode == PREFETCHED:
+        return f"prefetched by worker {lease.worker_id}, which starts or returns it within 0.1 s"
     return f"running on worker {lease.worker_id}, attempt {task.attempts}"
 
 

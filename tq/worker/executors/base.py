@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextvars import copy_context
 from typing import Protocol, TypeAlias
 
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
@@ -52,13 +53,15 @@ class Executor(Protocol):
 
 
 class ResultMailbox:
-    """Passes results to the main loop with one wakeup per batch. Bounded by the worker's slots."""
+    """Passes results to the main loop with one wakeup per batch. Bounded by the worker's leases."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
         self._loop = loop
         self._finished = finished
         self._posted: deque[tuple[RunningAttempt, AttemptResult]] = deque()
         self._is_waking = False
+        # Not the posting handler's context, which the next task would inherit.
+        self._context = copy_context()
 
     def post(self, run: RunningAttempt, result: AttemptResult) -> None:
         """Thread-safe. Does nothing once the main loop is closed."""
@@ -67,7 +70,7 @@ class ResultMailbox:
             return
         self._is_waking = True
         try:
-            self._loop.call_soon_threadsafe(self._empty)
+            self._loop.call_soon_threadsafe(self._empty, context=self._context)
         except RuntimeError:
             return  # an abandoned thread outlived the loop
 

@@ -15,6 +15,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context, copy_context
 
 import uvloop
 
@@ -30,6 +31,7 @@ from tq.worker.executors.base import (
 )
 from tq.worker.executors.interrupt import ThreadInterrupter
 from tq.worker.invoke import invoke_async, run_until_done
+from tq.worker.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
 
@@ -50,12 +52,15 @@ class HookFailed(Exception):
 class AsyncExecutor:
     """Owns one active loop. The consumer bounds the number of replaced loops that are still blocked."""
 
-    def __init__(self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
+    def __init__(
+        self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback, buffer: PrefetchBuffer
+    ) -> None:
         self._app = app
+        self._buffer = buffer
         self._loop = loop
         self._finished = finished
         self._mailbox = ResultMailbox(loop, self._on_finished)
-        self._active = HandlerLoop(app, self._mailbox, loop)
+        self._active = HandlerLoop(app, self._mailbox, loop, buffer)
         self._abandoned: set[RunningAttempt] = set()
         self._is_closed = False
 
@@ -113,7 +118,7 @@ class AsyncExecutor:
 
     def _start_new_loop(self, after_s: float) -> None:
         """Switch to a new loop. Attempts queue there until its startup hooks finish."""
-        handler_loop = self._active = HandlerLoop(self._app, self._mailbox, self._loop)
+        handler_loop = self._active = HandlerLoop(self._app, self._mailbox, self._loop, self._buffer)
         handler_loop.opened.add_done_callback(lambda opened: self._on_opened(handler_loop, opened))
         self._loop.call_later(after_s, lambda: None if self._is_closed else handler_loop.start())
 
@@ -142,11 +147,16 @@ class HandlerLoop:
     `opened` is a main-loop future that completes, or fails, with the startup hooks.
     """
 
-    def __init__(self, app: App, mailbox: ResultMailbox, main_loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, app: App, mailbox: ResultMailbox, main_loop: asyncio.AbstractEventLoop, buffer: PrefetchBuffer
+    ) -> None:
         self.opened: asyncio.Future[None] = main_loop.create_future()
         self._ended: asyncio.Future[None] = main_loop.create_future()
         self._app = app
         self._mailbox = mailbox
+        self._buffer = buffer
+        self._is_replaced = False
+        self._context = Context()
         self._main_loop = main_loop
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._run_thread, name="tq-loop", daemon=True)
@@ -198,6 +208,7 @@ class HandlerLoop:
 
     def retire(self, requeued: list[RunningAttempt]) -> None:
         """Cancel these attempts, and stop the loop once it is idle."""
+        self._is_replaced = True
         for run in requeued:
             self._call(self._cancel, run)
         self._call(self._retire)
@@ -232,6 +243,7 @@ class HandlerLoop:
 
     def _take(self) -> None:
         self._is_waking = False
+        self._context = copy_context()  # a successor must not inherit its predecessor's variables
         while self._arrived:
             run = self._arrived.popleft()
             run.runner = self
@@ -243,6 +255,12 @@ class HandlerLoop:
     async def _attempt(self, run: RunningAttempt) -> None:
         result = await invoke_async(self._app, run.definition, run.context, run.delivery.payload)
         self._tasks.pop(run, None)
+        successor = None if self._is_replaced else self._buffer.take_after(run)
+        if successor is not None:
+            successor.runner = self
+            self._tasks[successor] = self._loop.create_task(
+                self._attempt(successor), context=self._context.copy()
+            )
         self._mailbox.post(run, result)
         if self._is_retiring:
             self._retire()

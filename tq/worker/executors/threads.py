@@ -19,6 +19,7 @@ from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback, ResultMailbox
 from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped
 from tq.worker.invoke import invoke_sync
+from tq.worker.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
 
@@ -29,8 +30,11 @@ INTERRUPT_RETRY_S = 0.1
 class ThreadExecutor:
     """Has at most one thread per slot, plus abandoned threads, which the consumer bounds."""
 
-    def __init__(self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
+    def __init__(
+        self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback, buffer: PrefetchBuffer
+    ) -> None:
         self._app = app
+        self._buffer = buffer
         self._loop = loop
         self._finished = finished
         self._mailbox = ResultMailbox(loop, self._on_finished)
@@ -59,7 +63,7 @@ class ThreadExecutor:
         self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
 
     def abandon(self, run: RunningAttempt) -> None:
-        self._in_flight -= 1
+        self._in_flight -= run.successor is None
         thread = run.runner
         if isinstance(thread, HandlerThread) and thread.retire(run):
             self._threads.discard(thread)
@@ -85,13 +89,13 @@ class ThreadExecutor:
 
     def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
         if not run.ended:
-            self._in_flight -= 1
+            self._in_flight -= run.successor is None
         elif isinstance(run.runner, HandlerThread):
             self._abandoned.discard(run.runner)
         self._finished(run, result)
 
     def _add_thread(self) -> None:
-        thread = HandlerThread(self._app, self._waiting, self._mailbox)
+        thread = HandlerThread(self._app, self._waiting, self._mailbox, self._buffer)
         try:
             thread.start()
         except RuntimeError as error:
@@ -108,11 +112,18 @@ class HandlerThread(threading.Thread):
     the target attempt, and the thread absorbs a pending Stopped before it takes another.
     """
 
-    def __init__(self, app: App, waiting: SimpleQueue[RunningAttempt | None], mailbox: ResultMailbox) -> None:
+    def __init__(
+        self,
+        app: App,
+        waiting: SimpleQueue[RunningAttempt | None],
+        mailbox: ResultMailbox,
+        buffer: PrefetchBuffer,
+    ) -> None:
         super().__init__(name="tq-handler", daemon=True)
         self._app = app
         self._waiting = waiting
         self._mailbox = mailbox
+        self._buffer = buffer
         self._guard = threading.Lock()
         self._run: RunningAttempt | None = None
         self._was_interrupted = False
@@ -125,7 +136,10 @@ class HandlerThread(threading.Thread):
             run = self._waiting.get()
             if run is None:
                 return
-            self._mailbox.post(run, self._attempt(run))
+            while run is not None:
+                result = self._attempt(run)
+                finished, run = run, self._buffer.take_after(run)
+                self._mailbox.post(finished, result)
 
     def is_running(self, run: RunningAttempt) -> bool:
         return self._run is run

@@ -61,6 +61,7 @@ from tq.messages import (
     ListWorkers,
     PauseQueue,
     Ping,
+    Prefetch,
     Publish,
     Purge,
     Register,
@@ -320,7 +321,9 @@ APIS = {
         open_rest,
         # Worker requests, backups and imports are not exposed over REST.
         TCP_ONLY
-        | frozenset({Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister, Backup, Import}),
+        | frozenset(
+            {Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister, Backup, Import}
+        ),
     ),
     "grpc": Api(
         open_grpc,
@@ -337,6 +340,7 @@ APIS = {
                 GetCluster,
                 GetHealth,
                 Claim,
+                Prefetch,
                 Ping,
                 AddNode,
                 RemoveNode,

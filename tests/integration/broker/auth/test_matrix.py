@@ -48,6 +48,7 @@ from tq.messages import (
     ListWorkers,
     PauseQueue,
     Ping,
+    Prefetch,
     Publish,
     Purge,
     Register,
@@ -85,7 +86,7 @@ RULES: dict[str, frozenset[RequestType]] = {
         }
     ),
     "cancel_tasks": frozenset({Cancel, CancelMany}),
-    "work_tasks": frozenset({Register, Heartbeat, SetCapacity, Claim, Settle, Extend, Deregister}),
+    "work_tasks": frozenset({Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}),
     "read_kv": frozenset({KvGet, KvWatch, KvUnwatch}),
     "write_kv": frozenset({KvPut, KvDelete}),
     "publish_topics": frozenset({Publish}),

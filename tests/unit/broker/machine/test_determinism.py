@@ -36,6 +36,7 @@ from tq.broker.machine.commands import (
     SettleTasks,
     SubmitTasks,
     Tick,
+    UpdatePrefetch,
 )
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
@@ -69,6 +70,10 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         )
     if state.version > 1 and rng.random() < 0.1:
         return FreeKinds(tuple(state.kinds_by_number))
+    if state.version > 1 and state.sessions and rng.random() < 0.2:
+        session = rng.choice(list(state.sessions.values()))
+        started, returned = (tuple(one for one in session.held.items() if rng.random() < 0.2) for _ in "ab")
+        return UpdatePrefetch(session.session_id, rng.choice((None, 0, 3, 5)), started, returned)
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []
@@ -179,6 +184,7 @@ def test_numbers_of_commands_in_the_log_never_change() -> None:
         ImportTasks: 14,
         RaiseVersion: 15,
         ChangeTask: 16,
+        UpdatePrefetch: 17,
         PutField: 23,
         DeleteField: 24,
         ExpireFields: 25,

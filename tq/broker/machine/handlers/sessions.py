@@ -10,10 +10,11 @@ from tq.broker.machine.commands import (
     OpenSession,
 )
 from tq.broker.machine.effects import NotifyDrain
+from tq.broker.machine.handlers.prefetch import confirm_started, mark_suspect, requeue_unstarted
 from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import LiveTask
-from tq.broker.machine.sessions import ConsumerGroup, Session
+from tq.broker.machine.records import PREFETCHED, LiveTask
+from tq.broker.machine.sessions import NO_SESSION, ConsumerGroup, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
@@ -35,7 +36,8 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     if missed:
         state.undelivered[session.session_id] = missed
     session.revoked = {}
-    session.credit = 0
+    session.credit = session.prefetch = 0
+    confirm_started(state, session, command.holds)
     session.update_availability()
     state.changed_sessions[session.session_id] = session
     if session.is_draining:
@@ -96,13 +98,25 @@ def _leave(state: MachineState, session: Session) -> None:
 
 
 def close_session(state: MachineState, command: CloseSession) -> Done:
-    """Close a session and requeue its tasks at their original positions."""
+    """Close a session and requeue its tasks at their original positions.
+
+    A prefetched task may not have started, so it is not blamed for the loss of its worker. But one of them
+    may be the cause, so all the session's tasks are isolated from now on.
+    """
     session = state.sessions.get(command.session_id)
     if session is None:
         return Done()
     text = _RELEASED if command.cause == Cause.RELEASED else f"worker {session.worker_id} fell silent"
-    for task in sorted((state.live_tasks[task_id] for task_id in session.held), key=_order):
-        resolve_attempt(state, task, state.release(task), cause=command.cause, error=text)
+    tasks = sorted((state.live_tasks[task_id] for task_id in session.held), key=_order)
+    leases = [state.release(task) for task in tasks]
+    is_cause_unknown = command.cause != Cause.RELEASED and any(lease.mode for lease in leases)
+    for task, lease in zip(tasks, leases, strict=True):
+        if is_cause_unknown:
+            mark_suspect(task)
+        if lease.mode == PREFETCHED:
+            requeue_unstarted(state, task)
+        else:
+            resolve_attempt(state, task, lease, cause=command.cause, error=text)
     del state.sessions[command.session_id]
     _leave(state, session)
     state.changed_sessions.pop(command.session_id, None)
@@ -152,9 +166,6 @@ def claim_tasks(state: MachineState, command: ClaimTasks) -> Done | LeaseLost:
     session.update_availability()
     state.changed_sessions[session.session_id] = session
     return Done()
-
-
-NO_SESSION = "this session is closed; register again"
 
 
 HANDLERS: CommandHandlers = {

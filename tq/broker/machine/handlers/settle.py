@@ -14,7 +14,6 @@ from tq.task import (
     COMPLETED,
     CRASH_LIMIT,
     DEAD_LETTER,
-    PENDING,
     RETRYING,
     SCHEDULED,
     Cause,
@@ -74,7 +73,7 @@ def resolve_attempt(
             )
             finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
         else:
-            _requeue(state, task)
+            state.requeue(task)
     elif cause == CANCEL:
         finish_task(
             state,
@@ -90,7 +89,7 @@ def resolve_attempt(
         if delay > 0:
             state.wait_until(task, SCHEDULED, state.clock_ms + delay)
         else:
-            _requeue(state, task)
+            state.requeue(task)
     else:
         finish_task(state, task, DEAD_LETTER, reason=f"fatal: {error_summary(error)}", lease=lease)
 
@@ -104,11 +103,6 @@ def _retry_or_dead_letter(state: MachineState, task: LiveTask, lease: Lease, err
     if delay < 0:
         delay = delay_ms(task.policy.retry_policy, failures, task.task_id)
     state.wait_until(task, RETRYING, state.clock_ms + delay)
-
-
-def _requeue(state: MachineState, task: LiveTask) -> None:
-    state.transition(task, PENDING)
-    task.policy.kind.requeue(task, task.policy.priority)
 
 
 def increment_counter(counters: Counters, cause: int) -> Counters:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
 from tq.broker.machine.finalize import expired_reason, finish_task, resolve_deferred
+from tq.broker.machine.handlers.prefetch import mark_suspect, requeue_unstarted
 from tq.broker.machine.handlers.settle import resolve_attempt
-from tq.broker.machine.records import LiveTask
+from tq.broker.machine.records import PREFETCHED, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
 from tq.broker.tables import Table
@@ -46,6 +47,10 @@ def _free_unique(state: MachineState, key: str, until_ms: int) -> bool:
 def _time_out(state: MachineState, task: LiveTask) -> None:
     """Time out an attempt that its worker failed to stop. The slot stays in use until the worker settles."""
     lease = state.revoke(task, "timeout")
+    if lease.mode == PREFETCHED:
+        mark_suspect(task)
+        requeue_unstarted(state, task)
+        return
     text = (
         f"still running {task.policy.timeout_ms / 1000:g} s after it started,"
         f" and worker {lease.worker_id} did not end it"

@@ -1,0 +1,90 @@
+"""The leader's part in prefetching: requests about unconfirmed tasks, isolation and slow connections."""
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.engine.harness import FakePeer, spec, with_engine
+from tests.support.waiting import async_wait_until
+from tq.broker.engine.backend import EngineSettings
+from tq.errors import InvalidStatus, Unsupported
+from tq.messages import Cancel, GetTask, Prefetch, UpdateTask
+from tq.task import CANCELLED, PENDING
+
+
+async def prefetched(engine, count=1, peer=None):
+    """Return a worker with one running task, and the leases of `count` prefetched ones."""
+    worker = await engine.worker(peer=peer)
+    await engine.call(Prefetch(count), worker)
+    await engine.submit(*[spec() for _ in range(count + 1)])
+    tasks = await worker.delivered(count + 1)
+    assert [task.is_prefetched for task in tasks] == [False] + [True] * count
+    return worker, tuple((task.task_id, task.token) for task in tasks[1:])
+
+
+@pytest.mark.parametrize(("make", "state"), [(Cancel, CANCELLED), (lambda id: UpdateTask(id, 7), PENDING)])
+def test_a_request_for_a_prefetched_task_succeeds_if_the_task_is_returned(make, state):
+    async def run(engine):
+        worker, leases = await prefetched(engine)
+
+        reply = engine.begin(make(leases[0][0]))
+        await engine.call(Prefetch(0, returned=leases), worker)
+
+        assert (await reply).state == state
+
+    with_engine(run)
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_cancel_needs_force_if_the_task_started_or_the_worker_says_nothing(is_confirmed):
+    async def run(engine):
+        worker, leases = await prefetched(engine)
+
+        reply = engine.begin(Cancel(leases[0][0]))
+        await engine.call(Prefetch(1, started=leases if is_confirmed else ()), worker)
+
+        with pytest.raises(InvalidStatus, match="running"):
+            await reply
+
+    with_engine(run)
+
+
+def test_the_leader_ends_an_isolation_without_the_workers_help():
+    async def run(engine):
+        worker, _ = await prefetched(engine, 2)
+        engine.backend.disconnected(worker)
+        engine.clock.advance(60_000)
+        await engine.backend.catch_up()
+
+        other = await engine.worker(capacity=3)
+
+        assert [len((await other.next()).tasks) for _ in range(3)] == [1, 1, 1]
+
+    with_engine(run)
+
+
+def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():
+    class StalledPeer(FakePeer):
+        is_behind = True
+
+    async def run(engine):
+        worker = await engine.worker(peer=StalledPeer())
+        await engine.call(Prefetch(1), worker)
+        _, second = await engine.submit(spec(), spec())
+        await asyncio.sleep(0)
+        engine.clock.advance(100)
+
+        async def is_pending():
+            return (await engine.call(GetTask(second))).state == PENDING
+
+        await async_wait_until(is_pending, 30)
+
+    with_engine(run)
+
+
+def test_a_cluster_at_version_1_rejects_prefetch_by_name():
+    async def run(engine):
+        with pytest.raises(Unsupported, match="Prefetch needs cluster version 2"):
+            await engine.call(Prefetch(1), await engine.worker())
+
+    with_engine(run, settings=EngineSettings(max_cluster_version=1))

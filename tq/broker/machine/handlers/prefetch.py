@@ -1,0 +1,61 @@
+"""Prefetched leases: resizing a session's allowance, confirming starts and returning unstarted tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from tq.broker.machine.commands import UpdatePrefetch
+from tq.broker.machine.records import STARTED, LiveTask, TaskExtras
+from tq.broker.machine.sessions import NO_SESSION, Session
+from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.timers import EXPIRY
+from tq.errors import LeaseLost
+from tq.messages import Done
+
+
+def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | LeaseLost:
+    """Stale leases are skipped, so a duplicate has no effect."""
+    session = state.sessions.get(command.session_id)
+    if session is None:
+        return LeaseLost(NO_SESSION)
+    confirm_started(state, session, command.started)
+    for task_id, token in command.returned:
+        if session.held.get(task_id) == token:
+            task = state.live_tasks[task_id]
+            state.release(task)
+            requeue_unstarted(state, task)
+        else:
+            session.revoked.pop((task_id, token), None)
+    if command.limit is not None:
+        session.prefetch = command.limit
+    session.update_availability()
+    state.changed_sessions[session.session_id] = session
+    return Done()
+
+
+def confirm_started(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]]) -> None:
+    """Turn prefetched and isolated leases into ordinary ones. The caller updates the availability."""
+    for task_id, token in leases:
+        task = state.live_tasks[task_id] if session.held.get(task_id) == token else None
+        if task is not None and task.lease is not None and task.lease.mode != STARTED:
+            session.end_isolation(task.lease)
+            task.lease = task.lease._replace(mode=STARTED)
+            state.touched[task.seq] = task
+
+
+def requeue_unstarted(state: MachineState, task: LiveTask) -> None:
+    """Undo a released lease: the task gets back its place, its attempt number and its expiry."""
+    task.attempts -= 1
+    state.requeue(task)
+    if task.extras is not None and task.extras.expires_at_ms and not task.attempts:
+        state.timers.add(task.extras.expires_at_ms, task.seq, EXPIRY, task)
+
+
+def mark_suspect(task: LiveTask) -> None:
+    """Isolate the task's later attempts, so that a crash can be attributed."""
+    if task.extras is None:
+        task.extras = TaskExtras()
+    task.extras.is_suspect = True
+
+
+HANDLERS: CommandHandlers = {UpdatePrefetch: update_prefetch}

@@ -1,0 +1,129 @@
+"""Sizes the worker's prefetch from its throughput and commit latency, and keeps the broker informed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from tq.errors import Unsupported
+from tq.messages import Prefetch, Reply
+from tq.telemetry.logs import get_logger
+from tq.worker.result_sender import LeaseKey, Requester
+
+log = get_logger("worker")
+
+ROUND_TRIPS = 3
+"""A result waits for the Settle in flight and then for its own. The third lets the limit grow."""
+BUFFERED_S_MAX = 0.030
+"""The most work to hold beyond one round trip. Well below PREFETCH_WAIT_MS_MAX, so that returns are rare."""
+RUN_MS_MAX = 100
+"""Tasks that run longer on average gain too little to be prefetched."""
+SAMPLE_S_MIN = 0.025
+SAMPLE_ROUND_TRIPS = 4
+"""Results arrive in one burst per round trip, so a sample must span several."""
+REFRESH_S = 1.0
+"""The limit is resent this often, because the broker resets it when it cannot deliver in time."""
+UNSUPPORTED_RETRY_S = 60.0
+"""How long to wait before asking again whether a cluster has been upgraded."""
+
+
+def prefetch_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
+    """Return how many tasks keep the slots busy while results commit: a bandwidth-delay product."""
+    if run_ms > RUN_MS_MAX:
+        return 0
+    return round(tasks_per_s * min(ROUND_TRIPS * latency_s, latency_s + BUFFERED_S_MAX))
+
+
+class PrefetchController:
+    """Runs on the main loop, and only while tasks finish. An idle worker's limit is 0."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, limit_max: int) -> None:
+        self._limit_max = limit_max
+        self.limit = 0
+        """The limit last sent to the broker."""
+        self.returned = 0
+        self._loop = loop
+        self._connection: Requester | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._latency_s = 0.0
+        self._sampled_s = 0.0
+        self._sent_s = 0.0
+        self._retry_s = 0.0
+        self._tasks = 0
+        self._run_ms = 0
+
+    def connect(self, connection: Requester) -> None:
+        """Resume on a newly registered connection. Registering resets the broker's limit."""
+        self._connection = connection
+        self.limit = 0
+
+    def disconnect(self) -> None:
+        self._connection = None
+        self.limit = 0
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def record_task(self, run_ms: int) -> None:
+        self._tasks += 1
+        self._run_ms += run_ms
+
+    def record_commit(self, latency_s: float) -> None:
+        """Record the round trip of a Settle."""
+        self._latency_s = (3 * self._latency_s + latency_s) / 4 if self._timer else latency_s
+        if self._timer is None and self._limit_max and self._loop.time() >= self._retry_s:
+            self._start_sample()
+
+    def confirm(self, started: Sequence[LeaseKey]) -> None:
+        """Report prefetched tasks that are now running, so that a crash counts as their attempt."""
+        self._send(Prefetch(self.limit, started=tuple(started)))
+
+    def give_back(self, unstarted: Sequence[LeaseKey]) -> None:
+        """Return tasks and stop prefetching in one step, so that they are not leased here again."""
+        self.returned += len(unstarted)
+        self._send(Prefetch(0, returned=tuple(unstarted)))
+        if self._timer is not None:
+            self._start_sample()
+
+    def _start_sample(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tasks = self._run_ms = 0
+        self._sampled_s = self._loop.time()
+        sample_s = max(SAMPLE_S_MIN, SAMPLE_ROUND_TRIPS * self._latency_s)
+        self._timer = self._loop.call_later(sample_s, self._resize)
+
+    def _resize(self) -> None:
+        self._timer = None
+        now_s, tasks = self._loop.time(), self._tasks
+        wanted = 0
+        if tasks:
+            wanted = prefetch_for(tasks / (now_s - self._sampled_s), self._run_ms / tasks, self._latency_s)
+            self._start_sample()
+        wanted = min(wanted, self._limit_max)
+        # Every change is a log command, so small ones are skipped.
+        is_close = self.limit / 2 <= wanted <= self.limit * 1.25
+        if not is_close or (wanted and now_s - self._sent_s > REFRESH_S):
+            self._send(Prefetch(wanted))
+
+    def _send(self, request: Prefetch) -> None:
+        """Nothing is kept for resending: registering again tells the broker which tasks are running."""
+        connection = self._connection
+        if connection is not None:
+            self.limit, self._sent_s = request.limit, self._loop.time()
+            connection.request(request).add_done_callback(
+                lambda done: self._on_reply(connection, request, done)
+            )
+
+    def _on_reply(self, connection: Requester, request: Prefetch, done: asyncio.Future[Reply]) -> None:
+        error = None if done.cancelled() else done.exception()
+        if isinstance(error, Unsupported):
+            if not self._retry_s:
+                log.info("prefetch_unsupported", f"running without prefetch: {error.text}")
+            self._retry_s = self._loop.time() + UNSUPPORTED_RETRY_S
+            self.limit = 0
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+        elif error is not None and (request.started or request.returned):
+            connection.close()
