@@ -168,7 +168,8 @@ def of_queues(queues: Queues) -> Document:
         "queues": [
             {**of_queue(queue.stats), "task_types": [one._asdict() for one in queue.task_types]}
             for queue in queues.queues
-        ]
+        ],
+        "omitted_queues": queues.omitted_queues,
     }
 
 

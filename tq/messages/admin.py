@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
-from tq.bounds import Bounds, IntOrUnset, LongText, Uuid
+from tq.bounds import Bounds, IntOrUnset, LongText, Since, Uuid
 from tq.messages.replies import QueueStats
 from tq.messages.requests import Fingerprint, RetriesOrKeep, StateFilter
 from tq.task import EndedTask, Name, NameOrEmpty
@@ -29,7 +29,12 @@ class GetSeries(NamedTuple):
 
 
 class ListQueues(NamedTuple):
-    """List queues with their task types and worker counts."""
+    """List a page of queues by name, with their task types and worker counts.
+
+    after: the last name of the previous page.
+    """
+
+    after: Annotated[NameOrEmpty, Since(2)] = ""
 
 
 class ListFailures(NamedTuple):
@@ -159,7 +164,10 @@ class QueueView(NamedTuple):
 
 
 class Queues(NamedTuple):
+    """omitted_queues: how many queues come after this page."""
+
     queues: tuple[QueueView, ...]
+    omitted_queues: Annotated[int, Since(2)] = 0
 
 
 class Failure(NamedTuple):

@@ -85,7 +85,10 @@ class QueueStats(NamedTuple):
 
 
 class Stats(NamedTuple):
-    """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes."""
+    """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes.
+
+    omitted_queues: how many queues come after those listed; `ListQueues` returns them in pages.
+    """
 
     pending_count: int
     in_progress_count: int
@@ -106,6 +109,7 @@ class Stats(NamedTuple):
     depth_low: int
     queues: tuple[QueueStats, ...]
     durability: str = "strict"
+    omitted_queues: Annotated[int, Since(2)] = 0
 
 
 class WorkerView(NamedTuple):

@@ -188,6 +188,7 @@ queue_stats = st.builds(
 latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bool": flags,
+    "Annotated[int, Since(2)]": numbers,
     "Latency": latencies,
     "Uuid": ids,
     "LongText": texts,

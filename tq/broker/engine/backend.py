@@ -69,6 +69,7 @@ class EngineSettings(NamedTuple):
     settle_by_id_queue: the queue whose claimed tasks may be settled without a token; empty for none.
     max_queue_depth, max_scheduled_tasks: see `DepthLimits`; 0 for no limit.
     max_completed_tasks: how many completed tasks are kept; 0 for no limit.
+    max_history_bytes: the size of stored tasks above which completed ones are deleted; 0 for no limit.
     """
 
     grace_ms: int = 5_000
@@ -83,6 +84,7 @@ class EngineSettings(NamedTuple):
     max_queue_depth: int = 0
     max_scheduled_tasks: int = 0
     max_completed_tasks: int = 0
+    max_history_bytes: int = 0
 
 
 class NativeBackend:

@@ -154,11 +154,9 @@ def _relink(state: MachineState, task: LiveTask) -> None:
                 continue
             deferred.tasks[task.task_id] = task
             # If the dependency has been retried, the task still waits for the update and not for the new run.
-            linked = state.dependents.get(dependency, {})
-            if linked.pop(task.task_id, None) is None:
+            # Tasks that wait for the new run have a later order, so none is linked yet.
+            if state.dependents.pop(dependency, None) is None:
                 extras.missing += 1
-            elif not linked:
-                del state.dependents[dependency]
 
 
 def _order(task: LiveTask) -> int:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -36,6 +37,7 @@ RECLAIM_BYTES_MIN = 8 * 1024**2
 """Deletions that would free less than this are left for the next regular flush."""
 RECLAIM_SHARE_MIN = 0.1
 """The same, as a share of the column family's rows. It bounds the write amplification of extra flushes."""
+_TABLE_COUNTS = re.compile(r"# (entries|deletions)=(\d+)")
 
 
 class Database:
@@ -158,6 +160,22 @@ class Database:
                     family.flush(wait=False)
                 except Exception as error:
                     raise self._failed(error) from error
+
+    def history_bytes(self) -> int:
+        """Estimate the size of the history families as their rows times the mean size of a flushed row.
+
+        File sizes alone would count deleted rows until they are compacted.
+        """
+        total = 0
+        for family in (self.families[name] for name in self._history):
+            counts = dict(
+                _TABLE_COUNTS.findall(family.property_value("rocksdb.aggregated-table-properties") or "")
+            )
+            flushed_rows = int(counts.get("entries", 0)) - int(counts.get("deletions", 0))
+            if flushed_rows > 0:
+                size = family.property_int_value("rocksdb.total-sst-files-size") or 0
+                total += size * (family.property_int_value("rocksdb.estimate-num-keys") or 0) // flushed_rows
+        return total
 
     def batch(self) -> WriteBatch:
         return WriteBatch(raw_mode=True)

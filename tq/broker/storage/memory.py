@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import TypeAlias
 
-from tq.broker.storage.store import Write
+from tq.broker.storage.store import HISTORY_TABLES, Write
 from tq.broker.tables import Table
 
 Batch: TypeAlias = Sequence[Write | tuple[Table, bytes, bytes | None]]
@@ -88,6 +88,9 @@ class MemoryStore:
 
     def size_bytes(self) -> int:
         return self._size_bytes
+
+    def history_bytes(self) -> int:
+        return sum(len(k) + len(v) for table in HISTORY_TABLES for k, v in self._visible[table].items())
 
     def close(self) -> None:
         if not self._is_failed:

@@ -13,7 +13,7 @@ from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.scrubber import Scrubber
-from tq.broker.storage.store import Write
+from tq.broker.storage.store import HISTORY_TABLES, Write
 from tq.broker.tables import KV_TABLE, Table
 
 CACHE_BYTES = 48 * 1024**2
@@ -23,10 +23,9 @@ _POINT_LOOKUPS = {Table.ENDED, Table.UNIQUE, KV_TABLE}
 """Every submit checks whether its id belongs to a finished task, and nearly always misses. So does
 the first put to a key."""
 _COLD = {Table.ENDED, Table.RESULT, Table.ATTEMPT}
-_HISTORY = {*_COLD, Table.PAYLOAD, Table.EXTRA, Table.INDEX}
 
 FAMILIES = tuple(
-    Family(t.value, has_point_lookups=t in _POINT_LOOKUPS, is_cold=t in _COLD, is_history=t in _HISTORY)
+    Family(t.value, has_point_lookups=t in _POINT_LOOKUPS, is_cold=t in _COLD, is_history=t in HISTORY_TABLES)
     for t in Table
 )
 
@@ -112,6 +111,9 @@ class RocksStore:
         return self._database.property_sum("rocksdb.total-sst-files-size") + self._database.property_sum(
             "rocksdb.size-all-mem-tables"
         )
+
+    def history_bytes(self) -> int:
+        return self._database.history_bytes()
 
     def close(self) -> None:
         if self._scrubber is not None:

@@ -15,6 +15,9 @@ from typing import NamedTuple, Protocol
 
 from tq.broker.tables import Table
 
+HISTORY_TABLES = (Table.ENDED, Table.RESULT, Table.ATTEMPT, Table.PAYLOAD, Table.EXTRA, Table.INDEX)
+"""The tables that grow with the number of stored tasks."""
+
 
 class Write(NamedTuple):
     """One change. value None deletes the key."""
@@ -61,6 +64,10 @@ class Store(Protocol):
 
     def size_bytes(self) -> int:
         """Approximate disk usage."""
+        ...
+
+    def history_bytes(self) -> int:
+        """Estimate the disk usage of HISTORY_TABLES once the space of deleted rows is reclaimed."""
         ...
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from tq.broker.machine.commands import (
     SubmitTasks,
 )
 from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.task_fields import find_gated_field
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
 from tq.errors import Unsupported
@@ -81,3 +82,10 @@ def test_short_stored_rows_decode_with_defaults() -> None:
         1, 1, 150, 1_000, 3, RetryPolicy(FIXED), COMPLETED, 5, 6, 3, Counters(errors=2), None
     )
     assert unpack_attempt(msgpack.packb([1, "w", 2, 3])) == Attempt(1, "w", 2, 3)
+
+
+def test_added_task_field_is_gated_until_its_version() -> None:
+    tasks = (spec(1), spec(2, result_ttl_ms=1))
+
+    assert find_gated_field(tasks, 1) == (2, "result_ttl")
+    assert find_gated_field(tasks, 2) is find_gated_field(tasks[:1], 1) is None

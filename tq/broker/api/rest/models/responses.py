@@ -185,6 +185,7 @@ class QueueWithTypes(QueueShown):
 
 class QueueList(BaseModel):
     queues: list[QueueWithTypes]
+    omitted_queues: int = 0
 
 
 class QueuePaused(BaseModel):
@@ -210,6 +211,7 @@ class StatsShown(BaseModel):
     queue_depth_by_priority: Tiers
     queues: list[QueueShown]
     durability: str
+    omitted_queues: int = 0
 
 
 class WorkerShown(BaseModel):
