@@ -17,6 +17,7 @@ nav:
       - Write tasks: tasks.md
       - Run workers: worker.md
       - Use FastAPI and SQLAlchemy: fastapi.md
+      - Use Django: django.md
       - Test tasks: testing.md
       - Deploy to production: production.md
       - Operate a cluster: cluster.md

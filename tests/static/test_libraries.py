@@ -11,8 +11,10 @@ from tests.static.sources import ROOT, imports_of, name_of, sources
 IMPORTERS: dict[str, tuple[str, ...]] = {
     "aio_pika": ("tq/integrations/rustq/rabbitmq/connection.py",),
     "aiormq": ("tq/integrations/rustq/",),
+    "asgiref": ("tq/integrations/django/connections.py",),
     "asyncpg": ("tq/broker/stackduck/stores/",),
     "bcrypt": ("tq/admin/commands/keys.py", "tq/broker/auth/api_keys.py"),
+    "django": ("tq/integrations/django/",),
     "fastapi": ("tq/broker/api/rest/",),
     "google": ("tq/proto/", "tq/broker/api/grpc/"),
     "grpc": ("tq/proto/", "tq/broker/api/grpc/"),
@@ -32,6 +34,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/replication/raft/messages.py",
         "tq/broker/replication/cluster/snapshots.py",
         "tq/app/serialization.py",
+        "tq/integrations/django/outbox/storage.py",
         "tq/worker/executors/pipe.py",
     ),
     "opentelemetry": ("tq/telemetry/tracing.py",),
@@ -65,6 +68,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
 DISTRIBUTIONS = {
     "aio_pika": "aio-pika",
     "aiormq": "aio-pika",
+    "asgiref": "django",
     "fastapi_offline": "fastapi-offline",
     "google": "protobuf",
     "grpc": "grpcio",
@@ -84,7 +88,7 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-EXTRAS = ("otel", "rustq", "stackduck", "testing")
+EXTRAS = ("django", "otel", "rustq", "stackduck", "testing")
 """Optional dependencies that tq itself imports, when they are there."""
 
 
