@@ -1,0 +1,55 @@
+"""The `tq://:KEY@host:port,host:port?tls=1` URL with which frameworks name a broker."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Collection
+from typing import NamedTuple
+from urllib.parse import parse_qsl, unquote
+
+from tq.client.tls import context_of_environment
+from tq.errors import BadRequest
+from tq.parsing import FALSE_WORDS, SCHEME, TRUE_WORDS, parse_addresses
+from tq.urls import ESCAPING_HINT
+
+
+class BrokerUrl(NamedTuple):
+    """Arguments for `App`, where None leaves a setting to the environment, and the other query options."""
+
+    addresses: tuple[str, ...]
+    api_key: str | None
+    tls: ssl.SSLContext | bool | None
+    options: dict[str, str]
+
+
+def parse_broker_url(url: str, options: Collection[str] = ()) -> BrokerUrl:
+    """Parse a URL that may have these options besides `tls`. Raises BadRequest, never quoting the key."""
+    if not isinstance(url, str) or not url.lower().startswith(SCHEME):
+        raise BadRequest(f"a broker URL starts with {SCHEME}, as in {SCHEME}b1:6379,b2:6379")
+    credentials, _, rest = url[len(SCHEME) :].rpartition("@")
+    user, _, key = credentials.partition(":")
+    if user:
+        raise BadRequest(f"tq has no user names; write {SCHEME}:KEY@host:port, and {ESCAPING_HINT}")
+    location, _, query = rest.partition("?")
+    hosts, _, path = location.partition("/")
+    if hosts.startswith(":"):
+        raise BadRequest(f"the broker URL names no host; write {SCHEME}:KEY@host:port")
+    if path.strip("/"):
+        raise BadRequest("tq has no database numbers or virtual hosts; remove the path from the broker URL")
+    given = dict(parse_qsl(query, keep_blank_values=True))
+    if unknown := sorted(given.keys() - {"tls", *options}):
+        valid = ", ".join(sorted({"tls", *options}))
+        raise BadRequest(f"the broker URL has no option {unknown[0]!r}; valid options: {valid}")
+    tls = _tls(given.pop("tls", None))
+    return BrokerUrl(tuple(map(str, parse_addresses(hosts))), unquote(key) or None, tls, given)
+
+
+def _tls(word: str | None) -> ssl.SSLContext | bool | None:
+    if word is None:
+        return None
+    if word.lower() in TRUE_WORDS:
+        return context_of_environment(os.environ) or True
+    if word.lower() in FALSE_WORDS:
+        return False
+    raise BadRequest(f"the broker URL has tls={word!r}; write tls=1 or tls=0")
