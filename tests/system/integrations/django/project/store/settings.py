@@ -1,0 +1,37 @@
+"""Settings of the test project. The environment names the servers."""
+
+import json
+import os
+
+SECRET_KEY = "not a secret"
+USE_TZ = True
+TIME_ZONE = "Asia/Tokyo"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = ["tq.integrations.django", "tq.integrations.django.outbox", "store", "billing"]
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "HOST": "127.0.0.1",
+        "PORT": os.environ["STORE_DATABASE_PORT"],
+        "NAME": "tq",
+        "USER": "tq",
+        **json.loads(os.environ.get("STORE_DATABASE_OPTIONS", "{}")),
+    }
+}
+DATABASES["second"] = dict(DATABASES["default"])
+
+
+def _backend(**options):
+    return {
+        "BACKEND": "tq.integrations.django.Backend",
+        "QUEUES": ["default", "mail"],
+        "OPTIONS": {"URL": f"tq://{os.environ['STORE_BROKER']}", **options},
+    }
+
+
+TASKS = {
+    "default": _backend(),
+    "at_once": _backend(ON_COMMIT=False),
+    "retried": _backend(MAX_RETRIES=1),
+    "hurried": _backend(TIMEOUT="200ms"),
+}

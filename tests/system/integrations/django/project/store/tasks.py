@@ -1,0 +1,120 @@
+"""Native and django.tasks tasks, served by one App."""
+
+import asyncio
+import threading
+
+from django.db import connection, transaction
+from django.db.models import F
+from django_tasks import task
+
+from store.models import Order
+from tq import RetryLater, current
+from tq.integrations.django import app
+
+
+@app.task(max_retries=0)
+def read(order_id):
+    return Order.objects.get(pk=order_id).note
+
+
+@app.task(max_retries=0)
+async def read_async(order_id):
+    return (await Order.objects.aget(pk=order_id)).note
+
+
+@app.task(max_retries=0, kind="process")
+def read_in_process(order_id):
+    return Order.objects.get(pk=order_id).note
+
+
+@app.task(max_retries=0, kind="process")
+async def read_async_in_process(order_id):
+    return (await Order.objects.aget(pk=order_id)).note
+
+
+@app.task(max_retries=0)
+def count_run(order_id):
+    Order.objects.filter(pk=order_id).update(runs=F("runs") + 1)
+
+
+@app.task(max_retries=0)
+def close_connection():
+    connection.ensure_connection()
+    connection.connection.close()
+
+
+@app.task(max_retries=0)
+def leave_transaction_open(order_id):
+    transaction.atomic().__enter__()
+    Order.objects.filter(pk=order_id).update(note="uncommitted")
+
+
+_cursor_is_open = asyncio.Event()
+_neighbour_is_done = asyncio.Event()
+
+
+@app.task(max_retries=0)
+async def iterate(order_ids):
+    seen = []
+    async for order in Order.objects.filter(pk__in=order_ids).order_by("pk").aiterator(chunk_size=1):
+        seen.append(order.pk)
+        _cursor_is_open.set()
+        await _neighbour_is_done.wait()
+    return seen
+
+
+@app.task(max_retries=0)
+async def query_beside_cursor():
+    await _cursor_is_open.wait()
+    await Order.objects.acount()
+
+
+@app.task(max_retries=0)
+async def resume_cursor():
+    _neighbour_is_done.set()
+
+
+@task
+def read_django(order_id):
+    return Order.objects.get(pk=order_id).note
+
+
+@task
+async def read_django_async(order_id):
+    return (await Order.objects.aget(pk=order_id)).note
+
+
+@task
+def echo(*args, **kwargs):
+    return [args, kwargs]
+
+
+@task
+def fail(kind):
+    error = {"plain": KeyError("sku"), "group": ExceptionGroup("two", [OSError(), KeyError()])}
+    raise error.get(kind, ValueError("x" * 50_000))
+
+
+@task
+def return_a_set():
+    return {1}
+
+
+@task
+def outlast_timeout():
+    while True:
+        current().check_cancelled()
+        threading.Event().wait(0.01)
+
+
+@task(takes_context=True)
+def succeed_on_retry(context):
+    if context.attempt == 1:
+        raise RetryLater(after=0)
+    result = context.task_result
+    return [
+        result.id,
+        result.status,
+        result.worker_ids,
+        [each.exception_class_path for each in result.errors],
+    ]

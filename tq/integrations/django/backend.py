@@ -1,0 +1,118 @@
+"""The backend for `django.tasks` and its backport."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+
+from tq import App, BadRequest, Priority, Task, TaskNotFound, ids
+from tq.app.task_function import Prepared
+from tq.integrations.django import results
+from tq.integrations.django.project import app_for
+from tq.integrations.django.results import DjangoTask, TaskResult
+from tq.integrations.django.tasks_api import BaseTaskBackend, result_missing, send_signal
+from tq.integrations.django.transactions import after_commit, has_outbox, submit_on_commit
+
+DEFAULT_OPTIONS: dict[str, Any] = {"URL": None, "ON_COMMIT": True, "MAX_RETRIES": 0, "TIMEOUT": "30d"}
+
+
+class Backend(BaseTaskBackend):
+    """Stores Django's tasks in tq. `tq-worker tq.integrations.django:app` runs them.
+
+    URL: `tq://:KEY@host:port,host:port`. Defaults to TQ_BROKER_ADDR.
+    ON_COMMIT: submit only when the current transaction commits, through the outbox if that is installed.
+    MAX_RETRIES: retries after an exception or timeout.
+    TIMEOUT: of one attempt.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        """Does not connect. Raises ImproperlyConfigured for an invalid option."""
+        super().__init__(alias, params)
+        self._options = DEFAULT_OPTIONS | self.options
+        if problem := _options_problem(self._options):
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {problem}")
+
+    @property
+    def app(self) -> App:
+        """The App whose client this backend uses."""
+        return app_for(self._options["URL"])
+
+    def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
+        try:
+            self.app.dialing()
+        except (ImproperlyConfigured, BadRequest) as error:
+            return [checks.Error(str(error), id="tq.E001")]
+        return []
+
+    def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> Any:
+        """Return a TaskResult. Raises TypeError for arguments that are not JSON, and the errors of `send`."""
+        self.validate_task(task)
+        app = self.app
+        result = results.new_result(task, app.new_id(), args, kwargs, timezone.now())
+        run_after = task.run_after
+        if run_after is not None and timezone.is_naive(run_after):
+            run_after = timezone.make_aware(run_after, timezone.get_default_timezone())
+        submitted = Task(
+            task.module_path,
+            results.encode_call(result),
+            Priority.NORMAL + int(task.priority),
+            task_id=result.id,
+            queue=task.queue_name,
+            schedule_at=run_after,
+            timeout=self._options["TIMEOUT"],
+            max_retries=self._options["MAX_RETRIES"],
+            metadata={results.BACKEND_KEY: self.alias},
+        )
+        call: Prepared[bytes] = Prepared(submitted, is_raw=True)
+        if self._options["ON_COMMIT"]:
+            submit_on_commit(app, call, self.alias)
+            after_commit(lambda: send_signal("task_enqueued", type(self), result))
+        else:
+            app.submit_many([call])
+            send_signal("task_enqueued", type(self), result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult:
+        """Raises TaskResultDoesNotExist, also for a task whose transaction has not committed."""
+        try:
+            task_id = ids.to_text(ids.from_text(result_id))
+            # The outbox comes first: the relay deletes a row only after the broker has the task.
+            waiting = self._read_outbox(task_id) if has_outbox() else None
+            return waiting or results.result_of(self.app.client.get_task(task_id, with_payload=True))
+        except (BadRequest, TaskNotFound) as error:
+            raise result_missing(f"no result {result_id!r}: {error.text}") from error
+
+    def _read_outbox(self, task_id: str) -> TaskResult | None:
+        from tq.integrations.django.outbox import storage  # deferred: imports a model
+
+        row = storage.rows().filter(task_id=task_id).first()
+        if row is None:
+            return None
+        spec = storage.decode(row.spec)
+        task = results.find_task(spec.task_type)
+        task = results.as_enqueued(task, spec.queue, spec.priority, spec.metadata, spec.schedule_at_ms)
+        return results.new_result(task, task_id, *results.decode_call(spec.payload), row.created_at)
+
+
+def _options_problem(options: dict[str, Any]) -> str:
+    if unknown := sorted(options.keys() - DEFAULT_OPTIONS.keys()):
+        return f"no option {unknown[0]!r}; valid options: {', '.join(DEFAULT_OPTIONS)}"
+    if not isinstance(options["URL"], str | None):
+        return "URL must be a string such as 'tq://b1:6379,b2:6379'"
+    if not isinstance(options["ON_COMMIT"], bool):
+        return f"ON_COMMIT is {options['ON_COMMIT']!r}; it must be True or False"
+    if options["TIMEOUT"] is None:
+        return "TIMEOUT is None; leave it out for the longest timeout, 30 days"
+    try:
+        Task("trial", timeout=options["TIMEOUT"], max_retries=options["MAX_RETRIES"])
+    except BadRequest as error:
+        return error.text
+    return ""

@@ -1,0 +1,69 @@
+"""Middleware that gives each task the database connection handling of a Django request."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.db import Error, close_old_connections, connections, reset_queries
+
+from tq.app.context import TaskContext
+from tq.app.middleware import AsyncCall, SyncCall
+
+
+def clean_connections(call: SyncCall, context: TaskContext) -> object:
+    """Close this thread's connections before and after a task if they are broken or past CONN_MAX_AGE."""
+    reset_queries()
+    _close_stale()
+    _close_unusable()
+    try:
+        return call()
+    finally:
+        # A stop request can interrupt the driver or `atomic` at any instruction.
+        if context.cancelled:
+            discard_connections()
+        else:
+            _close_stale()
+
+
+async def clean_connections_async(call: AsyncCall, context: TaskContext) -> object:
+    """Run the task's ORM calls in a thread of its own, as Django does for an ASGI request.
+
+    In asgiref's default thread all tasks would share one connection, and closing it after one task would
+    break the cursors of the others.
+    """
+    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call, unused-ignore]
+        try:
+            return await call()
+        finally:
+            await sync_to_async(discard_connections)()
+
+
+def discard_connections() -> None:
+    """Close this thread's connections and forget their state. Open transactions are rolled back."""
+    for connection in connections.all(initialized_only=True):
+        with suppress(Error):
+            connection.close()
+        # Closed inside `atomic`, it would refuse to reconnect until that block exits.
+        if connection.in_atomic_block:
+            del connections[connection.alias]
+
+
+def _close_stale() -> None:
+    """Never raises a database error, which would make a task that has succeeded run again."""
+    if not any(each.in_atomic_block for each in connections.all(initialized_only=True)):
+        with suppress(Error):
+            close_old_connections()
+            return
+    discard_connections()
+
+
+def _close_unusable() -> None:
+    """Check persistent connections even without CONN_HEALTH_CHECKS: the task may have no retry to spend."""
+    for connection in connections.all(initialized_only=True):
+        is_unchecked = (
+            connection.connection is not None and not connection.settings_dict["CONN_HEALTH_CHECKS"]
+        )
+        if is_unchecked and not connection.is_usable():
+            with suppress(Error):
+                connection.close()

@@ -1,0 +1,69 @@
+"""`manage.py tq_relay`: runs the outbox relay."""
+
+from __future__ import annotations
+
+import signal
+from argparse import ArgumentParser
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+from django.db import Error, reset_queries
+
+from tq import BadRequest
+from tq.integrations.django.connections import discard_connections
+from tq.integrations.django.outbox import storage
+from tq.integrations.django.outbox.relay import PAUSE_S, Relay, log
+from tq.integrations.django.project import project_app
+from tq.parsing import duration_s
+
+INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 3600.0
+
+
+class Command(BaseCommand):
+    help = "Submit the tasks in the outbox to the broker. Any number of relays may run."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("--interval", default="100ms", help="Time between polls of an empty outbox.")
+        parser.add_argument(
+            "--burst", action="store_true", help="Stop when no row is due. Exits with 1 if any rows remain."
+        )
+
+    def handle(self, *args: str, **options: Any) -> None:
+        try:
+            interval_s = duration_s(options["interval"], "--interval")
+        except BadRequest as error:
+            raise CommandError(error.text) from None
+        if not INTERVAL_MIN_S <= interval_s <= INTERVAL_MAX_S:
+            raise CommandError(f"--interval is {options['interval']}; it must be from 10ms to 1h")
+        project_app()  # reports a wrong TQ_APP now, not at the first task
+        if options["burst"]:
+            relay = Relay(monotonic=lambda: 0.0)  # pauses never end, so the loop does
+            while relay.run_batch():
+                pass
+        else:
+            relay = Relay()
+            _run_until_signal(relay, interval_s)
+        if options["verbosity"]:
+            self.stdout.write(f"Tasks submitted: {relay.submitted}")
+        if options["burst"] and (remaining := storage.rows().count()):
+            raise CommandError(f"tasks still in the outbox: {remaining}")
+
+
+def _run_until_signal(relay: Relay, interval_s: float) -> None:
+    # Not an Event: setting one from a signal handler can deadlock with its `wait`.
+    signals: SimpleQueue[int] = SimpleQueue()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda received, _: signals.put(received))
+    while True:
+        reset_queries()
+        try:
+            wait_s = 0.0 if relay.run_batch() else interval_s
+        except Error as error:
+            log.warning("cannot read the outbox; retrying in %.0f s: %s", PAUSE_S, error)
+            discard_connections()
+            wait_s = PAUSE_S
+        with suppress(Empty):
+            signals.get(timeout=wait_s)
+            return

@@ -1,0 +1,161 @@
+"""Converts between Django's tasks and results and tq's."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, TypeAlias
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from tq import BadRequest, Cause, Priority, State, TaskInfo
+from tq.integrations.django.tasks_api import base, is_task, loaded
+from tq.task import Attempt
+
+BACKEND_KEY = "django_backend"
+"""The metadata entry that holds the alias in TASKS."""
+CLASS_NOTE = "Exception class: "
+"""Starts the note that carries an exception's import path in the stored traceback."""
+
+DjangoTask: TypeAlias = "base.Task[..., Any]"
+TaskResult: TypeAlias = "base.TaskResult[..., Any]"
+
+_CLASS_NOTE_LINE = re.compile(rf"^[ |]*{CLASS_NOTE}([\w.]+)$", re.MULTILINE)
+_FAILURES = (Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL)
+_STATUS_OF_STATE = {
+    State.IN_PROGRESS: "RUNNING",
+    State.COMPLETED: "SUCCESSFUL",
+    State.DEAD_LETTER: "FAILED",
+    State.CANCELLED: "FAILED",
+    State.EXPIRED: "FAILED",
+}
+"""Every other state is READY."""
+
+
+def encode_call(result: TaskResult) -> bytes:
+    return json.dumps({"args": result.args, "kwargs": result.kwargs}, separators=(",", ":")).encode()
+
+
+def decode_call(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Raises BadRequest."""
+    with suppress(ValueError, RecursionError):
+        call = json.loads(payload or b"{}")
+        if isinstance(call, dict) and call.keys() <= {"args", "kwargs"}:
+            args, kwargs = call.get("args", []), call.get("kwargs", {})
+            if isinstance(args, list) and isinstance(kwargs, dict):
+                return args, kwargs
+    raise BadRequest('the payload of a Django task is JSON: {"args": [...], "kwargs": {...}}')
+
+
+def find_task(path: str) -> DjangoTask:
+    """Import the Task that a task type names. Raises BadRequest if it names anything else."""
+    parts = path.split(".")
+    # Importing a package's __main__ would run a program.
+    if len(parts) < 2 or "__main__" in parts or not all(parts):
+        raise BadRequest(f"{path!r} is not the import path of a Django task")
+    try:
+        found: DjangoTask = import_string(path)
+    except ImportError as error:
+        raise BadRequest(f"the Django task {path!r} cannot be imported: {error}") from error
+    if not is_task(found):
+        raise BadRequest(f"{path!r} is a {type(found).__name__}, not a Django task; decorate it with @task")
+    return found
+
+
+def as_enqueued(
+    task: DjangoTask, queue: str, priority: int, metadata: dict[str, str], run_after_ms: int = 0
+) -> DjangoTask:
+    """Return the task with the options that it was enqueued with, if the settings still allow them."""
+    django_priority = max(base.TASK_MIN_PRIORITY, min(base.TASK_MAX_PRIORITY, priority - Priority.NORMAL))
+    try:
+        return task.using(
+            priority=django_priority,
+            queue_name=queue,
+            run_after=to_datetime(run_after_ms),
+            backend=metadata.get(BACKEND_KEY),
+        )
+    except (ImproperlyConfigured, *loaded("exceptions", "TaskException")):
+        return task
+
+
+def new_result(
+    task: DjangoTask, task_id: str, args: Any, kwargs: Any, enqueued_at: datetime | None
+) -> TaskResult:
+    """Return a READY result. Raises TypeError or ValueError if the arguments are not JSON values."""
+    return base.TaskResult(
+        task=task,
+        id=task_id,
+        status=base.TaskResultStatus.READY,
+        enqueued_at=enqueued_at,
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=args,
+        kwargs=kwargs,
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def update(result: TaskResult, **fields: object) -> None:
+    """Change a result in place, as Django's own backends do: the class is frozen."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def result_of(info: TaskInfo) -> TaskResult:
+    """Convert a task that was read with its payload. Raises BadRequest unless it is a Django task."""
+    view, attempts = info.view, info.attempts
+    args, kwargs = decode_call(info.payload or b"")
+    task = as_enqueued(
+        find_task(info.task_type), info.queue, info.priority, info.metadata, view.schedule_at_ms
+    )
+    result = new_result(task, info.task_id, args, kwargs, to_datetime(view.created_ms))
+    errors = [_error_of(attempt) for attempt in attempts if attempt.ended_ms and attempt.cause in _FAILURES]
+    if info.state in (State.CANCELLED, State.EXPIRED) or (info.state == State.DEAD_LETTER and not errors):
+        text = f"{info.status}: {info.state_reason}"
+        errors.append(base.TaskError(exception_class_path="tq.errors.TaskFailed", traceback=text))
+    update(
+        result,
+        status=base.TaskResultStatus(_STATUS_OF_STATE.get(info.state, "READY")),
+        started_at=to_datetime(attempts[0].started_ms) if attempts else None,
+        last_attempted_at=to_datetime(attempts[-1].started_ms) if attempts else None,
+        finished_at=to_datetime(view.ended_ms) if info.has_ended else None,
+        errors=errors,
+        worker_ids=[attempt.worker_id for attempt in attempts],
+        _return_value=json.loads(info.result or b"null"),
+    )
+    return result
+
+
+def class_path(kind: type[BaseException]) -> str:
+    """Return the path of the nearest class that Django can import. It cannot for `Order.DoesNotExist`."""
+    for each in kind.__mro__:
+        path = f"{each.__module__}.{each.__qualname__}"
+        with suppress(ImportError):
+            if issubclass(each, BaseException) and import_string(path) is each:
+                break
+    return path
+
+
+def to_datetime(epoch_ms: int) -> datetime | None:
+    """Convert a time as `timezone.now()` would give it. 0 means none."""
+    if not epoch_ms:
+        return None
+    aware = datetime.fromtimestamp(epoch_ms / 1000, UTC)
+    return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
+
+
+def _error_of(attempt: Attempt) -> base.TaskError:
+    noted = _CLASS_NOTE_LINE.findall(attempt.error)
+    if attempt.cause == Cause.TIMEOUT:
+        path = "builtins.TimeoutError"
+    else:
+        path = noted[-1] if noted else "tq.errors.TaskFailed"
+    return base.TaskError(exception_class_path=path, traceback=attempt.error)

@@ -1,0 +1,92 @@
+"""The fallback handler that runs `django.tasks` tasks. Django has no registry, so it imports them by path."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import traceback
+from contextlib import suppress
+from typing import Any
+
+from django.utils import timezone
+
+from tq import BadRequest, Fatal, Snooze, TqError, current
+from tq.app.context import TaskContext
+from tq.integrations.django import results
+from tq.integrations.django.backend import Backend
+from tq.integrations.django.results import TaskResult
+from tq.integrations.django.tasks_api import base, normalize_json, send_signal
+
+HISTORY_TIMEOUT_S = 2.0
+
+
+def run_task(payload: bytes) -> bytes:
+    """Run the current task and return its result as JSON. A task that is not Django's is dead-lettered."""
+    context = current()
+    try:
+        args, kwargs = results.decode_call(payload)
+        task = results.find_task(context.task_type)
+    except BadRequest as error:
+        raise Fatal(f"this worker has no handler for {context.task_type!r}, and {error.text}") from error
+    task = results.as_enqueued(task, context.queue, context.delivery.priority, context.metadata)
+    result = results.new_result(task, context.task_id, args, kwargs, results.to_datetime(context.created_ms))
+    _mark_running(result, context)
+    sender = type(task.get_backend())
+    send_signal("task_started", sender, result)
+    try:
+        encoded = _call(result)
+    except Snooze:
+        raise
+    except BaseException as error:
+        _mark_failed(result, error)
+        # Inside the handler, because Django's receiver logs the exception that is being handled.
+        send_signal("task_finished", sender, result)
+        raise
+    results.update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+    send_signal("task_finished", sender, result)
+    return encoded
+
+
+def _call(result: TaskResult) -> bytes:
+    task = result.task
+    leading: list[Any] = [base.TaskContext(task_result=result)] if task.takes_context else []
+    value = task.call(*leading, *result.args, **result.kwargs)
+    if isinstance(value, Snooze):
+        raise value
+    try:
+        value = normalize_json(value)
+        encoded = json.dumps(value, separators=(",", ":")).encode()
+    except (TypeError, ValueError, RecursionError) as error:
+        # Fatal, because a retry would repeat work that has been done.
+        raise Fatal(f"{task.module_path} returned a value that is not JSON: {error}") from error
+    results.update(result, _return_value=value)
+    return encoded
+
+
+def _mark_running(result: TaskResult, context: TaskContext) -> None:
+    """Fill in the attempt. Earlier ones cost a request, so only a task that takes its context gets them."""
+    now, backend = timezone.now(), result.task.get_backend()
+    started_at, errors, workers = now, [], [f"{socket.gethostname()}-{os.getpid()}"]
+    if result.task.takes_context and isinstance(backend, Backend):
+        with suppress(TqError):  # the API key may not allow reads
+            info = backend.app.client.get_task(result.id, with_payload=True, call_timeout=HISTORY_TIMEOUT_S)
+            stored = results.result_of(info)
+            started_at, errors, workers = stored.started_at or now, stored.errors, stored.worker_ids
+    results.update(
+        result,
+        status=base.TaskResultStatus.RUNNING,
+        started_at=started_at,
+        last_attempted_at=now,
+        errors=errors,
+        # Django counts the attempts by this list.
+        worker_ids=[""] * (context.attempt - len(workers)) + workers,
+    )
+
+
+def _mark_failed(result: TaskResult, error: BaseException) -> None:
+    path = results.class_path(type(error))
+    text = "".join(traceback.format_exception(error))
+    result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
+    results.update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
+    error.add_note(f"{results.CLASS_NOTE}{path}")

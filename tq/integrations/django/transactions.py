@@ -1,0 +1,43 @@
+"""Ties a submit to the current database transaction, through `on_commit` or the outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from tq import App
+from tq.app.task_function import Prepared
+
+OUTBOX_APP = "tq.integrations.django.outbox"
+
+
+def database_alias() -> str:
+    """Return the database whose transactions tasks follow. It also holds the outbox."""
+    return str(getattr(settings, "TQ_DATABASE", DEFAULT_DB_ALIAS))
+
+
+def has_outbox() -> bool:
+    return apps.is_installed(OUTBOX_APP)
+
+
+def submit_on_commit(app: App, call: Prepared[Any], backend: str = "") -> None:
+    """Submit the call if the transaction commits. `backend` is the alias in TASKS, if it came from there."""
+    if has_outbox():
+        from tq.integrations.django.outbox.storage import store  # deferred: imports a model
+
+        store(app, call.task, backend)
+    else:
+        after_commit(lambda: app.submit_many([call]))
+
+
+def after_commit(callback: Callable[[], object]) -> None:
+    """Like `transaction.on_commit`, which would connect to the database only to find no transaction."""
+    connection = connections[database_alias()]
+    if connection.in_atomic_block or connection.connection is not None:
+        connection.on_commit(callback)
+    else:
+        callback()
