@@ -278,5 +278,6 @@ def settings_of(config: BrokerConfig) -> EngineSettings:
         max_queue_depth=config.broker.max_queue_depth,
         max_scheduled_tasks=config.broker.max_scheduled_tasks,
         max_completed_tasks=persistence.max_completed_tasks,
+        max_history_bytes=persistence.max_history_bytes,
         settle_by_id_queue=STACKDUCK_QUEUE,
     )

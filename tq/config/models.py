@@ -154,6 +154,12 @@ class PersistenceSection:
         "Completed tasks to keep; 0 is no limit. Once a minute, the earliest submitted beyond this are "
         "deleted, even within their retention. Native backend only.",
     )
+    max_history_bytes: int = setting(
+        0,
+        Integer(0, 1024**5),
+        "Estimated disk space for stored tasks; 0 is no limit. Above it, completed tasks are deleted as for "
+        "`max_completed_tasks`. Native backend only.",
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,28 @@
+"""Deleted history stops counting at once, and its disk space is freed without further writes."""
+
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from tests.support.waiting import wait_until
+from tq.broker.storage import keys
+from tq.broker.storage.rocks import RocksStore
+from tq.broker.tables import Table
+
+ROWS, ROW_BYTES = 2_000, 10_000
+
+
+def test_deleted_rows_leave_the_estimate_at_once_and_the_disk_by_themselves(tmp_path):
+    rng = Random(1)
+    with closing(RocksStore.open(str(tmp_path / "store"), create=True)) as store:
+        store.write([(Table.PAYLOAD, keys.seq_key(seq), rng.randbytes(ROW_BYTES)) for seq in range(ROWS)])
+        store.checkpoint(str(tmp_path / "flushes"))
+        assert store.history_bytes() == pytest.approx(ROWS * ROW_BYTES, rel=0.05)
+
+        store.write([(Table.PAYLOAD, keys.seq_key(seq), None) for seq in range(ROWS * 3 // 4)])
+        assert store.history_bytes() == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)
+        store.sync()
+
+        wait_until(lambda: store.size_bytes() < ROWS * ROW_BYTES / 3)
+        assert store.history_bytes() == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)
