@@ -150,6 +150,7 @@ def of_depths(stats: Stats) -> Document:
         "queues": [
             {"queue": queue.queue, "pending": queue.pending, "paused": queue.paused} for queue in stats.queues
         ],
+        "omitted_queues": stats.omitted_queues,
     }
 
 

@@ -118,7 +118,11 @@ def of_stats(stats: Stats) -> View:
             ("durability", stats.durability),
         ]
     )
-    return [facts, _queues(stats.queues)] if stats.queues else [facts]
+    return [facts, _queues(stats.queues), *_omitted(stats)] if stats.queues else [facts]
+
+
+def _omitted(stats: Stats) -> list[Styled]:
+    return [Styled(f"and {number(stats.omitted_queues)} more queues")] if stats.omitted_queues else []
 
 
 def of_depths(stats: Stats) -> View:
@@ -129,6 +133,7 @@ def of_depths(stats: Stats) -> View:
     return [
         _bars("PRIORITY", tiers, {}),
         _bars("QUEUE", queues, paused) if queues else Styled("no queue has tasks"),
+        *_omitted(stats),
     ]
 
 

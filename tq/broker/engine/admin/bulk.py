@@ -13,7 +13,7 @@ from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
-from tq.broker.engine.queries.pagination import plan_list, read_page
+from tq.broker.engine.queries.pagination import PageSearch
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
 from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
@@ -100,11 +100,11 @@ class BulkOperations:
             answer(BadRequest("status: this operation does not apply to tasks with that status"))
             return
 
-        def found(result: tuple[list[tuple[int, bytes]], int] | Exception) -> None:
+        def found(result: GroupPage | Exception) -> None:
             if isinstance(result, Exception):
                 answer(result if isinstance(result, TqError) else TqError(f"reading failed: {result}"))
                 return
-            rows, next_cursor = result
+            rows, next_cursor, _ = result
             change([task_id for _, task_id in rows], next_cursor)
 
         if not isinstance(request, CancelMany) and request.fingerprint:
@@ -113,21 +113,17 @@ class BulkOperations:
         wanted = ListTasks(
             request.state, request.task_type, request.queue, request.limit, cursor=request.cursor
         )
-        plan = plan_list(self._state, wanted, states)
-        self._reads.call(lambda: read_page(self._store, self._state, plan, wanted), found, peer)
+        PageSearch(self._store, self._reads, self._state, wanted, states).run(found, peer)
 
     def _select_from_group(
         self,
         peer: Peer,
         request: RetryMany | ForgetMany,
-        found: Callable[[tuple[list[tuple[int, bytes]], int] | Exception], None],
+        found: Callable[[GroupPage | Exception], None],
     ) -> None:
-        def paged(result: GroupPage | TqError) -> None:
-            found(result if isinstance(result, TqError) else (result[0], result[1]))
-
         chosen = GroupDeadLetters(request.task_type, request.queue)
         self._dead_letters.page(
-            peer, chosen, request.fingerprint, limit=request.limit, cursor=request.cursor, done=paged
+            peer, chosen, request.fingerprint, limit=request.limit, cursor=request.cursor, done=found
         )
 
     def _updating_groups(self, request: RetryMany | ForgetMany, answer: ReplyCallback) -> ReplyCallback:

@@ -13,6 +13,7 @@ from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import RecentFailures
+from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now
 from tq.broker.engine.reporting.statistics import build_queue_list, build_stats, build_worker_list
 from tq.broker.engine.reporting.time_series import TimeSeries
 from tq.broker.machine.commands import ImportTasks, SetPause
@@ -66,14 +67,15 @@ class AdminHandlers:
         self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters)
         self._time_series = TimeSeries(state, counters, now_ms)
         self._failures = RecentFailures()
-        self.sample = self._time_series.sample
-        """Call about once a second."""
+        self._counters = counters
+        self._slices = SliceRunner()
+        self._is_polling_stats = False
 
     def handlers(self) -> HandlerTable:
         return {
-            GetStats: lambda peer, request, answer: answer(self.stats()),
+            GetStats: lambda peer, request, answer: self._slices.run(self._build_stats(), answer),
             ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._registry)),
-            ListQueues: lambda peer, request, answer: answer(build_queue_list(self._state, self.stats())),
+            ListQueues: self._list_queues,
             GetSeries: lambda peer, request, answer: answer(self._time_series.series()),
             ListFailures: lambda peer, request, answer: answer(self._failures.latest(request.limit)),
             GroupDeadLetters: self.dead_letters.groups,
@@ -95,7 +97,31 @@ class AdminHandlers:
         if notable or outcome.attempts:
             self._failures.record(outcome, notable, self._state.clock_ms)
 
+    def sample(self) -> None:
+        """Call about once a second."""
+        self._time_series.sample()
+        self._counters.refresh(self._now_ms())
+
     def stats(self) -> Stats:
+        return run_now(self._build_stats())
+
+    def poll_stats(self, done: Callable[[Stats], None]) -> None:
+        """Pass the statistics to `done`, unless the previous poll is still building them."""
+
+        def built(stats: Stats) -> None:
+            self._is_polling_stats = False
+            done(stats)
+
+        if not self._is_polling_stats:
+            self._is_polling_stats = True
+            self._slices.run(self._build_stats(), built)
+
+    def _list_queues(self, peer: Peer, request: ListQueues, answer: ReplyCallback) -> None:
+        rates = self._time_series.rates()
+        job = build_queue_list(self._state, after=request.after, now_ms=self._now_ms(), rates=rates)
+        self._slices.run(job, answer)
+
+    def _build_stats(self) -> Job[Stats]:
         return build_stats(
             self._state,
             now_ms=self._now_ms(),

@@ -16,8 +16,10 @@ update time of each span it has read and skips the span until that is old enough
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -27,7 +29,7 @@ from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
-from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, bucket_rows, plan_list, read_page
+from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, IndexPage, PageSearch, bucket_rows
 from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
@@ -110,6 +112,12 @@ class OldTaskScanner:
         budget = STEP_ROWS
         while budget > 0 and not search.is_done:
             budget -= BUCKET_ROWS + self._advance(search, budget)
+
+    def forget(self, kinds: Iterable[int]) -> None:
+        """Drop the spans of freed kinds. Runs on the disk thread."""
+        for kind in kinds:
+            for state_class in INDEX_CLASS.values():
+                self._spans.pop((state_class, kind), None)
 
     def _advance(self, search: AgeSearch, rows_max: int) -> int:
         """Scan the next span that may hold old tasks, or past the last span. Return the row count."""
@@ -205,8 +213,10 @@ class Purger:
         retention_ms: int,
         dead_letter_retention_ms: int,
         completed_max: int,
+        history_bytes_max: int = 0,
     ) -> None:
-        """A retention or `completed_max` of 0 means no limit."""
+        """A retention or maximum of 0 means no limit."""
+        self._history_bytes_max = history_bytes_max
         self._store = store
         self._completed_max = completed_max
         self._purge_scanner = OldTaskScanner(store, state, honours_result_ttl=False)
@@ -261,7 +271,7 @@ class Purger:
 
     def _purge_next_state(self, states: list[int]) -> None:
         if not states:
-            self._trim_completed(0)
+            self._trim_history()
             return
         request = Purge(states[0], self._retention_ms[states[0]], limit=RETENTION_CHUNK)
 
@@ -271,31 +281,41 @@ class Purger:
 
         self._advance(self._retention_scanner, self._search(request), purged, pause_s=PAUSE_SECONDS)
 
-    def _trim_completed(self, cursor: int) -> None:
-        """Delete the earliest submitted completed tasks beyond the count limit."""
-        excess = self._state.totals[COMPLETED] - self._completed_max
-        if not self._completed_max or excess <= 0:
+    def _trim_history(self) -> None:
+        """Delete completed tasks until the limits on their number and on the size of history are met."""
+
+        def on_size(size: int | Exception) -> None:
+            totals = self._state.totals
+            excess = totals[COMPLETED] - self._completed_max if self._completed_max else 0
+            if not isinstance(size, Exception) and size > self._history_bytes_max:
+                # This assumes tasks of average size. The next pass measures again.
+                excess = max(excess, math.ceil(sum(totals) * (size - self._history_bytes_max) / size))
+            self._trim_completed(excess, 0)
+
+        if self._history_bytes_max:
+            self._reads.call(self._store.history_bytes, on_size)
+        else:
+            on_size(0)
+
+    def _trim_completed(self, count: int, cursor: int) -> None:
+        """Delete the `count` earliest submitted completed tasks after the cursor."""
+        if count <= 0:
             self._free_kinds(list(self._state.kinds.values()))
             return
-        request = ListTasks(COMPLETED, limit=min(excess, RETENTION_CHUNK), cursor=cursor, oldest_first=True)
-        plan = plan_list(self._state, request)
 
-        def on_page(page: tuple[list[tuple[int, bytes]], int] | Exception) -> None:
+        def on_page(page: IndexPage | Exception) -> None:
             if isinstance(page, Exception):
                 self._is_enforcing = False
                 return
-            rows, next_cursor = page
 
             def on_deleted(reply: Reply | TqError) -> None:
-                # Stop at a partial chunk: following new completions would keep this pass running for ever.
-                if isinstance(reply, Purged) and reply.more and next_cursor:
-                    self._trim_completed(next_cursor)
-                else:
-                    self._free_kinds(list(self._state.kinds.values()))
+                has_more = isinstance(reply, Purged) and page.next_cursor
+                self._trim_completed(count - len(page.rows) if has_more else 0, page.next_cursor)
 
-            self._delete(COMPLETED, [task_id for _, task_id in rows], excess > len(rows), on_deleted)
+            self._delete(COMPLETED, [task_id for _, task_id in page.rows], False, on_deleted)
 
-        self._reads.call(lambda: read_page(self._store, self._state, plan, request), on_page)
+        request = ListTasks(COMPLETED, limit=min(count, RETENTION_CHUNK), cursor=cursor, oldest_first=True)
+        PageSearch(self._store, self._reads, self._state, request).run(on_page)
 
     def _free_kinds(self, kinds: list[ReadyQueue]) -> None:
         """Free those of the kinds that have no task, a chunk at a time, ending the pass."""
@@ -305,6 +325,8 @@ class Purger:
         unused = tuple([kind.number for kind in kinds[-RETENTION_CHUNK:] if not any(kind.counts)])
         del kinds[-RETENTION_CHUNK:]
         if unused:
+            for scanner in (self._purge_scanner, self._retention_scanner):
+                self._reads.call(partial(scanner.forget, unused), lambda _: None)
             self._proposer.add(
                 FreeKinds(unused),
                 lambda reply: self._free_kinds([] if isinstance(reply, TqError) else kinds),

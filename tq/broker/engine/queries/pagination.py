@@ -1,7 +1,8 @@
 """Reads pages of tasks from the index, at a cost that depends on the page and not on the store's size.
 
 The index has one row per task, keyed by (state class, kind, seq). A page merges the non-empty matching
-buckets by seq. The cursor is the last seq returned, so it stays valid when tasks change state.
+buckets by seq. The cursor is the last seq returned, so it stays valid when tasks change state. With many kinds,
+the buckets are read in steps, and each step keeps the best rows so far.
 
 A busy queue leaves many tombstones, and RocksDB skips them about ten times slower in reverse. A bucket that a
 newest-first page may exhaust is therefore read forwards and reversed in memory.
@@ -9,11 +10,12 @@ newest-first page may exhaust is therefore read forwards and reversed in memory.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
+from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
@@ -28,91 +30,148 @@ OFFSET_MAX = 100_000
 STATES = tuple(INDEX_CLASS)
 REVERSED_ROWS_MAX = 5_000
 """Rows per page that may be read forwards and reversed: a few milliseconds."""
+STEP_BUCKETS = 200
+"""Buckets opened per job on the disk thread: a few milliseconds."""
+STEP_KINDS = 2_000
+"""Kinds examined per step on the loop."""
 
 Bucket: TypeAlias = tuple[int, int]
 """(state class, kind number): a part of the index"""
 
 
-class PagePlan(NamedTuple):
-    """The buckets that a page must read.
+class IndexPage(NamedTuple):
+    """rows: (seq, task id). next_cursor: 0 on the last page. total: the number of matching tasks."""
 
-    buckets: those with matches, each with its count.
-    total: the number of matching tasks.
-    found: sorted (seq, task id) of running tasks, which come from memory instead of buckets.
-    """
-
-    buckets: tuple[tuple[Bucket, int], ...]
+    rows: list[tuple[int, bytes]]
+    next_cursor: int
     total: int
-    found: tuple[tuple[int, bytes], ...] | None = None
 
 
-def plan_list(state: MachineState, request: ListTasks, states: tuple[int, ...] = STATES) -> PagePlan:
-    """Choose the buckets for a page. Runs on the loop.
+class PageSearch:
+    """Finds the tasks of one page. The loop owns it between steps, and the disk thread during one."""
 
-    states: the states to list if the request names none.
-    """
-    kinds = [
-        kind
-        for kind in state.kinds.values()
-        if (not request.queue or kind.queue == request.queue)
-        and (not request.task_type or kind.task_type == request.task_type)
-    ]
-    if request.worker_id and request.state not in (0, IN_PROGRESS):
-        return PagePlan((), 0, ())
-    if request.worker_id or request.state == IN_PROGRESS:
-        return _plan_running(state, kinds, request)
-    states = (request.state,) if request.state else states
-    buckets: dict[Bucket, int] = {}
-    for kind in kinds:
-        for one in states:
-            if count := kind.counts[one]:
-                bucket = INDEX_CLASS[one], kind.number
-                buckets[bucket] = buckets.get(bucket, 0) + count
-    return PagePlan(tuple(buckets.items()), sum(buckets.values()))
+    def __init__(
+        self,
+        store: Store,
+        reads: ReadBatcher,
+        state: MachineState,
+        request: ListTasks,
+        states: tuple[int, ...] = STATES,
+    ) -> None:
+        """states: the states to list if the request names none."""
+        self._store = store
+        self._reads = reads
+        self._state = state
+        self._request = request
+        self._states = (request.state,) if request.state else states
+        self._kinds: list[ReadyQueue] = []
+        # One row beyond the page shows whether there is a next page.
+        self._wanted = request.offset + request.limit + 1
+        self._rows: list[tuple[int, bytes]] = []
+        self._total = 0
 
+    def run(self, done: Callable[[IndexPage | Exception], None], requester: object = None) -> None:
+        """Pass the page or a read error to `done`. requester: see `ReadBatcher.call`."""
+        request, state = self._request, self._state
+        if request.worker_id or request.state == IN_PROGRESS:
+            if request.state in (0, IN_PROGRESS):
+                self._find_running()
+        else:
+            kinds = state.kinds_by_queue.get(request.queue, []) if request.queue else state.kinds.values()
+            self._kinds = list(kinds)
+        self._step(done, requester)
 
-def _plan_running(state: MachineState, kinds: list[ReadyQueue], request: ListTasks) -> PagePlan:
-    wanted = {kind.number for kind in kinds}
-    found = []
-    for session in state.sessions.values():
-        for task_id, token in session.held.items():
-            task = state.live_tasks.get(task_id)
-            if task is None or task.lease is None or task.lease.token != token:
+    def _step(self, done: Callable[[IndexPage | Exception], None], requester: object) -> None:
+        buckets = self._take_buckets()
+
+        def stepped(error: Exception | None) -> None:
+            if error is not None:
+                done(error)
+            elif self._kinds:
+                self._step(done, requester)
+            else:
+                page = self._rows[self._request.offset : self._wanted - 1]
+                done(IndexPage(page, page[-1][0] if len(self._rows) >= self._wanted else 0, self._total))
+
+        self._reads.call(lambda: self._read(buckets), stepped, requester)
+
+    def _take_buckets(self) -> dict[Bucket, int]:
+        """Return the next non-empty buckets with their counts.
+
+        All buckets of a kind are read in one step, so a task that changes state is not seen twice.
+        """
+        buckets: dict[Bucket, int] = {}
+        for _ in range(min(STEP_KINDS, len(self._kinds))):
+            kind = self._kinds.pop()
+            if self._request.task_type not in ("", kind.task_type):
                 continue
-            if task.policy.kind.number in wanted and request.worker_id in ("", task.lease.worker_id):
-                found.append((task.seq, task_id))
-    found.sort(reverse=not request.oldest_first)
-    return PagePlan((), len(found), tuple(found))
+            for one in self._states:
+                if count := kind.counts[one]:
+                    bucket = INDEX_CLASS[one], kind.number
+                    buckets[bucket] = buckets.get(bucket, 0) + count
+            if len(buckets) >= STEP_BUCKETS:
+                break
+        self._total += sum(buckets.values())
+        return buckets
 
-
-def read_page(
-    store: Store, state: MachineState, plan: PagePlan, request: ListTasks
-) -> tuple[list[tuple[int, bytes]], int]:
-    """([(seq, task id)], next cursor or 0). On the disk thread."""
-    above, below = (request.cursor, SEQ_MAX) if request.oldest_first else (0, request.cursor or SEQ_MAX)
-    if plan.found is not None:
-        rows: Iterator[tuple[int, bytes]] = (row for row in plan.found if above < row[0] < below)
-    else:
-        scans = (
-            [bucket_rows(store, *bucket, below, above=above, oldest_first=True) for bucket, _ in plan.buckets]
-            if request.oldest_first
-            else scan_newest_first(store, state, plan.buckets, below, wanted=request.offset + request.limit)
+    def _find_running(self) -> None:
+        """Running tasks are listed from the sessions, because the index counts them as pending."""
+        request, state = self._request, self._state
+        found = []
+        for session in state.sessions.values():
+            for task_id, token in session.held.items():
+                task = state.live_tasks.get(task_id)
+                if task is None or task.lease is None or task.lease.token != token:
+                    continue
+                kind = task.policy.kind
+                if (
+                    request.queue in ("", kind.queue)
+                    and request.task_type in ("", kind.task_type)
+                    and request.worker_id in ("", task.lease.worker_id)
+                ):
+                    found.append((task.seq, task_id))
+        above, below = self._bounds()
+        self._total = len(found)
+        self._rows = sorted(
+            (row for row in found if above < row[0] < below), reverse=not request.oldest_first
         )
-        rows = merge(*scans, reverse=not request.oldest_first)
-    if request.state == PENDING:
-        # Running tasks share the pending index class, so filter them out.
-        tasks = state.live_tasks
-        rows = (row for row in rows if (task := tasks.get(row[1])) is not None and task.state == PENDING)
-    page = list(islice(rows, request.offset, request.offset + request.limit + 1))
-    more = len(page) > request.limit
-    page = page[: request.limit]
-    return page, page[-1][0] if more else 0
+
+    def _bounds(self) -> tuple[int, int]:
+        """Return the seqs between which a row can still be on the page."""
+        cursor = self._request.cursor
+        last = self._rows[-1][0] if len(self._rows) >= self._wanted else 0
+        return (cursor, last or SEQ_MAX) if self._request.oldest_first else (last, cursor or SEQ_MAX)
+
+    def _read(self, buckets: dict[Bucket, int]) -> None:
+        """Merge the buckets into the best rows so far. Runs on the disk thread."""
+        store, request = self._store, self._request
+        above, below = self._bounds()
+        if request.oldest_first:
+            scans = [bucket_rows(store, *bucket, below, above=above, oldest_first=True) for bucket in buckets]
+        else:
+            scans = scan_newest_first(
+                store, self._state, buckets.items(), below, above=above, wanted=self._wanted - 1
+            )
+        rows: Iterator[tuple[int, bytes]] = merge(*scans, reverse=not request.oldest_first)
+        if request.state == PENDING:
+            # Running tasks share the pending index class, so filter them out.
+            tasks = self._state.live_tasks
+            rows = (row for row in rows if (task := tasks.get(row[1])) is not None and task.state == PENDING)
+        if self._rows:
+            rows = merge(self._rows, rows, reverse=not request.oldest_first)
+        self._rows = list(islice(rows, self._wanted))
 
 
 def scan_newest_first(
-    store: Store, state: MachineState, buckets: Iterable[tuple[Bucket, int]], below: int, *, wanted: int
+    store: Store,
+    state: MachineState,
+    buckets: Iterable[tuple[Bucket, int]],
+    below: int,
+    *,
+    above: int = 0,
+    wanted: int,
 ) -> list[Iterator[tuple[int, bytes]]]:
-    """Return one iterator per bucket over (seq, task id) with seq < below, newest first.
+    """Return one iterator per bucket over (seq, task id) with above < seq < below, newest first.
 
     buckets: each with its approximate number of matches.
     wanted: the most rows that the caller takes from all of them together.
@@ -125,12 +184,14 @@ def scan_newest_first(
     for bucket, count in ordered:
         is_reversed = count <= wanted and ((rows := _rows_in(state, bucket)) <= budget or shows_all)
         budget -= rows if is_reversed else 0
-        scans.append((_reversed_rows if is_reversed else bucket_rows)(store, *bucket, below))
+        scans.append((_reversed_rows if is_reversed else bucket_rows)(store, *bucket, below, above=above))
     return scans
 
 
-def _reversed_rows(store: Store, state_class: int, kind: int, below: int) -> Iterator[tuple[int, bytes]]:
-    yield from reversed(list(bucket_rows(store, state_class, kind, below, oldest_first=True)))
+def _reversed_rows(
+    store: Store, state_class: int, kind: int, below: int, *, above: int
+) -> Iterator[tuple[int, bytes]]:
+    yield from reversed(list(bucket_rows(store, state_class, kind, below, above=above, oldest_first=True)))
 
 
 def _rows_in(state: MachineState, bucket: Bucket) -> int:

@@ -13,7 +13,7 @@ from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
-from tq.broker.engine.queries.pagination import PageBudget, plan_list, read_page
+from tq.broker.engine.queries.pagination import IndexPage, PageBudget, PageSearch
 from tq.broker.engine.queries.views import PageViews, ViewReader, has_past_attempts, live_view, purged_view
 from tq.broker.engine.queries.watches import FinishedTaskSender, LongPolls
 from tq.broker.machine.effects import ApplyResult
@@ -172,15 +172,14 @@ class TaskReader:
         if request.fingerprint:
             self._page_of_group(peer, request, answer)
             return
-        plan = plan_list(self._state, request)
 
-        def read(result: tuple[list[tuple[int, bytes]], int] | Exception) -> None:
-            if isinstance(result, Exception):
-                answer(as_error(result))
-                return
-            self._reply_with_page(peer, request, plan.total, *result, answer)
+        def found(page: IndexPage | Exception) -> None:
+            if isinstance(page, Exception):
+                answer(as_error(page))
+            else:
+                self._reply_with_page(peer, request, page.total, page.rows, page.next_cursor, answer)
 
-        self._reads.call(lambda: read_page(self._store, self._state, plan, request), read, peer)
+        PageSearch(self._store, self._reads, self._state, request).run(found, peer)
 
     def _page_of_group(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
         def found(result: GroupPage | TqError) -> None:

@@ -1,7 +1,8 @@
 """Task counters and histograms for metrics.
 
 Applying an entry only increments integers. Values that follow from the machine's own counts, such as
-submitted and pending tasks, are derived on demand.
+submitted and pending tasks, are derived by a survey of all kinds: on demand, or in the background if there
+are many.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit
 from tq.broker.engine.reporting.statistics import oldest_age_ms
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -22,19 +24,49 @@ from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STA
 SUBMITTED = "submitted"
 SLOW_MS = 10_000
 """Tasks that run longer are logged as slow."""
+KINDS_ON_DEMAND_MAX = 5_000
+"""With more kinds, a survey would block the loop too long. Scrapes then use the last background one."""
+SURVEY_INTERVAL_MS = 5_000
 _LIVE = slice(1, COMPLETED)
 
 
-class _KindCounters:
-    """ended: tasks per final state. failed: attempts that were retried. runs: shared per metric label."""
+class _TypeCounters:
+    """The counters of one task type label.
 
-    __slots__ = ("ended", "failed", "label", "runs")
+    ended: tasks per final state. failed: attempts that were retried. freed: tasks submitted to freed kinds.
+    """
 
-    def __init__(self, label: str, runs: Histogram) -> None:
+    __slots__ = ("ended", "failed", "freed", "label", "runs")
+
+    def __init__(self, label: str) -> None:
         self.label = label
         self.ended = [0] * (max(ENDED_STATES) + 1)
-        self.failed = 0
-        self.runs = runs
+        self.failed = self.freed = 0
+        self.runs = Histogram(TASK_BOUNDS_MS)
+
+
+class _KindCounters:
+    """ended: tasks finished since start. live_before: live tasks at start. waits: set at the first lease."""
+
+    __slots__ = ("ended", "kind", "live_before", "of_type", "waits")
+
+    def __init__(self, kind: ReadyQueue, of_type: _TypeCounters) -> None:
+        self.kind = kind
+        self.of_type = of_type
+        self.ended = self.live_before = 0
+        self.waits: Histogram | None = None
+
+    @property
+    def submitted(self) -> int:
+        return sum(self.kind.counts[_LIVE]) + self.ended - self.live_before
+
+
+class _Survey(NamedTuple):
+    """submitted: by task type label. pending, oldest_ms: by queue label."""
+
+    submitted: Counter[str]
+    pending: Counter[str]
+    oldest_ms: dict[str, int]
 
 
 class CounterTotals(NamedTuple):
@@ -50,24 +82,25 @@ class CounterTotals(NamedTuple):
 class TaskCounters:
     def __init__(self, state: MachineState) -> None:
         self._state = state
+        self._slices = SliceRunner()
+        self._is_surveying = False
+        self._surveyed_ms = 0
         self._begin()
 
     def _begin(self) -> None:
         self._type_labels, self._queue_labels = Labels(), Labels()
-        self._runs: dict[str, Histogram] = {}
+        self._by_type: dict[str, _TypeCounters] = {}
         self._waits: dict[str, Histogram] = {}
         self._by_kind: dict[int, _KindCounters] = {}
-        self._waits_by_kind: dict[int, Histogram] = {}
-        self._live_before: Counter[str] = Counter()
-        self._live_before_by_kind: dict[int, int] = {}
+        self._live_before = sum(self._state.totals[_LIVE])
+        self._last_survey = _Survey(Counter(), Counter(), {})
 
     def finish_replay(self) -> None:
         """Reset the counters, so that restored and replayed tasks are not counted."""
         self._begin()
         for kind in self._state.kinds.values():
-            live = sum(kind.counts[_LIVE])
-            self._live_before[self._type_labels.of(kind.task_type)] += live
-            self._live_before_by_kind[kind.number] = live
+            self._counters_for(kind).live_before = sum(kind.counts[_LIVE])
+        self._last_survey = run_now(self._survey(self._state.clock_ms))
 
     def record(self, outcome: ApplyResult) -> list[LiveTask]:
         """Count an entry, and return its dead-lettered and slow tasks for logging."""
@@ -75,7 +108,7 @@ class TaskCounters:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
         for task, attempt in outcome.attempts:
-            counters = self._counters_for(task.policy.kind)
+            counters = self._counters_for(task.policy.kind).of_type
             counters.runs.observe(attempt.ended_ms - attempt.started_ms)
             counters.failed += task.state == RETRYING
         return notable
@@ -102,8 +135,9 @@ class TaskCounters:
             kind, end = task.policy.kind, task.state
             if kind is not last:
                 last, counters = kind, self._counters_for(kind)
-                runs = counters.runs
-            counters.ended[end] += 1
+                ended, runs = counters.of_type.ended, counters.of_type.runs
+            counters.ended += 1
+            ended[end] += 1
             # Successful attempts are timed from the record; the others are in `attempts`.
             if end == COMPLETED:
                 record = archived.get(task.task_id)
@@ -121,90 +155,115 @@ class TaskCounters:
         return notable
 
     def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> BackendSamples:
-        """Collect all metrics, in time proportional to the number of kinds. now_ms: the entry clock."""
-        pending: Counter[str] = Counter()
-        oldest: dict[str, int] = {}
-        live: Counter[str] = Counter()
-        for kind in self._state.kinds.values():
-            queue = self._queue_labels.of(kind.queue)
-            waiting = kind.counts[PENDING]
-            pending[queue] += waiting
-            oldest[queue] = max(oldest.get(queue, 0), oldest_age_ms(kind, now_ms) if waiting else 0)
-            live[self._type_labels.of(kind.task_type)] += sum(kind.counts[_LIVE])
-        totals = self._state.totals
+        """Collect all metrics. now_ms: the entry clock."""
+        if not self._has_many_kinds and not self._is_surveying:
+            self._last_survey = run_now(self._survey(now_ms))
+        survey, totals = self._last_survey, self._state.totals
         low, normal, high = self._state.tiers
         return BackendSamples(
-            transitions=self._status_counts(live),
+            transitions=self._status_counts(survey.submitted),
             stored={word: totals[state] for state, word in STATUS_OF_STATE.items()},
             depths={"high": high, "normal": normal, "low": low},
-            pending=pending,
-            oldest_pending_ms=oldest,
+            pending=survey.pending,
+            oldest_pending_ms=survey.oldest_ms,
             workers=workers,
-            runs=self._runs,
+            runs={
+                label: one.runs
+                for label, one in self._by_type.items()
+                if any(one.ended) or any(one.runs.counts)
+            },
             waits=self._waits,
             commits=commits,
             cluster_version=self._state.version,
         )
 
+    def refresh(self, now_ms: int) -> None:
+        """Start a background survey if one is needed and due. Call about once a second."""
+
+        def surveyed(survey: _Survey) -> None:
+            self._last_survey, self._is_surveying = survey, False
+
+        is_due = now_ms - self._surveyed_ms >= SURVEY_INTERVAL_MS
+        if is_due and self._has_many_kinds and not self._is_surveying:
+            self._is_surveying, self._surveyed_ms = True, now_ms
+            self._slices.run(self._survey(now_ms), surveyed)
+
+    @property
+    def _has_many_kinds(self) -> bool:
+        return max(len(self._state.kinds), len(self._by_kind)) > KINDS_ON_DEMAND_MAX
+
+    def _survey(self, now_ms: int) -> Job[_Survey]:
+        """Sum the counts of all kinds by label, and drop the counters of freed kinds."""
+        survey = _Survey(Counter({label: one.freed for label, one in self._by_type.items()}), Counter(), {})
+
+        def register(kinds: list[ReadyQueue]) -> None:
+            for kind in kinds:
+                self._counters_for(kind)
+
+        def add(some: list[_KindCounters]) -> None:
+            for counters in some:
+                kind = counters.kind
+                survey.submitted[counters.of_type.label] += counters.submitted
+                if kind.number not in self._state.kinds_by_number:
+                    counters.of_type.freed += counters.submitted
+                    del self._by_kind[kind.number]
+                    continue
+                queue, waiting = self._queue_labels.of(kind.queue), kind.counts[PENDING]
+                survey.pending[queue] += waiting
+                age_ms = oldest_age_ms(kind, now_ms) if waiting else 0
+                survey.oldest_ms[queue] = max(survey.oldest_ms.get(queue, 0), age_ms)
+
+        yield from visit(self._state.kinds.values(), register)
+        yield from visit(self._by_kind.values(), add)
+        return survey
+
     def total(self) -> CounterTotals:
-        """Sum the counters of all kinds."""
-        ended, failed = [0] * (max(ENDED_STATES) + 1), 0
-        for counters in self._by_kind.values():
-            failed += counters.failed
-            for end in ENDED_STATES:
-                ended[end] += counters.ended[end]
-        live = sum(self._state.totals[_LIVE]) - sum(self._live_before_by_kind.values())
+        """Sum the counters of all task types."""
+        types = self._by_type.values()
         return CounterTotals(
-            submitted=live + sum(ended),
-            completed=ended[COMPLETED],
-            failed=failed + ended[DEAD_LETTER],
+            submitted=sum(self._state.totals[_LIVE])
+            - self._live_before
+            + sum(sum(one.ended) for one in types),
+            completed=sum(one.ended[COMPLETED] for one in types),
+            failed=sum(one.failed + one.ended[DEAD_LETTER] for one in types),
             waits=_sum(self._waits.values()),
-            runs=_sum(self._runs.values()),
+            runs=_sum(one.runs for one in types),
         )
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Return queue -> (submitted, finished) since start."""
         found: dict[str, tuple[int, int]] = {}
         for kind in self._state.kinds.values():
-            counters = self._by_kind.get(kind.number)
-            ended = sum(counters.ended) if counters is not None else 0
-            came = sum(kind.counts[_LIVE]) + ended - self._live_before_by_kind.get(kind.number, 0)
-            came_before, ended_before = found.get(kind.queue, (0, 0))
-            found[kind.queue] = (came_before + came, ended_before + ended)
+            counters = self._counters_for(kind)
+            submitted, ended = found.get(kind.queue, (0, 0))
+            found[kind.queue] = (submitted + counters.submitted, ended + counters.ended)
         return found
 
-    def _status_counts(self, live: Counter[str]) -> dict[tuple[str, str], int]:
-        """Count by (status, label). Submitted = live + finished - live at start."""
-        came: Counter[tuple[str, str]] = Counter()
-        for label, count in live.items():
-            came[SUBMITTED, label] = count - self._live_before[label]
-            # Export zeros, because Prometheus's increase() misses the first sample of a series.
-            for state in (RETRYING, *ENDED_STATES):
-                came[STATUS_OF_STATE[state], label] = 0
-        for counters in self._by_kind.values():
-            label = counters.label
-            came[SUBMITTED, label] += sum(counters.ended)
-            came[STATUS_OF_STATE[RETRYING], label] += counters.failed
+    def _status_counts(self, submitted: Counter[str]) -> dict[tuple[str, str], int]:
+        """Count by (status, label), with zeros, because increase() misses a series' first sample."""
+        counts: dict[tuple[str, str], int] = {}
+        for label, counters in self._by_type.items():
+            counts[SUBMITTED, label] = submitted[label]
+            counts[STATUS_OF_STATE[RETRYING], label] = counters.failed
             for end in ENDED_STATES:
-                came[STATUS_OF_STATE[end], label] += counters.ended[end]
-        return came
+                counts[STATUS_OF_STATE[end], label] = counters.ended[end]
+        return counts
 
     def _counters_for(self, kind: ReadyQueue) -> _KindCounters:
         found = self._by_kind.get(kind.number)
         if found is None:
             label = self._type_labels.of(kind.task_type)
-            runs = self._runs.setdefault(label, Histogram(TASK_BOUNDS_MS))
-            found = self._by_kind[kind.number] = _KindCounters(label, runs)
+            if label not in self._by_type:
+                self._by_type[label] = _TypeCounters(label)
+            found = self._by_kind[kind.number] = _KindCounters(kind, self._by_type[label])
         return found
 
     def _waits_of(self, kind: ReadyQueue) -> Histogram:
-        found = self._waits_by_kind.get(kind.number)
-        if found is None:
+        counters = self._counters_for(kind)
+        if counters.waits is None:
             label = self._queue_labels.of(kind.queue)
-            found = self._waits_by_kind[kind.number] = self._waits.setdefault(
-                label, Histogram(TASK_BOUNDS_MS)
-            )
-        return found
+            counters.waits = self._waits.setdefault(label, Histogram(TASK_BOUNDS_MS))
+        return counters.waits
 
 
 def _sum(histograms: Iterable[Histogram]) -> list[int]:

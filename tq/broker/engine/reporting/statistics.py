@@ -1,9 +1,10 @@
-"""Builds broker, queue and worker statistics. The cost grows with the number of kinds, not of tasks."""
+"""Builds broker, queue and worker statistics. Work that grows with the number of kinds runs in slices."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+from tq.broker.engine.reporting.slices import Job, visit
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.sessions import Session
@@ -23,8 +24,8 @@ from tq.task import (
 )
 
 HOUR_MINUTES = 60
-
-
+QUEUES_SHOWN_MAX = 5_000
+"""Queues per reply, which bounds the time to encode it."""
 TYPES_SHOWN_MAX = 100
 """Task types listed per queue."""
 _UNKNOWN = (-1, -1)
@@ -36,15 +37,18 @@ def build_stats(
     now_ms: int,
     worker_count: int,
     durability: str,
-    rates: Mapping[str, tuple[int, int]] = {},  # noqa: B006  never written to
-) -> Stats:
+    rates: Mapping[str, tuple[int, int]],
+) -> Job[Stats]:
     """now_ms: the entry clock. rates: queue -> (submitted, finished) per minute."""
-    by_queue: dict[str, list[ReadyQueue]] = {}
-    for kind in state.kinds.values():
-        by_queue.setdefault(kind.queue, []).append(kind)
-    queues = tuple(
-        _queue_stats(state, queue, by_queue.get(queue, []), now_ms, rates.get(queue, _UNKNOWN))
-        for queue in sorted(by_queue.keys() | state.pauses.keys())
+    queues: list[QueueStats] = []
+    ages = [0]
+    names, omitted = yield from _select_queues(state, after="")
+    yield from visit(
+        names, lambda some: queues.extend(_queue_stats(state, name, now_ms, rates) for name in some)
+    )
+    yield from visit(
+        state.kinds.values(),
+        lambda some: ages.append(max([oldest_age_ms(kind, now_ms) for kind in some], default=0)),
     )
     totals = state.totals
     since = now_ms // MINUTE_MS - HOUR_MINUTES
@@ -65,18 +69,46 @@ def build_stats(
         failed_last_hour=sum(counts.failed for counts in minutes),
         worker_count=worker_count,
         avg_processing_time_ms=sum(counts.run_ms for counts in minutes) // completed if completed else 0,
-        oldest_pending_age_ms=max((queue.oldest_pending_age_ms for queue in queues), default=0),
+        oldest_pending_age_ms=max(ages),
         depth_high=high,
         depth_normal=normal,
         depth_low=low,
-        queues=queues,
+        queues=tuple(queues),
         durability=durability,
+        omitted_queues=omitted,
     )
 
 
+def _select_queues(state: MachineState, *, after: str) -> Job[tuple[list[str], int]]:
+    """Return the first QUEUES_SHOWN_MAX names that sort after `after`, and the number of later ones."""
+    page: list[str] = []
+    total = 0
+
+    def add(names: list[str]) -> None:
+        nonlocal total
+        names = [name for name in names if name > after]
+        total += len(names)
+        page.extend(names)
+        page.sort()
+        del page[QUEUES_SHOWN_MAX:]
+
+    paused: dict[str, None] = {}
+
+    def add_paused(names: list[str]) -> None:
+        paused.update(dict.fromkeys(names))
+        add(names)
+
+    # A paused queue is listed even if it has no kind.
+    yield from visit(state.pauses, add_paused)
+    yield from visit(state.kinds_by_queue, lambda names: add([name for name in names if name not in paused]))
+    return page, total - len(page)
+
+
 def _queue_stats(
-    state: MachineState, queue: str, kinds: list[ReadyQueue], now_ms: int, rates: tuple[int, int]
+    state: MachineState, queue: str, now_ms: int, rates: Mapping[str, tuple[int, int]]
 ) -> QueueStats:
+    kinds = state.kinds_by_queue.get(queue, [])
+    in_per_minute, out_per_minute = rates.get(queue, _UNKNOWN)
     counts = [sum(of_state) for of_state in zip(*[kind.counts for kind in kinds], strict=True)] or [0] * 10
     pause = state.pauses.get(queue)
     return QueueStats(
@@ -91,22 +123,31 @@ def _queue_stats(
         paused=pause is not None,
         paused_reason=pause.reason if pause is not None else "",
         unserved=tuple(kind.task_type for kind in kinds if kind.counts[PENDING] and not kind.groups),
-        in_per_minute=rates[0],
-        out_per_minute=rates[1],
+        in_per_minute=in_per_minute,
+        out_per_minute=out_per_minute,
     )
 
 
-def build_queue_list(state: MachineState, stats: Stats) -> Queues:
-    """List each queue with its task types and their worker counts."""
-    types: dict[str, list[TypeStats]] = {}
-    for kind in state.kinds.values():
-        workers = sum(len(group.members) for group in kind.groups)
-        types.setdefault(kind.queue, []).append(TypeStats(kind.task_type, kind.counts[PENDING], workers))
-    for found in types.values():
-        found.sort(key=lambda one: (-one.pending, one.task_type))
-    return Queues(
-        tuple(QueueView(queue, tuple(types.get(queue.queue, ())[:TYPES_SHOWN_MAX])) for queue in stats.queues)
-    )
+def build_queue_list(
+    state: MachineState, *, after: str, now_ms: int, rates: Mapping[str, tuple[int, int]]
+) -> Job[Queues]:
+    """List a page of queues with their task types and worker counts."""
+    queues: list[QueueView] = []
+
+    def add(names: list[str]) -> None:
+        for name in names:
+            types = [
+                TypeStats(
+                    kind.task_type, kind.counts[PENDING], sum(len(group.members) for group in kind.groups)
+                )
+                for kind in state.kinds_by_queue.get(name, ())
+            ]
+            types.sort(key=lambda one: (-one.pending, one.task_type))
+            queues.append(QueueView(_queue_stats(state, name, now_ms, rates), tuple(types[:TYPES_SHOWN_MAX])))
+
+    names, omitted = yield from _select_queues(state, after=after)
+    yield from visit(names, add)
+    return Queues(tuple(queues), omitted)
 
 
 def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from tq.broker.engine.reporting.counters import CounterTotals, TaskCounters
+from tq.broker.engine.reporting.counters import KINDS_ON_DEMAND_MAX, CounterTotals, TaskCounters
 from tq.broker.engine.reporting.statistics import HOUR_MINUTES
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.state import MachineState, MinuteCounts
@@ -24,8 +24,6 @@ SAMPLE_MS = 5_000
 SAMPLES_MAX = MINUTE_MS // SAMPLE_MS + 1
 SAMPLED_MS_MIN = 2 * SAMPLE_MS
 """The shortest window for which a rate is reported."""
-KINDS_SAMPLED_MAX = 5_000
-"""With more kinds, per-queue sampling would block the loop too long and is skipped."""
 UNKNOWN = -1
 
 
@@ -134,7 +132,7 @@ class TimeSeries:
 
     def _sample(self, now_ms: int) -> None:
         kinds = len(self._state.kinds)
-        queues = self._counters.by_queue() if kinds <= KINDS_SAMPLED_MAX else {}
+        queues = self._counters.by_queue() if kinds <= KINDS_ON_DEMAND_MAX else {}
         self._samples.append(_Sample(now_ms, queues))
 
 

@@ -77,9 +77,9 @@ class AdminHandlers:
     async def stats(self) -> Stats:
         return (await self._count())[0]
 
-    async def queues(self) -> Queues:
+    async def queues(self, after: str) -> Queues:
         stats, types = await self._count()
-        return Queues(tuple(QueueView(queue, types) for queue in stats.queues))
+        return Queues(tuple(QueueView(queue, types) for queue in stats.queues if queue.queue > after))
 
     @property
     def latest(self) -> Stats | None:

@@ -208,7 +208,7 @@ class StackDuckBackend:
             Ping: lambda _, request, answer: answer(Done()),
             GetStats: lambda _, request, answer: answer_with(admin.stats(), answer),
             ListWorkers: lambda _, request, answer: answer(admin.workers()),
-            ListQueues: lambda _, request, answer: answer_with(admin.queues(), answer),
+            ListQueues: lambda _, request, answer: answer_with(admin.queues(request.after), answer),
             ListFailures: lambda _, request, answer: answer_with(admin.failures(request), answer),
             CancelMany: lambda _, request, answer: change_with(admin.cancel_many(request), answer),
             RetryMany: lambda _, request, answer: change_with(admin.retry_many(request), answer),

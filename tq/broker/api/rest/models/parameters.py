@@ -133,6 +133,10 @@ class FailuresQuery(NoQuery):
     limit: Annotated[int, Field(ge=1, le=FAILURES_MAX), DIGITS] = 50
 
 
+class QueuesQuery(NoQuery):
+    after: Annotated[NameOrEmpty, Field(description="The last queue name of the previous page.")] = ""
+
+
 class DeadLettersQuery(NoQuery):
     task_type: Annotated[NameOrEmpty, Field(description="Filter by task type.")] = ""
     queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""

@@ -17,6 +17,7 @@ from tq.broker.api.rest.models.parameters import (
     FailuresQuery,
     NoQuery,
     QueuePath,
+    QueuesQuery,
     ReadQuery,
     WorkerPath,
 )
@@ -157,6 +158,7 @@ def add_overview_routes(router: APIRouter, dispatcher: RestDispatcher, node_id: 
         return json_response(json_views.of_dead_letters(await dispatcher.call(request, message, DeadLetters)))
 
     @router.get("/queues", **route_spec(ListQueues, response=QueueList, text="The queues"))
-    async def queues(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """List queues with their counts, rates, task types and pause state."""
-        return json_response(json_views.of_queues(await dispatcher.call(request, ListQueues(), Queues)))
+    async def queues(request: Request, query: Annotated[QueuesQuery, Query()]) -> Response:
+        """List up to 5,000 queues by name, with their counts, rates, task types and pause state."""
+        message = ListQueues(query.after)
+        return json_response(json_views.of_queues(await dispatcher.call(request, message, Queues)))

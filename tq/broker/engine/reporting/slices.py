@@ -1,0 +1,70 @@
+"""Runs work that grows with the number of queues in short slices, so that other requests run in between."""
+
+from __future__ import annotations
+
+from asyncio import get_running_loop
+from collections import deque
+from collections.abc import Callable, Collection, Generator
+from typing import Any, TypeAlias, TypeVar
+
+SLICE_ITEMS = 500
+"""Items per slice: a few milliseconds at most."""
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+Job: TypeAlias = Generator[None, None, _Result]
+"""Work that yields wherever it may be suspended. The machine's state can change at each yield."""
+
+
+def visit(items: Collection[_Item], on_slice: Callable[[list[_Item]], None]) -> Job[None]:
+    """Pass a copy of the items to `on_slice`, a slice at a time. A single slice never suspends."""
+    if len(items) <= SLICE_ITEMS:
+        on_slice(list(items))
+        return
+    # Suspend before copying, so that jobs that wait for their turn hold no memory.
+    yield
+    copy = list(items)
+    for start in range(0, len(copy), SLICE_ITEMS):
+        yield
+        on_slice(copy[start : start + SLICE_ITEMS])
+
+
+def run_now(job: Job[_Result]) -> _Result:
+    """Run a job to its end without suspending."""
+    while True:
+        try:
+            next(job)
+        except StopIteration as stop:
+            result: _Result = stop.value
+            return result
+
+
+class SliceRunner:
+    """Runs suspended jobs in order, one slice per iteration of the event loop however many are waiting."""
+
+    def __init__(self) -> None:
+        self._jobs: deque[tuple[Job[Any], Callable[[Any], None]]] = deque()
+
+    def run(self, job: Job[_Result], done: Callable[[_Result], None]) -> None:
+        """Start a job. If it never suspends, `done` is called before this returns."""
+        try:
+            next(job)
+        except StopIteration as stop:
+            done(stop.value)
+            return
+        self._jobs.append((job, done))
+        if len(self._jobs) == 1:
+            get_running_loop().call_soon(self._advance)
+
+    def _advance(self) -> None:
+        job, done = self._jobs.popleft()
+        if self._jobs:
+            get_running_loop().call_soon(self._advance)
+        try:
+            next(job)
+        except StopIteration as stop:
+            done(stop.value)
+            return
+        self._jobs.appendleft((job, done))
+        if len(self._jobs) == 1:
+            get_running_loop().call_soon(self._advance)
