@@ -33,7 +33,9 @@ class Logged:
 def logged(level: str = "debug") -> Iterator[Logged]:
     kept = Logged()
     logs.configure(level, "json", kept.stream)
-    yield kept
-    logging.captureWarnings(False)
-    logs.configure("warning", "text", sys.__stderr__)
-    logging.captureWarnings(False)
+    try:
+        yield kept
+    finally:
+        logging.captureWarnings(False)
+        logs.configure("warning", "text", sys.__stderr__)
+        logging.captureWarnings(False)

@@ -17,14 +17,14 @@ from typing import TypeAlias
 from lab.network import CLIENTS, Direction
 from tests.faults.cluster.partitions import SHAPES, Shape, leaves_majority
 from tests.faults.cluster.testbed import ClusterTestbed
-from tq.broker.bootstrap import PATIENCE_ELECTIONS
+from tq.broker.bootstrap import FORWARD_ELECTION_TIMEOUTS
 
 Fault: TypeAlias = Callable[[ClusterTestbed], AbstractAsyncContextManager[bool]]
 
 DEAD_SECONDS_MAX = 2.0
 WORKER_PAUSE_SECONDS = 12.0
 """Long enough for the worker to lose its leases, so that it settles late."""
-LEADERLESS_SECONDS = PATIENCE_ELECTIONS + 2.0
+LEADERLESS_SECONDS = FORWARD_ELECTION_TIMEOUTS + 2.0
 """Longer than a forwarded request waits for a leader; the election timeout here is 1 s."""
 FLAPS = 6
 FLAP_SECONDS_MAX = 0.8

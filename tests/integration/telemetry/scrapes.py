@@ -20,7 +20,8 @@ Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Exporter:
     log = LogSamples(3, True, 7, {"node2": 4}, Histogram(DISK_BOUNDS_NS))
-    return Exporter(engine.backend.measures, lambda: log, observer or RequestCounters(), node_id="node1")
+    counters = observer or RequestCounters()
+    return Exporter(engine.backend.measures, lambda: log, counters, node_id="node1", disk=lambda: (900, 100))
 
 
 def families(exporter: Exporter) -> dict[str, Metric]:

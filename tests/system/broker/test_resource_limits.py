@@ -17,6 +17,7 @@ from lab.processes import Process, broker_address, start_broker, start_worker
 from tests.support.waiting import wait_until
 from tq import Client
 from tq.errors import BrokerUnavailable
+from tq.messages import TransferLeadership
 
 MIB = 1024 * 1024
 LARGER_THAN_ANY_DISK = 1024**5
@@ -56,7 +57,7 @@ def test_leader_rejects_tasks_only_when_the_quorum_needs_a_full_follower(tmp_pat
             brokers.start(name)
         brokers.wait_for_leader()
         with Client(brokers.addresses) as client:
-            client.transfer_leadership("n3")
+            client.call(TransferLeadership("n3"))
             # A full leader hands over to a node that has space.
             client.submit_task("echo", call_timeout=60)
             leader = brokers.wait_for_leader()

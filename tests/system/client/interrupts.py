@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from types import CodeType, FrameType
 from typing import Any
@@ -29,7 +29,7 @@ def is_interrupted(call: Callable[[], object], place: int, times: int = 1) -> bo
     before = sys.gettrace()
     sys.settrace(strike.trace)
     try:
-        call()
+        next(_isolated(call))
     except Interrupted:
         return True
     finally:
@@ -37,6 +37,15 @@ def is_interrupted(call: Callable[[], object], place: int, times: int = 1) -> bo
         sys.setprofile(None)
     # An exception in a finalizer or callback is reported, not raised.
     return strike.places_left < 0
+
+
+def _isolated(call: Callable[[], object]) -> Iterator[object]:
+    """Give the call its own exception state, which a generator has.
+
+    A trace function that raises at the end of an `except` block leaves the handled exception set, and it
+    would become the context of every later exception in this thread.
+    """
+    yield call()
 
 
 def ends_in_time(call: Callable[[], object]) -> bool:

@@ -188,6 +188,7 @@ queue_stats = st.builds(
 latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bool": flags,
+    "Annotated[bool, Since(2)]": flags,
     "Annotated[int, Since(2)]": numbers,
     "Latency": latencies,
     "Uuid": ids,
@@ -239,6 +240,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             numbers,
             st.integers(-1, 2**63 - 1),
             lines,
+            numbers,
+            numbers,
         )
     ),
     "tuple[Uuid, ...]": listed(ids),

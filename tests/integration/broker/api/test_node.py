@@ -29,9 +29,8 @@ SCANNED_MAX = 250_000
 def config(path: Path, port: int = 0, durability: str = "strict") -> BrokerConfig:
     file = path / "tq.yaml"
     file.write_text(f"persistence: {{durability: {durability}}}\n")
-    return load_broker(
-        str(file), {}, {"host": "127.0.0.1", "port": str(port), "data-dir": str(path / "data")}
-    )
+    ports = {"port": str(port), "rest-port": "0", "grpc-port": "0"}
+    return load_broker(str(file), {}, {"host": "127.0.0.1", "data-dir": str(path / "data"), **ports})
 
 
 def node(settings: BrokerConfig) -> Node:

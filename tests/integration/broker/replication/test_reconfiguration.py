@@ -24,7 +24,7 @@ class Log:
 
     def __init__(self, configuration: Configuration) -> None:
         self.configuration = configuration
-        self.heard: list[object] = []
+        self.calls: list[object] = []
 
     def has_caught_up(self, node: str) -> bool:
         return self.last_index - self.status.match.get(node, 0) <= 256
@@ -33,76 +33,76 @@ class Log:
         return node != "frozen"
 
     async def transfer(self, target: str) -> None:
-        self.heard.append(target)
+        self.calls.append(target)
 
     async def change_members(self, wanted: Configuration) -> None:
-        self.heard.append(wanted)
+        self.calls.append(wanted)
 
 
 def of(voters: str) -> Configuration:
     return Configuration.of({name: f"{name}:1" for name in voters.split()}, {})
 
 
-def steward_of(log: Log) -> Reconfigurator:
-    """Of n1. n4 is not connected."""
+def reconfigurator_of(log: Log) -> Reconfigurator:
+    """Build the reconfigurator of n1, to which n4 is not connected."""
     return Reconfigurator(
         "n1",
         log,
         asyncio.get_running_loop(),
         is_connected=lambda node: node != "n4",
         disk_of=lambda _: "",
-        missing_at=nobody_there,
+        missing_at=probe_unreachable,
     )
 
 
-async def nobody_there(node: str, address: str) -> str:
-    return "nobody answers"
+async def probe_unreachable(node: str, address: str) -> str:
+    return "connection refused"
 
 
-def asked(log: Log, ask: Callable[[Reconfigurator], Awaitable[None]]) -> TqError | None:
-    """What n1 says; None = it does it."""
+def error_of(log: Log, action: Callable[[Reconfigurator], Awaitable[None]]) -> TqError | None:
+    """Run the action on n1 and return its error, if any."""
 
-    async def answer() -> TqError | None:
-        steward = steward_of(log)
+    async def attempt() -> TqError | None:
+        reconfigurator = reconfigurator_of(log)
         try:
-            await ask(steward)
+            await action(reconfigurator)
         except TqError as error:
             return error
         return None
 
-    return asyncio.run(asyncio.wait_for(answer(), 60))
+    return asyncio.run(asyncio.wait_for(attempt(), 60))
 
 
 @pytest.mark.parametrize(
     ("target", "kind", "text"),
     [
         ("n4", BadRequest, "n4 is not connected"),
-        ("frozen", BadRequest, "frozen does not answer"),
+        ("frozen", BadRequest, "frozen is not responding"),
         ("n3", BrokerUnavailable, "n3 is 1000 entries behind"),
     ],
-    ids=["away", "frozen", "behind"],
+    ids=["disconnected", "frozen", "behind"],
 )
 def test_transfer_to_an_unfit_target_is_rejected_at_once(target: str, kind: type[TqError], text: str) -> None:
     log = Log(of("n1 n2 n3 n4 frozen"))
-    said = asked(log, lambda steward: steward.transfer(target))
-    assert isinstance(said, kind)
-    assert text in said.text
-    assert log.heard == []
+    error = error_of(log, lambda n1: n1.transfer(target))
+    assert isinstance(error, kind)
+    assert text in error.text
+    assert log.calls == []
 
 
-def test_node_that_is_there_and_has_everything_may_lead() -> None:
+def test_responsive_up_to_date_voter_can_take_over() -> None:
     log = Log(of("n1 frozen n2 n3 n4"))
     log.status = SimpleNamespace(match={"frozen": 2_000, "n2": 2_000, "n3": 1_000}, last_index=2_000)
-    assert asked(log, lambda steward: steward.transfer("n2")) is None
-    assert asked(log, lambda steward: steward.transfer()) is None
-    assert log.heard == ["n2", "n2"]
+    assert error_of(log, lambda n1: n1.transfer("n2")) is None
+    assert error_of(log, lambda n1: n1.transfer()) is None
+    assert log.calls == ["n2", "n2"]
 
 
 def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:
     log = Log(of("n1"))
-    assert isinstance(asked(log, lambda steward: steward.remove_node("n1")), BadRequest)
-    assert isinstance(asked(log, lambda steward: steward.transfer()), BadRequest)
-    assert log.heard == []
+    assert isinstance(error_of(log, lambda n1: n1.remove_node("n1")), BadRequest)
+    assert isinstance(error_of(log, lambda n1: n1.transfer()), BadRequest)
+    assert log.calls == []
 
 
 @pytest.mark.parametrize(
@@ -134,8 +134,8 @@ def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:
 )
 def test_invalid_id_or_address_is_rejected(node: str, address: str) -> None:
     log = Log(of("n1 n2"))
-    assert isinstance(asked(log, lambda steward: steward.add_node(node, address, votes=True)), BadRequest)
-    assert log.heard == []
+    assert isinstance(error_of(log, lambda n1: n1.add_node(node, address, votes=True)), BadRequest)
+    assert log.calls == []
 
 
 @pytest.mark.parametrize(
@@ -145,38 +145,38 @@ def test_invalid_id_or_address_is_rejected(node: str, address: str) -> None:
 )
 def test_valid_id_and_address_are_accepted(node: str, address: str) -> None:
     log = Log(of("n1 n2"))
-    assert asked(log, lambda steward: steward.add_node(node, address, votes=True)) is None
-    assert len(log.heard) == 1
+    assert error_of(log, lambda n1: n1.add_node(node, address, votes=True)) is None
+    assert len(log.calls) == 1
 
 
 def test_unreachable_new_address_is_rejected() -> None:
     log = Log(of("n1 n2"))
-    refusal = asked(log, lambda steward: steward.add_node("n2", "n2:2", votes=True))
-    assert isinstance(refusal, BadRequest)
-    assert "n2 was not found at n2:2: nobody answers" in refusal.text
-    assert log.heard == []
-    assert asked(log, lambda steward: steward.add_node("n2", "n2:1", votes=False)) is None
+    error = error_of(log, lambda n1: n1.add_node("n2", "n2:2", votes=True))
+    assert isinstance(error, BadRequest)
+    assert "n2 was not found at n2:2: connection refused" in error.text
+    assert log.calls == []
+    assert error_of(log, lambda n1: n1.add_node("n2", "n2:1", votes=False)) is None
 
 
 def test_stuck_follower_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """n2 lacks nothing, n4 is not connected, n5 gets on, and one is frozen."""
+    """Only n3 is stuck: n2 is up to date, n4 disconnected, n5 advancing and `frozen` unresponsive."""
     monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.POLL_SECONDS", 0.001)
     monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.STALL_SECONDS", 0.5)
-    rig = Log(of("n1 n2 n3 n4 n5 frozen"))
+    log = Log(of("n1 n2 n3 n4 n5 frozen"))
     match = {"n2": 2_000, "n3": 1_000, "n4": 1_000, "n5": 1, "frozen": 1_000}
-    rig.status = SimpleNamespace(match=match, last_index=2_000)
+    log.status = SimpleNamespace(match=match, last_index=2_000)
 
-    async def test(told: Logged) -> None:
-        steward = steward_of(rig)
-        steward.start()
+    async def test(output: Logged) -> None:
+        reconfigurator = reconfigurator_of(log)
+        reconfigurator.start()
         deadline = asyncio.get_running_loop().time() + 60
-        while len(told.lines("peer_stands_still")) < 2 and asyncio.get_running_loop().time() < deadline:
-            rig.status.match["n5"] += 1
+        while len(output.lines("peer_stands_still")) < 2 and asyncio.get_running_loop().time() < deadline:
+            log.status.match["n5"] += 1
             await asyncio.sleep(0)
-        steward.stop()
+        reconfigurator.stop()
 
-    with logged() as told:
-        asyncio.run(test(told))
-    lines = told.lines("peer_stands_still")
+    with logged() as output:
+        asyncio.run(test(output))
+    lines = output.lines("peer_stands_still")
     assert {line["peer"] for line in lines} == {"n3"}
-    assert "n3 is connected, lacks 1000 entries" in lines[0]["message"]
+    assert "n3 is 1000 entries behind and has made no progress" in lines[0]["message"]

@@ -9,6 +9,7 @@ import pytest
 
 from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, refused, run, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, enqueue, status_of
+from tests.support.logged import logged
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.stackduck.grpc.window import WINDOW_JOBS_MAX, WINDOW_JOBS_MIN, JobWindow
 from tq.task import CRASH_LIMIT
@@ -108,18 +109,17 @@ def test_only_the_job_that_crashes_its_consumers_is_dead_lettered() -> None:
     run(scenario())
 
 
-def test_consumer_that_finishes_nothing_is_logged(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_consumer_that_finishes_nothing_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servicer, "RENEW_INTERVAL_S", 0.02)
 
     async def scenario() -> None:
         async with serving() as here:
             consumer = here.client.consume("mail")
             for _ in range(WINDOW_JOBS_MIN):
-                assert "consumer_stalled" not in "".join(capsys.readouterr())
+                assert not log.lines("consumer_stalled")
                 await enqueue(here)
-            await here.until(lambda: "consumer_stalled" in "".join(capsys.readouterr()))
+            await here.until(lambda: log.lines("consumer_stalled"))
             consumer.cancel()
 
-    run(scenario())
+    with logged("warning") as log:
+        run(scenario())
