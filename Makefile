@@ -26,7 +26,10 @@ debian = command -v $(1) >/dev/null \
   || { $(AS_ROOT) apt-get update -qq && $(AS_ROOT) apt-get install -y -qq --no-install-recommends $(2); } >/dev/null \
   || { echo "$(1) is required (Debian: apt install $(2))" >&2; exit 1; }
 
-PYTEST := PYTHONHASHSEED=0 $(BIN)/python -m pytest -n $(TESTERS) --dist loadgroup --no-loadscope-reorder
+# Without cached bytecode, every test process would rewrite the assertions of every test module again.
+PYTEST_SERIAL := PYTHONHASHSEED=0 PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
+# A module runs in one process, so that its broker starts once. xdist 3.8 ignores `loadgroup` under pytest 9.2.
+PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 FAST_TIERS := tests/integration tests/unit tests/static
 # Coverage slows tests two to four times, and these repeat lines that other tests cover. Longest first.
 WITHOUT_COVERAGE := $(BROWSER_TESTS) tests/faults tests/system/broker/replication tests/system/e2e \
@@ -78,8 +81,8 @@ tracers:  ## install strace, for the fsync ordering test
 h2load:  ## install h2load, for the gRPC benchmark
 	@$(call debian,h2load,nghttp2-client)
 
-chromium:  ## install Chromium, for the dashboard tests
-	@$(call debian,chromium,chromium)
+chromium:  ## install headless Chromium, for the dashboard tests
+	@$(call debian,chromium-headless-shell,chromium-headless-shell)
 
 servers:  ## install Redis, RabbitMQ and PostgreSQL; tests start private instances
 	@sh scripts/servers.sh
@@ -94,6 +97,7 @@ test-fast: check bytecode  ## static checks, unit and integration tests; needs o
 
 test: check dashboard bytecode node chromium servers tracers  ## every check and test, with coverage gates
 	@rm -rf build/coverage && mkdir -p build/coverage
+	@$(PYTEST_SERIAL) --collect-only tests >build/collected.txt </dev/null || { tail -n 50 build/collected.txt; exit 1; }
 	@status=0; \
 	$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(PYTEST) $(WITH_COVERAGE) </dev/null || status=1; \
 	$(PYTEST) $(WITHOUT_COVERAGE) </dev/null || status=1; \
@@ -112,9 +116,9 @@ test-ranges: | $(BIN)/python  ## test gRPC and REST on the newest dependencies, 
 	  'grpcio-health-checking==1.62.*'
 	@build/ranges/bin/python -m pytest $(API_TESTS)/grpc -k aio
 
-# Under PYTHONDONTWRITEBYTECODE, each of the hundreds of brokers that tests start would compile tq again.
+# Compile once, before several test processes and their brokers would each do so.
 bytecode: setup
-	@$(BIN)/python -m compileall -q -x node_modules tq lab examples tests
+	@$(BIN)/python -m compileall -q -x node_modules tq lab examples
 
 check: setup  ## style, types, import layers, generated files and the manual
 	@$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target types style layers generated docs

@@ -1,4 +1,4 @@
-"""Settings shared by all tests: a clean environment, fixed seeds and distribution over processes."""
+"""Settings shared by all tests: a clean environment, fixed seeds, coverage and garbage collection."""
 
 import gc
 import os
@@ -27,15 +27,21 @@ for name in [name for name in os.environ if name.startswith("TQ_")]:
 # A shell's background jobs ignore SIGINT, and their children inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-SHARED_SERVER_FIXTURES = ("browser", "servers", "rabbit_server")
+
+COVERAGE_VARIABLE = "COVERAGE_PROCESS_START"
+COVERAGE_CONFIG = os.environ.get(COVERAGE_VARIABLE)
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Keep tests that share a server, or else a module, in one process so that fixtures start once."""
-    for item in items:
-        shared = (name for name in SHARED_SERVER_FIXTURES if name in item.fixturenames)
-        item.add_marker(pytest.mark.xdist_group(next(shared, item.path.stem)))
+def pytest_runtest_setup(item):
+    """Measure child processes only for integrations, whose frameworks need processes of their own.
+
+    Coverage multiplies a broker's start-up time, and in-process tests meet the gates for the rest of tq.
+    """
+    if COVERAGE_CONFIG and "/integrations/" in item.nodeid:
+        os.environ[COVERAGE_VARIABLE] = COVERAGE_CONFIG
+    else:
+        os.environ.pop(COVERAGE_VARIABLE, None)
 
 
 def pytest_collection_finish():

@@ -89,8 +89,8 @@ def working(site: Site, name: str = WORKER, *arguments: str) -> Iterator[Process
 
 @contextmanager
 def browsing() -> Iterator[Browser]:
-    """Debian's Chromium."""
-    path = shutil.which("chromium")
+    """Prefers the headless shell: the full browser renders its own toolbar for every new context."""
+    path = shutil.which("chromium-headless-shell") or shutil.which("chromium")
     assert path, "the dashboard's tests need Chromium; `make chromium` installs it"
     # Chromium's sandbox does not start for root; nothing but our own pages is opened.
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
