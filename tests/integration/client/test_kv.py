@@ -6,6 +6,7 @@ import queue
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from uuid import uuid4
 
 import pytest
@@ -13,9 +14,11 @@ import pytest
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tq import AsyncClient, BadRequest, BrokerUnavailable, Client, PayloadTooLarge, QueueFull
 from tq.broker.engine import subscriptions
+from tq.broker.service import Service
 from tq.client.transport import sync_stream, sync_writer
-from tq.errors import PermissionDenied
+from tq.errors import PermissionDenied, RateLimited
 from tq.limits import PAYLOAD_BYTES_MAX, TOPIC_PAYLOAD_BYTES_MAX
+from tq.messages import Ping
 from tq.testing.memory_broker import MemoryBroker
 
 
@@ -203,6 +206,37 @@ def test_rejection_ends_only_the_stream_that_caused_it(client, key, monkeypatch)
 
     client.kv.put(key, b"1")
     assert watch.get(TIMEOUT_S).value == b"1"
+
+
+def test_watch_and_background_writes_make_progress_at_the_rate_limit(broker, client, key, monkeypatch):
+    handle, is_allowed = Service.handle, cycle((True, False))
+
+    def throttled(service, caller, request, answer):
+        if type(request) is Ping or next(is_allowed):
+            handle(service, caller, request, answer)
+        else:
+            answer(RateLimited("one request at a time", retry_after_ms=1))
+
+    monkeypatch.setattr(Service, "handle", throttled)
+    keys = [f"{key}/{number}" for number in range(10)]
+    for each in keys:
+        client.kv.put_nowait(each, b"")
+    client.kv.flush()
+
+    assert [change[0] for change in take(client.kv.watch(keys), 10)] == keys
+
+
+def test_streams_end_with_an_error_if_their_runner_is_cancelled(broker, key):
+    async def scenario():
+        async with AsyncClient(broker.address) as client:
+            watch = await client.kv.watch(key)
+            next(task for task in asyncio.all_tasks() if task.get_name() == "tq-listener").cancel()
+            with pytest.raises(BrokerUnavailable, match="stopped by CancelledError"):
+                await watch.get(TIMEOUT_S)
+            await client.kv.put(key, b"1")
+            assert (await (await client.kv.watch(key)).get(0)).value == b"1"
+
+    asyncio.run(scenario())
 
 
 def test_messages_reach_only_current_subscribers_of_the_exact_name(broker, client, key):

@@ -148,7 +148,7 @@ class AsyncStream(Generic[_Item]):
     def fail(self, error: TqError) -> None:
         self.error = error
         if self._callback is not None:
-            _log.error("a %s has ended: %s", self.request.__name__, error)
+            _log.error("a callback will not be called again: %s", error)
         self.close()
 
     # ------------------------------------------------------------ internals

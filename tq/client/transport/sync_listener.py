@@ -18,7 +18,7 @@ from tq.client.transport.sync_connection import ClientConnection
 from tq.client.transport.sync_pool import ConnectionPool, PoolOptions
 from tq.client.transport.sync_stream import Stream
 from tq.client.transport.sync_waits import Signal, clock, current_runner, spawn
-from tq.errors import BadRequest, BrokerUnavailable, Outcome, TqError
+from tq.errors import BadRequest, BrokerUnavailable, Outcome, RateLimited, TqError
 from tq.limits import KV_ITEMS_MAX
 from tq.messages import (
     KvChanged,
@@ -35,6 +35,8 @@ from tq.messages import (
 
 CALL_SECONDS = 30.0
 """Timeout of one attempt to connect, register or read."""
+THROTTLED_SECONDS_MAX = 5.0
+"""How long a rate-limited request is repeated before the runner attends to other work."""
 POLL_SECONDS = 1.0
 """How long a removal may take to reach the broker, since `unfollow` does not wake the runner."""
 IDLE_SECONDS = 10.0
@@ -141,6 +143,18 @@ class Listener:
     # ------------------------------------------------------------ the runner
 
     def _run(self) -> None:
+        try:
+            self._serve()
+        except BaseException as error:  # a cancelled task, or a callback that raised SystemExit
+            for stream in list(self._open_streams):
+                stream.fail(BrokerUnavailable(f"the client's listener was stopped by {error!r}"))
+            with self._mutex:
+                self._apply_updates()
+                self._confirm()
+                self._runner = None
+            raise
+
+    def _serve(self) -> None:
         tries, busy_at = RetryState(KvWatch), self._now_s()
         while True:
             with self._mutex:
@@ -210,6 +224,8 @@ class Listener:
                 each.unconfirmed or each.unwanted for each in (self._topics, self._keys)
             ):
                 connection.wait_for_push(self._now_s() + POLL_SECONDS)
+                if not connection.is_open:
+                    self._pool.report(connection, BrokerUnavailable())
         except TqError as error:
             self._pool.report(connection, error)
             raise
@@ -258,13 +274,19 @@ class Listener:
             _deliver(stream, view.end_read())
 
     def _call(self, connection: ClientConnection, request: Request) -> Reply | TqError:
-        """Return the reply or a rejection, and raise the errors that a retry may cure."""
-        try:
-            return connection.call(request, self._now_s() + CALL_SECONDS)
-        except TqError as error:
-            if error.outcome is Outcome.REJECTED:
-                return error
-            raise
+        """Return the reply or a rejection, and raise the errors after which the step must start again."""
+        tries, give_up_at = RetryState(type(request)), self._now_s() + THROTTLED_SECONDS_MAX
+        while True:
+            try:
+                return connection.call(request, self._now_s() + CALL_SECONDS)
+            except TqError as error:
+                if error.outcome is Outcome.REJECTED:
+                    return error
+                if not isinstance(error, RateLimited) or self._now_s() >= give_up_at:
+                    raise
+                # Starting again would spend each new token on the step's first request.
+                self._dispatch(connection)
+                self._closed.wait(tries.pause_s(error, self._rng))
 
     def _dispatch(self, connection: ClientConnection) -> None:
         for push in connection.take_pushes():

@@ -9,6 +9,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import Any
 
 from tq.client.routing import RetryState, Rng
@@ -21,7 +22,8 @@ QUEUE_BYTES_MAX = 64 * 1024 * 1024
 WRITE_OVERHEAD_BYTES = 2_000
 """Added to each write's size, for its future and bookkeeping."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
-"""A batch ends with the write that passes this size, so it has about a thousand writes at most."""
+"""A batch ends with the write that passes this size."""
+BATCH_WRITES_MAX = 1_000
 IDLE_SECONDS = 0.2
 """The runner ends after this long without work. Until then it keeps the process from exiting."""
 
@@ -46,6 +48,7 @@ class BackgroundWriter:
         self._mutex = threading.Lock()
         self._queues: dict[str, deque[_Write]] = {}
         self._bytes = 0
+        self._window = BATCH_WRITES_MAX
         self._runner: object = None
         self._work_arrived: Signal | None = None
         self._is_closed = False
@@ -111,7 +114,7 @@ class BackgroundWriter:
 
     def _next_batch(self) -> list[_Write]:
         batch, size = [], 0
-        for queue in self._queues.values():
+        for queue in islice(self._queues.values(), self._window):
             batch.append(queue[0])
             size += queue[0].size
             if size > BATCH_BYTES_MAX:
@@ -137,6 +140,9 @@ class BackgroundWriter:
                 pause_s = max(pause_s, write.tries.pause_s(reply, self._rng))
             except TqError as error:
                 self._finish(write, error)
+        # Send little more than the broker accepts, or a rate limit would reject the same writes many times.
+        accepted = sum(not isinstance(reply, TqError) for reply in replies)
+        self._window = min(2 * (accepted if pause_s else self._window) or 1, BATCH_WRITES_MAX)
         pause(min(pause_s, deadline - self._now_s()))
 
     def _finish(self, write: _Write, reply: Reply | TqError) -> None:
