@@ -13,7 +13,9 @@ from tq.broker.engine.applier import Applier
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
 from tq.broker.engine.leadership import on_elected, on_step_down
+from tq.broker.engine.primitives import Primitives
 from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
@@ -25,13 +27,15 @@ from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.messages import Heartbeat, Prefetch, Register, Settle
+from tq.messages import Heartbeat, Prefetch, Register, Request, Settle
 from tq.task import TaskSpec
 
 GRACE_MS = 2_000
 CHORE_SECONDS = 0.25
 RAISE_INDEX = 60
 """The cluster version is raised from this index on, so that runs cover both versions."""
+KV_RAISE_INDEX = 10
+"""Earlier, so that short runs reach the key-value store too."""
 CHECK_ENTRIES = 400
 """Entries between checks of the machine's invariants."""
 
@@ -99,6 +103,8 @@ class Broker:
             grace_ms=GRACE_MS,
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
+        reads = ReadBatcher(around.disk_thread, self._applier.flush, around.clock.monotonic_ns)
+        self.primitives = Primitives(self._loop, store, reads, self.machine, self._proposer, self._stamp)
 
     # ------------------------------------------------------------ life
 
@@ -133,6 +139,7 @@ class Broker:
         self._leads = leads
         if not leads:
             on_step_down(self._registry, self._dispatcher, self._waiters)
+            self.primitives.on_step_down()
             return
         state = self.machine.state
         self._entry_clock = EntryClock(self._around.clock, state.clock_ms)
@@ -164,7 +171,7 @@ class Broker:
         self._proposer.add(SubmitTasks(tasks), answer, tasks=len(tasks), size=size)
         if self.machine.state.version == SUPPORTED_VERSION:
             self._proposer.add(ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0), ignore_reply)
-        elif self._applied >= RAISE_INDEX:
+        elif self._applied >= (KV_RAISE_INDEX if self._around.options.kv_rate else RAISE_INDEX):
             self._proposer.add(RaiseVersion(SUPPORTED_VERSION), ignore_reply)
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
@@ -182,6 +189,11 @@ class Broker:
     def heartbeat(self, peer: Peer, answer: ReplyCallback) -> None:
         if self._may_attend(answer):
             self._workers.heartbeat(peer, Heartbeat(), answer)
+
+    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+        """A request of the key-value store or of topics."""
+        if self._may_attend(answer):
+            self.primitives.handlers()[type(request)](peer, request, answer)
 
     def gone(self, peer: Peer) -> None:
         self._workers.disconnected(peer)
@@ -218,12 +230,14 @@ class Broker:
     def _act(self, outcome: ApplyResult) -> None:
         if outcome.effects:
             self._dispatcher.perform_effects(outcome)
+        self.primitives.on_applied()
         self._ticker.reschedule()
 
     def _run_periodic_jobs(self) -> None:
         self._loop.call_later(CHORE_SECONDS, self._run_periodic_jobs)
         if self._leads:
             self._workers.close_lost_sessions()
+            self.primitives.sweep()
         self._applier.sync()
 
     def _next_due_ms(self) -> int | None:

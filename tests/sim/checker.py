@@ -7,6 +7,8 @@
 - I12, I13: each task finished once, by one settle, and the machine's invariants hold.
 
 - I16: a leader is elected, states converge and new writes commit.
+
+- I17-I20: see `kv`.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ class Checker:
         self._probe()
         self._workload.clients.is_stopped = True
         is_drained = self._drain()
+        self._look_at_kv()
         if not self._wait(self._are_equal, EQUAL_SECONDS):
             self._violated("I16 nodes differ", "", self._stalled())
         elif not is_drained:
@@ -105,6 +108,14 @@ class Checker:
             f"{node.name}: {node.broker.applied_index}" if node.broker is not None else f"{node.name}: down"
             for node in self._cluster.nodes
         )
+
+    def _look_at_kv(self) -> None:
+        kv = self._workload.kv
+        if kv is not None:
+            kv.is_stopped = True
+            if not self._wait(lambda: not kv.problems(), EQUAL_SECONDS):
+                for problem in kv.problems():
+                    self._violated(problem, "", f"{EQUAL_SECONDS} s after the last write")
 
     def _look_at_tasks(self) -> None:
         submits = self._history.submits

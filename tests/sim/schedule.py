@@ -62,6 +62,7 @@ BRISK = Pace(1.5, 0.3, (0.1, 0.6), (0.05, 1.2))
 """For short runs: as many faults in a third of the time."""
 BRISK_SECONDS = 4.5
 BRISK_RATE_MAX = 15.0
+KV_RATE = 20.0
 
 
 class Fault(NamedTuple):
@@ -83,6 +84,7 @@ class Options(NamedTuple):
 
     is_pipelined: the library sends an append per entry. batch_bytes: per append. compact_entries: between
     snapshots. is_late: replaced sockets stay readable. is_torn: a power loss can tear a write.
+    kv_rate: key-value writes and published messages per second.
     """
 
     nodes: int = 3
@@ -95,6 +97,7 @@ class Options(NamedTuple):
     compact_entries: int = 120
     is_late: bool = False
     is_torn: bool = True
+    kv_rate: float = 0.0
 
 
 class Schedule(NamedTuple):
@@ -105,6 +108,10 @@ class Schedule(NamedTuple):
     def keep(self, positions: Collection[int]) -> Schedule:
         """The same run with these of its faults only."""
         return self._replace(faults=tuple(f for i, f in enumerate(self.faults) if i in positions))
+
+    def with_kv(self) -> Schedule:
+        """Add key-value and topic traffic. It is opt-in, so that pinned seeds keep their timing."""
+        return self._replace(options=self.options._replace(kv_rate=KV_RATE))
 
 
 def short_schedule(seed: int) -> Schedule:

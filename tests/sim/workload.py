@@ -8,6 +8,7 @@ from random import Random
 from tests.sim.clients import Clients
 from tests.sim.history import History
 from tests.sim.invariants import Invariants
+from tests.sim.kv import KvClients
 from tests.sim.node import SimNode
 from tests.sim.readers import Readers
 from tests.sim.schedule import Options
@@ -26,6 +27,9 @@ class Workload:
         self.history = History()
         self.clients = Clients(world, nodes, self.history, options.rate)
         self._readers = Readers(world, nodes, self.history, invariants)
+        self.kv = (
+            KvClients(world, nodes, self.history, invariants, options.kv_rate) if options.kv_rate else None
+        )
         self._workers: list[Worker] = []
         self._hired = 0
         self._count = options.workers
@@ -33,6 +37,8 @@ class Workload:
     def start(self) -> None:
         self._world.after(BEGIN_SECONDS, self.clients.start)
         self._readers.start()
+        if self.kv is not None:
+            self._world.after(BEGIN_SECONDS, self.kv.start)
         for _ in range(self._count):
             self._hire()
 

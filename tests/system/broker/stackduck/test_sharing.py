@@ -17,12 +17,14 @@ from tq.ids import from_text, new_id
 from tq.messages import (
     Cancel,
     GetTask,
+    KvPut,
     ListTasks,
     ListWorkers,
     PauseQueue,
     Retry,
     Submit,
     Submitted,
+    Subscribe,
     TaskPage,
     TaskRef,
     UpdateTask,
@@ -325,6 +327,9 @@ def test_what_has_no_place_in_the_stores_is_unsupported(servers: Servers, change
                 await broker.ask(PauseQueue("stackduck"))
             with pytest.raises(Unsupported, match="UpdateTask"):
                 await broker.ask(UpdateTask(spec.task_id, 200))
+            for request in (KvPut("k", "", b""), Subscribe(("t",))):
+                with pytest.raises(Unsupported, match=type(request).__name__):
+                    await broker.ask(request)
             assert not broker.backend.capabilities.dependencies
 
     run(scenario())
