@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from typing import Literal, Protocol, TypeAlias, TypedDict
@@ -136,6 +136,8 @@ class SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
         check_options(changes)
         changed = replace(self, **changes)
+        if isinstance(changed.dependencies, Iterator):  # the first send would exhaust it
+            changed = replace(changed, dependencies=tuple(changed.dependencies))
         if changes.get("unique_ttl") is not None and not changed.unique_key:
             raise BadRequest("unique_ttl requires a unique_key")
         return changed
@@ -146,8 +148,10 @@ class SubmitOptions:
 
     def task(self, task_type: str, payload: bytes, *, new_id: str, clock: Clock) -> Task:
         """Build the client's Task, using `new_id` unless `task_id` is set. Raises BadRequest."""
-        if isinstance(self.dependencies, str):
-            raise BadRequest("dependencies must be a list of task ids or handles, not a string")
+        if isinstance(self.dependencies, str) or not isinstance(self.dependencies, Iterable):
+            raise BadRequest(
+                f"dependencies must be a list of task ids or handles, not {self.dependencies!r:.80}"
+            )
         return Task(
             task_type,
             payload,

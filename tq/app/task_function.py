@@ -27,9 +27,6 @@ P = ParamSpec("P")
 C = TypeVar("C")
 R = TypeVar("R")
 
-_OPTION_FIELDS = slice(3, None)
-"""The fields of a TaskSpec after its id, type and payload."""
-
 
 class Prepared(Generic[R]):
     """A validated, serialized call with its task id, ready for `App.submit_many`."""
@@ -140,7 +137,7 @@ class Sender(Generic[P, R]):
         """Validate the options once, instead of once per call."""
         options, fields = self._options, self._constant_fields
         if fields is None:
-            fields = self._task(b"", TRIAL_ID).spec_with(b"")[_OPTION_FIELDS]
+            fields = self._task(b"", TRIAL_ID).spec_with(b"")[3:]  # after the id, type and payload
             # An expiry moves with the clock, and the caller may change a dict or list between sends.
             if options.expires is None and options.metadata is None and options.dependencies == ():
                 self._constant_fields = fields

@@ -175,8 +175,14 @@ def test_dependencies_take_ids_and_handles() -> None:
     first = "01890a5d-ac96-774b-bcce-b302099a8057"
     spec = add.options(dependencies=[first, APP.handle(first)]).prepare(1, 2).task.spec_with(b"")
     assert len(set(spec.dependencies)) == 1 and len(spec.dependencies) == 2
-    with pytest.raises(BadRequest, match="dependencies must be a list"):
-        add.options(dependencies=first).prepare(1, 2)
+    for single in (first, APP.handle(first)):
+        with pytest.raises(BadRequest, match="dependencies must be a list"):
+            add.options(dependencies=single).prepare(1, 2)
+
+
+def test_dependencies_from_a_generator_apply_to_every_send() -> None:
+    sender = add.options(dependencies=(APP.new_id() for _ in range(2)))
+    assert [len(sender.prepare(1, 2).task.spec_with(b"").dependencies) for _ in range(2)] == [2, 2]
 
 
 def test_keyword_types_match_submit_options() -> None:
