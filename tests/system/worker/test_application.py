@@ -1,6 +1,7 @@
 """An ordinary application under `tq-worker`: logging, print, Sentry, subtasks, hooks and loading."""
 
 import json
+import os
 
 import pytest
 
@@ -72,14 +73,14 @@ def test_application_log_handlers_keep_working(project):
 
 def test_sentry_receives_each_failure_once_in_every_executor(project):
     project.write("""
-        import json, os, sentry_sdk, time
+        import json, sentry_sdk
         from tq import RetryLater
 
         class FileTransport(sentry_sdk.transport.Transport):
             def capture_envelope(self, envelope):
                 if event := envelope.get_event():
-                    while "message" in event and not os.path.exists("unblocked"):
-                        time.sleep(0.01)
+                    if "message" in event:
+                        open("gate").close()  # a FIFO: blocks until the test opens it
                     with open("events", "ab", buffering=0) as file:
                         file.write(json.dumps(event).encode() + b"\\n")
 
@@ -98,11 +99,12 @@ def test_sentry_receives_each_failure_once_in_every_executor(project):
         @app.task
         def later(): raise RetryLater()
     """)
+    os.mkfifo(project.directory / "gate")
     project.start()
     failed = {tag: project.finished(project.send(tag[:-1], tag)) for k in KINDS for tag in (k + "1", k + "2")}
     project.finished(project.send("later"))
     project.finished(project.send("hang", timeout=1))  # settled while the SDK is still blocked
-    (project.directory / "unblocked").touch()
+    (project.directory / "gate").write_text("")
     path = project.directory / "events"
     wait_until(lambda: path.read_text().count("\n") > len(failed))
 

@@ -320,8 +320,8 @@ def test_a_worker_takes_every_address_form_that_clients_take() -> None:
 @pytest.mark.parametrize(
     ("text", "exists", "expected", "warning"),
     [
-        ("~/tq", False, "/home/ada/tq", ""),
-        ("~/tq", True, "~/tq", "which exists, instead of /home/ada/tq"),
+        ("~/tq", False, "/srv/ada/tq", ""),
+        ("~/tq", True, "~/tq", "which exists, instead of /srv/ada/tq"),
         ("$HOME/tq", False, "$HOME/tq", "write ${HOME}"),
     ],
 )
@@ -330,7 +330,7 @@ def test_a_path_starts_at_home_unless_it_exists_as_written(tmp_path, text, exist
         (tmp_path / text).mkdir(parents=True)
     file = file_with(f"persistence:\n  data_dir: {text}", tmp_path)
     program = f"from tq.config import load_broker; print(load_broker({file!r}).persistence.data_dir)"
-    env = {"HOME": "/home/ada", "PYTHONPATH": str(ROOT)}
+    env = {"HOME": "/srv/ada", "PYTHONPATH": str(ROOT)}
 
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=tmp_path, env=env, capture_output=True, text=True, check=True
