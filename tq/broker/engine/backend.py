@@ -207,6 +207,7 @@ class NativeBackend:
             retention_ms=settings.retention_ms,
             dead_letter_retention_ms=settings.dead_letter_retention_ms,
             completed_max=settings.max_completed_tasks,
+            history_bytes_max=settings.max_history_bytes,
         )
         self._primitives = Primitives(loop, store, reads, self._applier.machine, self._proposer, self._now_ms)
         self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version)
@@ -235,7 +236,7 @@ class NativeBackend:
         return self._state.waiting + self._proposer.unapplied_tasks - self._limits.exempt_tasks
 
     def measures(self) -> BackendSamples:
-        """Collect metrics, in time proportional to the number of kinds."""
+        """Collect metrics; see `TaskCounters.measures`."""
         return self._counters.measures(
             now_ms=self._now_ms(),
             workers=self._registry.connected_count(),
@@ -341,7 +342,9 @@ class NativeBackend:
     def _publish_stats(self) -> None:
         # Followers do not track workers; they relay the leader's statistics.
         if self._is_leader and self._publisher.wants_stats:
-            self._publisher.publish_stats(self._now_ms(), self._admin.stats(), self._admin.latest())
+            self._admin.poll_stats(
+                lambda stats: self._publisher.publish_stats(self._now_ms(), stats, self._admin.latest())
+            )
 
     def _on_applied(self, outcome: ApplyResult) -> None:
         if outcome.effects:

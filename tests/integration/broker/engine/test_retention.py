@@ -227,3 +227,16 @@ def test_count_limit_keeps_the_newest_completed_tasks_and_all_dead_letters() -> 
         assert await kept(engine, DEAD_LETTER) == {dead.task_id}
 
     with_engine(run, settings=EngineSettings(max_completed_tasks=5))
+
+
+def test_size_limit_deletes_the_earliest_completed_tasks_and_no_more() -> None:
+    async def run(engine: Engine) -> None:
+        tasks = [
+            ended(engine, created_days=1, ended_days=1)._replace(payload=bytes(10_000)) for _ in range(20)
+        ]
+        await import_tasks(engine, *tasks)
+        for _ in range(2):
+            await engine.backend.catch_up()
+            await until_kept(engine, {task.task_id for task in tasks[-5:]})
+
+    with_engine(run, settings=EngineSettings(max_history_bytes=55_000))

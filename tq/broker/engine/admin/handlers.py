@@ -13,7 +13,7 @@ from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import RecentFailures
-from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now
+from tq.broker.engine.reporting.slices import Job, SliceRunner
 from tq.broker.engine.reporting.statistics import build_queue_list, build_stats, build_worker_list
 from tq.broker.engine.reporting.time_series import TimeSeries
 from tq.broker.machine.commands import ImportTasks, SetPause
@@ -101,9 +101,6 @@ class AdminHandlers:
         """Call about once a second."""
         self._time_series.sample()
         self._counters.refresh(self._now_ms())
-
-    def stats(self) -> Stats:
-        return run_now(self._build_stats())
 
     def poll_stats(self, done: Callable[[Stats], None]) -> None:
         """Pass the statistics to `done`, unless the previous poll is still building them."""

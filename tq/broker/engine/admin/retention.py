@@ -213,7 +213,7 @@ class Purger:
         retention_ms: int,
         dead_letter_retention_ms: int,
         completed_max: int,
-        history_bytes_max: int = 0,
+        history_bytes_max: int,
     ) -> None:
         """A retention or maximum of 0 means no limit."""
         self._history_bytes_max = history_bytes_max

@@ -1,8 +1,8 @@
 """Reads pages of tasks from the index, at a cost that depends on the page and not on the store's size.
 
 The index has one row per task, keyed by (state class, kind, seq). A page merges the non-empty matching
-buckets by seq. The cursor is the last seq returned, so it stays valid when tasks change state. With many kinds,
-the buckets are read in steps, and each step keeps the best rows so far.
+buckets by seq. The cursor is the last seq returned, so it stays valid when tasks change state. With many
+kinds, the buckets are read in steps, and each step keeps the best rows so far.
 
 A busy queue leaves many tombstones, and RocksDB skips them about ten times slower in reverse. A bucket that a
 newest-first page may exhaust is therefore read forwards and reversed in memory.
