@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
+from itertools import accumulate
 
 from tq.broker.admission import Admission
 from tq.broker.api.tcp.connection import TcpConnection
@@ -161,7 +162,7 @@ class TcpServer:
                 connection.update_flow_control()
 
     def on_partial_frame(self, read_bytes: int) -> None:
-        """Count bytes that completed no frame. Above the limit, close the connection that holds the most.
+        """Count bytes that completed no frame. Above the limit, close a connection that holds many.
 
         To keep the request path cheap, completed frames are not subtracted; the total is recounted at the
         limit.
@@ -172,11 +173,22 @@ class TcpServer:
         most = self.limits.bytes_unfinished_total_max
         self._unfinished_bytes = self.unfinished_bytes
         if self._unfinished_bytes > most:
-            largest = max(self._connections, key=lambda connection: connection.unfinished_bytes)
-            self._unfinished_bytes -= largest.unfinished_bytes
-            largest.reject_partial_frame()
+            rejected = self._partial_frame_to_reject()
+            self._unfinished_bytes -= rejected.unfinished_bytes
+            rejected.reject_partial_frame()
         # Avoid a recount on every read while the total is near the limit.
         self._recount_bytes = most if self._unfinished_bytes > most else most + (most >> RECOUNT_SHIFT)
+
+    def _partial_frame_to_reject(self) -> TcpConnection:
+        """Spare the largest frames that fit in half the limit, and return the holder of the next largest.
+
+        The largest frames are closest to completion. If they were rejected, clients that keep resending large
+        requests would displace each other and none would finish.
+        """
+        holders = sorted(self._connections, key=lambda connection: connection.unfinished_bytes, reverse=True)
+        totals = accumulate(holder.unfinished_bytes for holder in holders)
+        spared_bytes_max = self.limits.bytes_unfinished_total_max // 2
+        return next(holder for holder, total in zip(holders, totals, strict=True) if total > spared_bytes_max)
 
     @property
     def unfinished_bytes(self) -> int:

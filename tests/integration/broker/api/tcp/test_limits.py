@@ -194,6 +194,24 @@ def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
     run(scenario())
 
 
+def test_frame_closest_to_completion_survives_a_stream_of_competitors() -> None:
+    async def scenario() -> None:
+        async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
+            first = await here.dial()
+            frame = _submit_bytes(first, 400_000)
+            first.writer.write(frame[:-1])
+            await here.until(lambda: here.server.unfinished_bytes == len(frame) - 1)
+            for _ in range(5):
+                competitor = await here.dial()
+                competitor.writer.write(_submit_bytes(competitor, 400_000)[:350_000])
+            await here.until(lambda: here.observer.connections_closed["unfinished"] >= 4)
+
+            first.writer.write(frame[-1:])
+            assert isinstance(await first.reply_to(1), Submitted)
+
+    run(scenario())
+
+
 def test_completed_frames_do_not_count_as_partial() -> None:
     async def scenario() -> None:
         async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
