@@ -168,7 +168,7 @@ async def _largest_group(running: Lab) -> str:
 @asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
     """Headless Chromium."""
-    path = shutil.which("chromium")
+    path = shutil.which("chromium-headless-shell") or shutil.which("chromium")
     assert path, "this measure needs Chromium; `make chromium` installs it"
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     async with async_playwright() as playwright:
