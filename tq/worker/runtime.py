@@ -341,6 +341,7 @@ class Worker:
                 options.concurrency,
                 self._loop,
                 finished,
+                buffer,
             )
         return executors
 

@@ -22,24 +22,38 @@ from tq.app.definition import Kind
 from tq.clock import SystemClock
 from tq.messages import Delivery
 from tq.worker.attempt import AttemptResult, result_from_exception
-from tq.worker.executors.pipe import ENDED, EXTEND, LENGTH_BYTES, PROGRESS, READY, length_of, pack, unpack
+from tq.worker.executors.pipe import (
+    ENDED,
+    EXTEND,
+    LENGTH_BYTES,
+    PROGRESS,
+    READY,
+    MessageBuffer,
+    length_of,
+    pack,
+    unpack,
+)
+from tq.worker.executors.tickets import TicketReader
 from tq.worker.invoke import invoke_async, invoke_sync, run_until_done
 from tq.worker.loading import load_app
 from tq.worker.signals import ignore_stop_signals, reset_signals_after_fork
 from tq.worker.startup import StartupSettings
 
 SHUT_DOWN_WAIT_S = 5.0
+READ_BYTES = 64 * 1024
 
 
 class Child:
     """Runs deliveries from the pipe and sends back results, progress and extensions."""
 
-    def __init__(self, pipe: socket.socket, app: App, kind: Kind) -> None:
+    def __init__(self, pipe: socket.socket, tickets: TicketReader, app: App, kind: Kind) -> None:
         self._pipe = pipe
+        self._tickets = tickets
+        self._is_closed = False
         self._app = app
         self._registry = app.registry(kind)
         self._clock = SystemClock()
-        self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
+        self._messages: SimpleQueue[list[Any] | None] = SimpleQueue()
         self._context = copy_context()
         """Holds the context variables set by hooks. Each async handler gets a copy."""
         self._delivery: Delivery | None = None
@@ -54,8 +68,11 @@ class Child:
             runner.run(lifespan.__aenter__(), context=self._context)
             threading.Thread(target=self._read, name="tq-pipe", daemon=True).start()
             self._send(READY)
-            while (delivery := self._deliveries.get()) is not None:
-                self._delivery = delivery
+            while (message := self._messages.get()) is not None and not self._is_closed:
+                ticket, *fields = message
+                if not self._tickets.claim(ticket):
+                    continue
+                delivery = self._delivery = Delivery(*fields)
                 result = self._attempt(delivery, runner.get_loop())
                 self._delivery = None
                 self._send(ENDED, *result)
@@ -94,13 +111,16 @@ class Child:
                 self._pipe.sendall(pack(message))
 
     def _read(self) -> None:
-        with suppress(EOFError, OSError, ValueError):
-            while True:
-                self._deliveries.put(Delivery(*_read_message(self._pipe)))
+        buffer = MessageBuffer()
+        with suppress(OSError, ValueError):
+            while data := self._pipe.recv(READ_BYTES):
+                for message in buffer.feed(data):
+                    self._messages.put(message)
+        self._is_closed = True
         # The worker closed the pipe or died. An idle child runs its shutdown hooks. A busy one has lost its
         # lease and exits immediately.
         if self._delivery is None:
-            self._deliveries.put(None)
+            self._messages.put(None)
             self._has_ended.wait(SHUT_DOWN_WAIT_S)
         os._exit(0)
 
@@ -123,11 +143,12 @@ def _read_exactly(pipe: socket.socket, count: int) -> bytearray:
 
 
 def main() -> None:
-    _, fd, app_path, kind = sys.argv
+    _, fd, tickets_fd, app_path, kind = sys.argv
     # Ctrl-C and a service manager's SIGTERM are meant for the worker, which drains.
     ignore_stop_signals()
     reset_signals_after_fork()
     pipe = socket.socket(fileno=int(fd))
+    tickets = TicketReader(int(tickets_fd))
     if settings := _read_message(pipe):
         startup = StartupSettings(*settings)
         app = startup.load_app()
@@ -135,7 +156,7 @@ def main() -> None:
     else:
         sys.path.insert(0, os.getcwd())
         app = load_app(app_path)
-    Child(pipe, app, cast("Kind", kind)).serve()
+    Child(pipe, tickets, app, cast("Kind", kind)).serve()
 
 
 if __name__ == "__main__":

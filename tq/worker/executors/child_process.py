@@ -11,12 +11,16 @@ import os
 import signal
 import socket
 import sys
+from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol, cast
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.executors.pipe import ENDED, EXTEND, PROGRESS, READY, MessageBuffer, pack
+from tq.worker.executors.tickets import TicketIssuer
+from tq.worker.executors.wear import Wear
 from tq.worker.startup import StartupSettings
 
 log = get_logger("worker")
@@ -49,7 +53,8 @@ class ChildListener(Protocol):
 class ChildProcess:
     """One child process.
 
-    run: the attempt it is running.
+    runs: the attempts sent to it that have no result yet, in order. It runs one at a time.
+    tasks_run: the results it has sent.
     started: set when it is ready or has failed to start.
     is_killed: it was sent SIGKILL and may not have exited yet.
     """
@@ -58,26 +63,36 @@ class ChildProcess:
         self, owner: ChildListener, loop: asyncio.AbstractEventLoop, command: ChildCommand, directory: str
     ) -> None:
         """Start the child in the background, in `directory`."""
-        self.run: RunningAttempt | None = None
+        self.runs: deque[RunningAttempt] = deque()
         self.pid = 0
         self.is_ready = False
         self.tasks_run = 0
+        self.wear = Wear(loop.time())
         self.started = asyncio.Event()
         self.exited = asyncio.Event()
         self._owner = owner
         self._loop = loop
         self._reassembly = MessageBuffer()
         self._pipe: asyncio.WriteTransport | None = None
+        self._tickets: TicketIssuer | None = None
         self._process: asyncio.SubprocessTransport | None = None
         self.is_killed = False
         self._spawn_task = loop.create_task(self._start(command, directory))
 
-    def take(self, run: RunningAttempt) -> None:
-        """Send an attempt to the child, which must be ready and idle."""
-        assert self._pipe is not None and self.run is None
-        self.run = run
-        self.tasks_run += 1
-        self._pipe.write(pack(run.delivery))
+    def send(self, runs: Sequence[RunningAttempt]) -> None:
+        """Queue attempts in the child, which must be ready. It may hold TICKETS_MAX in all."""
+        assert self._tickets is not None
+        self.runs += runs
+        tickets = self._tickets.issue(len(runs))
+        # If the child has just died, its exit finds these tickets unread.
+        if self._pipe is not None and not self._pipe.is_closing():
+            messages = [pack((ticket, *run.delivery)) for ticket, run in zip(tickets, runs, strict=True)]
+            self._pipe.write(b"".join(messages))
+
+    def recall(self) -> list[RunningAttempt]:
+        """Remove and return the attempts that the child has not started. It will skip them."""
+        count = self._tickets.recall() if self._tickets is not None else 0
+        return [self.runs.pop() for _ in range(count)][::-1]
 
     def kill(self) -> None:
         """SIGKILL the child's process group. A child still being spawned is killed once it exists."""
@@ -97,6 +112,7 @@ class ChildProcess:
 
     async def _start(self, command: ChildCommand, directory: str) -> None:
         try:
+            tickets = self._tickets = TicketIssuer()
             ours, theirs = socket.socketpair()
         except OSError as error:
             self._gone(f"could not be started: {error}")
@@ -111,12 +127,13 @@ class ChildProcess:
                 "-m",
                 "tq.worker.executors.child",
                 str(theirs.fileno()),
+                str(tickets.read_fd),
                 command.app_path,
                 command.kind,
                 stdin=None,
                 stdout=None,
                 stderr=None,
-                pass_fds=(theirs.fileno(),),
+                pass_fds=(theirs.fileno(), tickets.read_fd),
                 start_new_session=True,
                 cwd=directory,
             )
@@ -149,7 +166,7 @@ class ChildProcess:
             self.kill()
 
     def _on_message(self, message_type: int, fields: list[object]) -> None:
-        run = self.run
+        run = self.runs[0] if self.runs else None
         if message_type == READY:
             self.is_ready = True
             self.started.set()
@@ -157,8 +174,10 @@ class ChildProcess:
         elif run is None:
             return
         elif message_type == ENDED:
-            self.run = None
-            self._owner.on_ended(self, run, AttemptResult(*fields))  # type: ignore[arg-type]
+            result = AttemptResult(*fields)  # type: ignore[arg-type]
+            self.runs.popleft()
+            self.tasks_run += 1
+            self._owner.on_ended(self, run, result)
         elif message_type == PROGRESS:
             permille, text = fields
             run.context.progress(cast("int", permille) / 1000, cast("str", text))
@@ -184,6 +203,9 @@ class ChildProcess:
             self.exited.set()
             self.started.set()
             self._owner.on_exited(self, how)
+            if self._tickets is not None:
+                self._tickets.close()
+                self._tickets = None
 
 
 class _Pipe(asyncio.Protocol):

@@ -1,6 +1,7 @@
 """Framing between the worker and a child process: a 4-byte big-endian length, then a msgpack array.
 
-The worker sends its StartupSettings, then Deliveries. The child sends `[type, *fields]`. Nothing is pickled.
+The worker sends its StartupSettings, then `[ticket, *Delivery]` for each task. The child sends
+`[type, *fields]`. Nothing is pickled.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Stopping an attempt sends SIGKILL to the child's process group. If a child dies, its attempt ends as CRASH
 with the exit code or signal, and uses no retry. Children are spawned, because forking a threaded process is
 unsafe. Each runs one task at a time, and a spare is started in advance. This module runs on the main loop.
+
+A busy child also holds a short queue of tasks lent by the prefetch buffer, so that it need not wait for the
+worker between tasks. They count as prefetched until their turn comes, and can be recalled (see `tickets`).
 """
 
 from __future__ import annotations
@@ -11,16 +14,22 @@ import asyncio
 import os
 from collections import deque
 from contextlib import suppress
+from itertools import pairwise
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
 from tq.worker.executors.child_process import ChildCommand, ChildProcess
+from tq.worker.executors.tickets import TICKETS_MAX
+from tq.worker.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
 
-TASKS_PER_CHILD_MAX = 1_000
-"""A child is replaced after this many tasks, to bound leaks."""
+PIPELINE_TASKS_MAX = TICKETS_MAX
+PIPELINE_PAYLOAD_BYTES_MAX = 16 * 1024
+"""A larger task is sent only when its turn comes, since a recall would waste the copy."""
+STALL_S = 0.005
+"""A task that has been queued in a child for one to two times this long is recalled."""
 START_FAILURES_MAX = 3
 """After this many consecutive startup failures, waiting tasks are requeued without using a retry."""
 START_PAUSE_S = 0.5
@@ -29,16 +38,24 @@ CLOSE_WAIT_S = 2.0
 
 
 class ProcessExecutor:
-    """A pool of at most `size` children. Attempts queue only while a child is starting."""
+    """A pool of `size` children, and as many replacements. Attempts wait only while a child is starting."""
 
     def __init__(
-        self, command: ChildCommand, size: int, loop: asyncio.AbstractEventLoop, finished: FinishedCallback
+        self,
+        command: ChildCommand,
+        size: int,
+        loop: asyncio.AbstractEventLoop,
+        finished: FinishedCallback,
+        buffer: PrefetchBuffer,
     ) -> None:
         self._command = command
         self._directory = os.getcwd()  # a thread handler may call chdir later
         self._size = size
         self._loop = loop
         self._finished = finished
+        self._buffer = buffer
+        buffer.set_borrower(self._recall_all)
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._waiting: deque[RunningAttempt] = deque()
         self._idle: list[ChildProcess] = []
         self._children: set[ChildProcess] = set()
@@ -71,8 +88,11 @@ class ProcessExecutor:
         self._add_children()
 
     def stop(self, run: RunningAttempt) -> None:
-        if isinstance(run.runner, ChildProcess):
-            run.runner.kill()
+        if isinstance(child := run.runner, ChildProcess):
+            self._recall(child)
+            # If the child has started a later task, this one has finished and its result is in the pipe.
+            if child.runs and child.runs[-1] is run:
+                child.kill()
         elif run in self._waiting:
             self._waiting.remove(run)
             self._finished(
@@ -84,6 +104,8 @@ class ProcessExecutor:
 
     async def close(self) -> None:
         self._is_closing = True
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
         children = list(self._children)
         # Idle children get time to run their shutdown hooks and flush logs and error reports.
         idle = list(self._idle)
@@ -100,22 +122,31 @@ class ProcessExecutor:
     def on_ready(self, child: ChildProcess) -> None:
         self._start_failures = 0
         self._give_work(child)
+        if worn := self._worn_children():
+            self._replace(worn[0])
 
     def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None:
-        if child.tasks_run >= TASKS_PER_CHILD_MAX:
-            child.retire()
-            self._children.discard(child)
-            self._add_children()
-        else:
-            self._give_work(child)
+        wear = child.wear
+        was_due = wear.is_due
+        wear.update(child.pid, child.tasks_run, self._loop.time())
+        if child.runs:
+            self._hand_over(child, run, child.runs[0])
+        if wear.is_spent:
+            self._replace(child)
+        elif not child.is_killed:
+            self._refill(child, run)
+            if wear.is_due and not was_due:
+                self._add_children()
         self._finished(run, result)
 
     def on_exited(self, child: ChildProcess, how: str) -> None:
         self._children.discard(child)
         if child in self._idle:
             self._idle.remove(child)
-        run = child.run
-        if run is not None:
+        crashed = self._take_back_unstarted(child)
+        crashed += child.runs
+        child.runs.clear()
+        for run in crashed:
             if run.stop_cause < 0:
                 log.error("child_died", f"a child process {how}", pid=child.pid, task_id=run.context.task_id)
             self._finished(run, AttemptResult(CRASH, error=f"the process that ran the task {how}"))
@@ -125,6 +156,68 @@ class ProcessExecutor:
             self._start_failed(how)
         else:
             self._add_children()
+
+    # Pipelining
+
+    def _refill(self, child: ChildProcess, finished: RunningAttempt) -> None:
+        """Give a child that has finished a task its next ones."""
+        if not child.runs:
+            successor = None if self._waiting else self._buffer.take_after(finished)
+            if successor is None:
+                self._give_work(child)
+                return
+            self._dispatch(child, successor)
+        if len(child.runs) <= PIPELINE_TASKS_MAX // 2:
+            share = -(-self._buffer.available // self._size)
+            count = min(share, PIPELINE_TASKS_MAX - len(child.runs))
+            if runs := self._buffer.lend("process", count, PIPELINE_PAYLOAD_BYTES_MAX):
+                child.send(runs)
+                if self._stall_timer is None:
+                    self._check_stalls({})
+
+    def _hand_over(self, child: ChildProcess, previous: RunningAttempt, run: RunningAttempt) -> None:
+        """Count a queued task as started, in the slot of the task before it."""
+        if run.is_waiting:
+            run.runner = child
+            self._buffer.start_lent(run, previous)
+
+    def _recall(self, child: ChildProcess) -> None:
+        """Return the child's queued tasks to the buffer. Afterwards all its attempts count as started."""
+        if not (child.runs and child.runs[-1].is_waiting):
+            return
+        runs = child.recall()
+        for previous, run in pairwise(child.runs):
+            self._hand_over(child, previous, run)
+        if runs and not runs[0].is_waiting:
+            child.send([runs.pop(0)])  # it has a slot already and is next in the child
+        self._buffer.restore(runs)
+
+    def _recall_all(self) -> None:
+        for child in self._children:
+            self._recall(child)
+
+    def _check_stalls(self, newest: dict[ChildProcess, RunningAttempt]) -> None:
+        """Recall the queue of each child that has not reached its newest task of the previous check."""
+        for child, run in newest.items():
+            if run.is_waiting and run in child.runs:
+                self._recall(child)
+        newest = {child: child.runs[-1] for child in self._children if len(child.runs) > 1}
+        self._stall_timer = self._loop.call_later(STALL_S, self._check_stalls, newest) if newest else None
+
+    def _take_back_unstarted(self, child: ChildProcess) -> list[RunningAttempt]:
+        """Move a dead child's unstarted tasks elsewhere. Returns the one that must end with it, if any.
+
+        A child's first task is blamed even if it had not started: receiving it may be what kills every child.
+        """
+        self._recall(child)
+        ended = []
+        for run in child.recall():
+            if run.stop_cause >= 0 or not child.tasks_run:
+                ended.append(run)
+            else:
+                run.runner = None
+                self.start(run)
+        return ended
 
     # Pool management
 
@@ -139,14 +232,30 @@ class ProcessExecutor:
     def _dispatch(self, child: ChildProcess, run: RunningAttempt) -> None:
         run.runner = child
         run.context.begin()  # waiting for a child does not count toward the timeout
-        child.take(run)
+        child.send([run])
+
+    def _worn_children(self) -> list[ChildProcess]:
+        """The children that work on until their replacements are ready."""
+        return [child for child in self._children if child.wear.is_due and not child.wear.is_spent]
+
+    def _replace(self, child: ChildProcess) -> None:
+        """Give the child no more tasks, and let it exit once it is idle."""
+        child.wear.is_spent = True
+        self._recall(child)
+        if not child.runs:
+            child.retire()
+            self._children.discard(child)
+            if child in self._idle:
+                self._idle.remove(child)
+        self._add_children()
 
     def _add_children(self) -> None:
-        """Start a child for each waiting attempt, or one spare so that the next task starts immediately."""
+        """Start a child for each waiting attempt or one spare, and a replacement for each worn child."""
         starting = sum(not child.is_ready for child in self._children)
         spare = 0 if self._idle or self._start_failures else 1
-        wanted = max(len(self._waiting), spare) - starting
-        for _ in range(min(wanted, self._size - len(self._children))):
+        wanted = max(len(self._waiting), spare) + len(self._worn_children()) - starting
+        fresh = sum(not child.wear.is_due for child in self._children)
+        for _ in range(min(wanted, self._size - fresh, 2 * self._size - len(self._children))):
             if not self._is_closing:
                 self._add_child()
 

@@ -1,0 +1,197 @@
+"""The process executor: tasks queued in busy children, and replacing children."""
+
+import asyncio
+import ctypes
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from lab.processes import wait_until
+from tests.integration.worker import victim
+from tests.integration.worker.broker_double import WAIT_S
+from tests.integration.worker.harness import run, running_worker, until
+from tests.support.paths import ROOT
+from tq import App, ids
+from tq.app.serialization import pack_arguments
+from tq.clock import ManualClock
+from tq.limits import PREFETCH_WAIT_MS_MAX
+from tq.messages import Abort, Delivery, Prefetch
+from tq.task import Cause
+from tq.worker.executors import processes, wear
+from tq.worker.runtime import WorkerOptions
+
+OPTIONS = WorkerOptions(concurrency=1, app_path=f"{__name__}:app")
+LEAKED = []
+
+
+def append(path):
+    with open(path, "a") as file:
+        file.write("ran")
+
+
+def hold_gil():
+    ctypes.PyDLL(None).sleep(3600)
+
+
+def leak(kind):
+    LEAKED.append(
+        b"x" * (wear.RSS_GROWTH_BYTES_MAX + 2**22) if kind == "memory" else [os.dup(0) for _ in range(101)]
+    )
+    return os.getpid()
+
+
+app = App()
+for function in (append, hold_gil, leak, victim.pid, victim.exit_with, victim.end_when_told):
+    app.task(name=function.__name__, kind="process")(function)
+
+
+def prefetch(it, *calls, timeout_ms=60_000):
+    """Deliver (task type, *arguments) calls as one prefetched batch, and return their leases."""
+    deliveries = tuple(
+        Delivery(
+            ids.new_id(), 1, name, pack_arguments(args, {}, of=name), 1, timeout_ms, "default", 150, 1, 3
+        )._replace(is_prefetched=True)
+        for name, *args in calls
+    )
+    leases = {(each.task_id, each.token): each for each in deliveries}
+    it.broker.leased.update(leases)
+    it.worker.on_deliver(deliveries)
+    return list(leases)
+
+
+async def causes(it, keys):
+    return [(await it.broker.settlement(key)).cause for key in keys]
+
+
+async def pid_of(it, *call):
+    (key,) = prefetch(it, call or ("pid",))
+    return msgpack.unpackb((await it.broker.settlement(key)).result)
+
+
+@pytest.fixture
+def tasks_stay_queued(monkeypatch):
+    """With this and a manual clock, a task queued in a child is not recalled for having waited."""
+    monkeypatch.setattr(processes, "STALL_S", 3600)
+
+
+def test_a_child_runs_its_queue_without_the_worker(tmp_path, tasks_stay_queued):
+    async def scenario():
+        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+            keys = prefetch(it, ("pid",), ("end_when_told", str(tmp_path)), ("append", str(tmp_path / "log")))
+            await it.broker.settlement(keys[0])
+            assert it.worker.counts.running == 1
+            (tmp_path / "end").touch()
+            wait_until((tmp_path / "log").exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
+            assert await causes(it, keys) == [Cause.DONE] * 3
+
+    run(scenario())
+
+
+def test_only_the_running_task_is_blamed_for_a_crash(tmp_path, tasks_stay_queued):
+    async def scenario():
+        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+            logs = [tmp_path / name for name in "abc"]
+            keys = prefetch(it, ("pid",), ("exit_with", 3), *(("append", str(log)) for log in logs))
+            assert await causes(it, keys) == [Cause.DONE, Cause.CRASH, *[Cause.DONE] * 3]
+            assert [log.read_text() for log in logs] == ["ran"] * 3
+
+    run(scenario())
+
+
+def test_tasks_do_not_wait_behind_one_that_holds_the_gil(tmp_path):
+    async def scenario():
+        async with running_worker(app, replace(OPTIONS, concurrency=2), clock=ManualClock()) as it:
+            logs = [tmp_path / str(number) for number in range(40)]
+            keys = prefetch(it, ("pid",), ("pid",), ("hold_gil",), *(("append", str(log)) for log in logs))
+            assert await causes(it, keys[3:]) == [Cause.DONE] * 40
+            assert [log.read_text() for log in logs] == ["ran"] * 40
+
+    run(scenario())
+
+
+def test_a_queued_task_that_is_cancelled_or_returned_never_starts(tmp_path, tasks_stay_queued):
+    async def scenario():
+        clock, log = ManualClock(), tmp_path / "log"
+        async with running_worker(app, OPTIONS, clock=clock) as it:
+            first, running, cancelled, overdue = prefetch(
+                it, ("pid",), ("end_when_told", str(tmp_path)), ("append", str(log)), ("append", str(log))
+            )
+            pid = msgpack.unpackb((await it.broker.settlement(first)).result)
+            it.worker.on_abort(Abort(((*cancelled, "by request"),)))
+            clock.advance(PREFETCH_WAIT_MS_MAX + 1)
+            await it.broker.until(
+                lambda: any(overdue in each.returned for each in it.broker.of_type(Prefetch))
+            )
+            (tmp_path / "end").touch()
+            assert await causes(it, (running, cancelled)) == [Cause.DONE, Cause.CANCELLED]
+            assert await pid_of(it) == pid
+            assert not log.exists()
+
+    run(scenario())
+
+
+def test_time_queued_in_a_child_does_not_count_toward_the_timeout(tmp_path, tasks_stay_queued):
+    async def scenario():
+        clock = ManualClock()
+        async with running_worker(app, OPTIONS, clock=clock) as it:
+            first, _ = prefetch(it, ("pid",), ("end_when_told", str(tmp_path)))
+            (queued,) = prefetch(it, ("hold_gil",), timeout_ms=50)
+            await it.broker.settlement(first)
+            clock.advance(60)
+            (tmp_path / "end").touch()
+            # The sweep that reports it as started also checks its deadline.
+            await it.broker.until(lambda: any(queued in each.started for each in it.broker.of_type(Prefetch)))
+            it.worker.on_abort(Abort(((*queued, "by request"),)))
+            assert await causes(it, [queued]) == [Cause.CANCELLED]
+
+    run(scenario())
+
+
+def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks_stay_queued):
+    async def scenario():
+        log = tmp_path / "log"
+        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+            keys = prefetch(it, ("pid",), ("end_when_told", str(tmp_path)), ("append", str(log)))
+            pid = msgpack.unpackb((await it.broker.settlement(keys[0])).result)
+            (tmp_path / "end").touch()
+            wait_until(log.exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
+            it.worker.on_abort(Abort(((*keys[1], "by request"),)))
+            assert await causes(it, keys[1:]) == [Cause.CANCELLED, Cause.DONE]
+            assert await pid_of(it) == pid
+
+    run(scenario())
+
+
+def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monkeypatch):
+    monkeypatch.setattr(wear, "TASKS_PER_CHILD", 3)
+    monkeypatch.setattr(wear, "AGE_S_MIN", 0)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.chdir(tmp_path)
+    module, gate, source = tmp_path / "gated.py", tmp_path / "gate", f"from {__name__} import app\n"
+    module.write_text(source)
+    os.mkfifo(gate)
+
+    async def scenario():
+        async with running_worker(app, replace(OPTIONS, app_path="gated:app"), clock=ManualClock()) as it:
+            module.write_text(f"open({str(gate)!r}).read()\n{source}")
+            (old,) = {await pid_of(it) for _ in range(10)}
+            await asyncio.to_thread(gate.write_text, "")
+            await until(lambda: not Path(f"/proc/{old}").exists())
+            assert await pid_of(it) != old
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", ["memory", "descriptors"])
+def test_a_leaking_child_stops_at_the_second_check(kind, monkeypatch):
+    monkeypatch.setattr(wear, "CHECK_EVERY_TASKS", 2)
+
+    async def scenario():
+        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+            pids = [await pid_of(it), await pid_of(it, "leak", kind), *[await pid_of(it) for _ in range(3)]]
+            assert pids[0] == pids[1] != pids[4]
+
+    run(scenario())

@@ -1,0 +1,57 @@
+"""Decides when a child process is replaced, to bound what its tasks leak."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import psutil
+
+TASKS_PER_CHILD = 1_000
+AGE_S_MIN = 30.0
+"""A child is replaced once it reaches both. Starting one costs as much CPU as thousands of quick tasks."""
+CHECK_EVERY_TASKS = 500
+RSS_GROWTH_BYTES_MAX = 32 * 1024**2
+DESCRIPTORS_GROWTH_MAX = 100
+"""A child that has grown by either since its first task is replaced at any age."""
+
+
+class Usage(NamedTuple):
+    rss_bytes: int
+    descriptors: int
+
+
+class Wear:
+    """The state of one child.
+
+    is_due: a replacement should start. The child keeps working until that is ready.
+    is_spent: it must take no more tasks: it was replaced, or it has been over a growth limit at two checks.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self.is_due = False
+        self.is_spent = False
+        self._started_s = now_s
+        self._baseline: Usage | None = None
+        self._has_grown = False
+
+    def update(self, pid: int, tasks_run: int, now_s: float) -> None:
+        """Call after each task."""
+        if tasks_run >= TASKS_PER_CHILD and now_s - self._started_s >= AGE_S_MIN:
+            self.is_due = True
+        if (tasks_run > 1 and tasks_run % CHECK_EVERY_TASKS) or (usage := _usage_of(pid)) is None:
+            return
+        baseline = self._baseline = self._baseline or usage
+        if (
+            usage.rss_bytes - baseline.rss_bytes > RSS_GROWTH_BYTES_MAX
+            or usage.descriptors - baseline.descriptors > DESCRIPTORS_GROWTH_MAX
+        ):
+            self.is_spent |= self._has_grown
+            self.is_due = self._has_grown = True
+
+
+def _usage_of(pid: int) -> Usage | None:
+    try:
+        process = psutil.Process(pid)
+        return Usage(process.memory_info().rss, process.num_fds())
+    except (psutil.Error, OSError):  # it has exited, or this process is out of descriptors
+        return None
