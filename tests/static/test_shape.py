@@ -20,6 +20,9 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
     r"\btime\.sleep\(": (
         (
             "lab/processes.py",
+            "benchmarks/peers/probe.py",  # these three sleep for a measured time
+            "benchmarks/peers/trial.py",
+            "benchmarks/peers/workloads.py",
             "tests/system/worker/test_lease_keeper.py",  # in these two, sleeping is the task under test
             "tests/system/worker/test_supervisor.py",
             "tests/integration/worker/victim.py",
