@@ -88,7 +88,7 @@ def _adoption(
             from tq.integrations.rustq.migration import QueueMigration
             from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
         except ImportError as error:
-            raise failure(f"{error}; adopting needs `pip install 'tq[rustq]'`") from error
+            raise failure(f"{error}; install tq's `rustq` extra: pip install '.[rustq]'") from error
         from tq.integrations.rustq.names import names_of
         from tq.integrations.rustq.plugins import storage_of
 

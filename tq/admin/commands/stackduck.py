@@ -270,7 +270,7 @@ def _inspect(
         last = tool.stderr.read().strip().splitlines()[-1:]
         reason = last[0] if last else "the stores could not be read"
         if not last or "ModuleNotFoundError" in reason:
-            reason += "; StackDuck's stores need `pip install 'tq[stackduck]'`"
+            reason += "; install tq's `stackduck` extra: pip install '.[stackduck]'"
         raise failure(reason)
 
 

@@ -236,7 +236,7 @@ def test_libraries_that_are_missing_are_named_with_how_to_install_them(tmp_path:
     done = Admin().run(
         "stackduck", "check", "--redis-url", "redis://r", "--database-url", "postgres://h/d", PYTHONPATH=path
     )
-    assert (done.exit_code, "pip install 'tq[stackduck]'" in done.errors) == (1, True), done
+    assert (done.exit_code, "pip install '.[stackduck]'" in done.errors) == (1, True), done
 
 
 @pytest.mark.parametrize(
