@@ -61,6 +61,7 @@ from tq.messages import (
     Watch,
     WorkerView,
 )
+from tq.messages.kv import KvItem
 from tq.retry import DELAY_MS_MAX, RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
 
@@ -191,6 +192,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[bool, Since(2)]": flags,
     "Annotated[int, Since(2)]": numbers,
     "Latency": latencies,
+    "tuple[int, ...]": listed(numbers),
+    "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
     "Uuid": ids,
     "LongText": texts,
     "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),
