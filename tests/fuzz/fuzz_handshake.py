@@ -13,7 +13,7 @@ with atheris.instrument_imports(include=["tq.protocol"]):
 from tests.unit.protocol.cases import CASES
 
 encoder = Encoder()
-STRANGERS = (
+OTHER_PROTOCOLS = (
     b"GET / HTTP/1.1\r\n\r\n",
     b"*1\r\n$4\r\nPING\r\n",
     b"\x16\x03\x01",
@@ -34,4 +34,4 @@ def target(data: bytes) -> None:
 
 
 if __name__ == "__main__":
-    run(target, [*STRANGERS, *(case.data for case in CASES)])
+    run(target, [*OTHER_PROTOCOLS, *(case.data for case in CASES)])

@@ -28,7 +28,7 @@ TERMINAL = pytest.StashKey[TextIO]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addini("watchdog_grace", "seconds a test has to clean up after its time-out", default="30")
+    parser.addini("watchdog_grace", "seconds a test has to clean up after its timeout", default="30")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -48,7 +48,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
-    """pytest has just called it off."""
+    """Re-arm the fallback, which pytest cancels after a failure."""
     if TIMER in node.stash:
         _set_last_resort(node)
 

@@ -125,22 +125,22 @@ async def _inject(
     found = struck if leaves_majority else healed
     if found is not None:
         history.recoveries[name].append(found)
-        history.told(f"{name}: again after {found:.2f} s, over after {time.monotonic() - start:.1f} s")
+        history.report(f"{name}: recovered in {found:.2f} s, ended after {time.monotonic() - start:.1f} s")
 
 
 async def _verify(testbed: ClusterTestbed, register: Register) -> None:
     history, brokers = testbed.history, testbed.brokers
-    history.told("no more faults; judging")
+    history.report("no more faults; verifying")
     try:
         await check_history(brokers.addresses, history, register)
     except TqError as error:
-        history.violated(f"the judge got no answer: {error}")
+        history.violated(f"verification got no reply: {error}")
     testbed.workers.close()
     await testbed.revive()
     for name in brokers.names:
         if not brokers.is_running(name):
             testbed.ended_by_itself(name)
-    history.told("every task compared; comparing the nodes")
+    history.report("every task compared; comparing the nodes")
     await check_equal(brokers, history)
     for term, leaders in brokers.roles.split_terms.items():
         history.violated(f"term {term} had {len(leaders)} leaders: {', '.join(sorted(leaders))}")

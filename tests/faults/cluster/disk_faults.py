@@ -27,7 +27,7 @@ async def damaged(testbed: ClusterTestbed) -> AsyncIterator[bool]:
     await testbed.start(name)
     is_rebuilt = any(event.get("event") == "needs_repair" for event in testbed.brokers.process(name).events())
     history.counts["damages that were noticed" if is_rebuilt else "damages that did not matter"] += 1
-    history.told(f"{name}: {what}: {'it is rebuilt' if is_rebuilt else 'it started'}")
+    history.report(f"{name}: {what}: {'it is rebuilt' if is_rebuilt else 'it started'}")
     yield True
     await testbed.wait_until_healthy()
 

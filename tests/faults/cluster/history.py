@@ -13,7 +13,7 @@ VIOLATIONS_KEPT = 50
 class History:
     """Written during the campaign and verified afterwards. Task ids are 16 bytes."""
 
-    told: Callable[[str], None]
+    report: Callable[[str], None]
     """receives progress and violations as they happen"""
     acknowledged: set[bytes] = field(default_factory=set)
     """every task whose submit was answered with success"""
@@ -31,6 +31,6 @@ class History:
 
     def violated(self, text: str) -> None:
         self.counts["violations"] += 1
-        self.told(f"violated: {text}")
+        self.report(f"violated: {text}")
         if len(self.violations) < VIOLATIONS_KEPT:
             self.violations.append(text)

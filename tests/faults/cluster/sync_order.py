@@ -45,9 +45,9 @@ def synced_at(seen: Iterable[Call], task_ids: Collection[bytes]) -> dict[bytes, 
     found: dict[bytes, float] = {}
     for log in logs.values():
         for task_id in task_ids:
-            moment = log.synced_at(task_id)
-            if moment is not None:
-                found[task_id] = min(moment, found.get(task_id, moment))
+            timestamp = log.synced_at(task_id)
+            if timestamp is not None:
+                found[task_id] = min(timestamp, found.get(task_id, timestamp))
     return found
 
 
@@ -62,10 +62,10 @@ class Unproven(NamedTuple):
 def unproven(answered: Mapping[bytes, float], synced: Mapping[str, Mapping[bytes, float]]) -> list[Unproven]:
     """`answered`: task id -> reply time. `synced`: node -> task id -> sync time."""
     found = []
-    for task_id, moment in answered.items():
-        in_time = tuple(node for node, disk in synced.items() if disk.get(task_id, moment) < moment)
+    for task_id, timestamp in answered.items():
+        in_time = tuple(node for node, disk in synced.items() if disk.get(task_id, timestamp) < timestamp)
         if 2 * len(in_time) <= len(synced):
-            found.append(Unproven(task_id, moment, in_time))
+            found.append(Unproven(task_id, timestamp, in_time))
     return found
 
 
@@ -111,9 +111,9 @@ def _unframed(content: bytes) -> tuple[bytes, list[tuple[int, int]]]:
     """
     row, places, at = bytearray(), list[tuple[int, int]](), 0
     while at + FRAGMENT.size <= len(content):
-        room = BLOCK_BYTES - at % BLOCK_BYTES
-        if room < FRAGMENT.size:
-            at += room
+        bytes_left = BLOCK_BYTES - at % BLOCK_BYTES
+        if bytes_left < FRAGMENT.size:
+            at += bytes_left
             continue
         _, length, _ = FRAGMENT.unpack_from(content, at)
         start = at + FRAGMENT.size

@@ -113,7 +113,7 @@ def test_voter_that_was_just_added_is_elected_by_one_that_has_not_read_so(seed: 
 
 
 @pytest.mark.parametrize("victim", [LEADER, 1], ids=["made", "received"])
-def test_flipped_bits_in_a_snapshot_are_noticed_and_whoever_needs_it_gets_another(victim: int) -> None:
+def test_corrupt_snapshot_is_detected_and_sent_again(victim: int) -> None:
     cut = (Fault(2.0, "isolate", 1, 0, 4.0), Fault(2.0, "isolate", 1, 2, 4.0))
     flips = tuple(Fault(6.0 + step / 20, "flip_snapshot", victim, 0, 0.0) for step in range(30))
     options = Options(seconds=9.0, rate=15.0, compact_entries=20, latency=(0.0005, 0.03))

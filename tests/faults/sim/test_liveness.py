@@ -17,7 +17,7 @@ from tests.sim.schedule import Options
 from tests.sim.workload import Workload
 from tests.sim.world import World
 
-PATIENCE_SECONDS = 15.0
+TIMEOUT_SECONDS = 15.0
 
 
 @contextmanager
@@ -39,8 +39,8 @@ def running(seed: int, nodes: int, *, batch_bytes: int = 65_536) -> Iterator[Clu
 
 def wait(cluster: Cluster, condition: Callable[[], bool]) -> None:
     world = cluster.world
-    world.run_until(world.now + PATIENCE_SECONDS, unless=condition)
-    assert condition(), f"not within {PATIENCE_SECONDS} s"
+    world.run_until(world.now + TIMEOUT_SECONDS, unless=condition)
+    assert condition(), f"not within {TIMEOUT_SECONDS} s"
 
 
 def cut_off(cluster: Cluster, node: SimNode) -> None:
@@ -65,8 +65,8 @@ def test_rebuilt_node_that_alone_holds_everything_is_elected_by_one_that_was_dow
         wait(cluster, lambda: cluster.leader is not None)
         leader = cluster.leader
         assert leader is not None
-        rebuilt, away, late, lost = (node for node in cluster.nodes if node is not leader)
-        cut_off(cluster, away)
+        rebuilt, isolated, late, lost = (node for node in cluster.nodes if node is not leader)
+        cut_off(cluster, isolated)
         rebuilt.lose_disk()
         rebuilt.start()
         wait(cluster, lambda: leader.raft is not None and leader.raft.is_whole(rebuilt.name, rebuilt.disk_id))
@@ -89,8 +89,8 @@ def test_rebuilt_node_is_elected_when_the_one_that_knows_its_disk_has_not_heard_
         wait(cluster, lambda: cluster.leader is not None)
         leader = cluster.leader
         assert leader is not None
-        rebuilt, away, late, lost = (node for node in cluster.nodes if node is not leader)
-        cut_off(cluster, away)
+        rebuilt, isolated, late, lost = (node for node in cluster.nodes if node is not leader)
+        cut_off(cluster, isolated)
         rebuilt.lose_disk()
         rebuilt.start()
         wait(cluster, lambda: is_certain(late, rebuilt, votes=False))

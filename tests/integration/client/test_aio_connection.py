@@ -358,7 +358,7 @@ def test_many_callers_lose_no_reply_while_connections_are_cut(run: Run) -> None:
     run(scenario)
 
 
-def test_pool_opens_as_many_connections_as_it_was_told(run: Run) -> None:
+def test_pool_opens_the_configured_number_of_connections(run: Run) -> None:
     async def scenario(broker: FakeBroker) -> None:
         async with AsyncClient(broker.address, pool_size=3) as client:
             await asyncio.gather(*[client.ping() for _ in range(30)])

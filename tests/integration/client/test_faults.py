@@ -29,7 +29,7 @@ pytestmark = pytest.mark.parametrize("flavour", FLAVOURS)
 
 
 @contextmanager
-def nobody() -> Iterator[str]:
+def closed_port() -> Iterator[str]:
     """Return an address with no listener."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
@@ -207,7 +207,7 @@ def test_server_that_is_no_broker_is_reported_immediately(flavour: str) -> None:
 
 def test_no_listener_is_unavailable_at_the_deadline(flavour: str) -> None:
     with (
-        nobody() as address,
+        closed_port() as address,
         ClientDriver(flavour, address, timeout=0.5) as client,
         pytest.raises(BrokerUnavailable, match=f"cannot reach {address}"),
     ):
@@ -229,7 +229,7 @@ def test_peer_that_never_answers_the_hello_is_unavailable(flavour: str) -> None:
 
 def test_dead_first_address_is_skipped(flavour: str) -> None:
     with (
-        nobody() as dead,
+        closed_port() as dead,
         FakeBroker() as broker,
         ClientDriver(flavour, f"{dead},{broker.address}") as client,
     ):
@@ -364,5 +364,5 @@ def test_task_that_ended_while_the_connection_was_down_is_not_missed(flavour: st
 
 
 def test_wait_without_any_broker_ends_with_timeout_error(flavour: str) -> None:
-    with nobody() as address, ClientDriver(flavour, address) as client, pytest.raises(TimeoutError):
+    with closed_port() as address, ClientDriver(flavour, address) as client, pytest.raises(TimeoutError):
         client.wait_for_result(ids.to_text(ids.new_id()), timeout=0.2)

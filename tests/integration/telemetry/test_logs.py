@@ -183,8 +183,8 @@ def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
     with logged() as kept:
         with_engine(scenario)
 
-    told = [(line["level"], line["event"]) for line in kept.lines() if line["event"].startswith("worker")]
-    assert told == [
+    matching = [(line["level"], line["event"]) for line in kept.lines() if line["event"].startswith("worker")]
+    assert matching == [
         ("info", "worker_registered"),
         ("info", "worker_draining"),
         ("info", "worker_gone"),
@@ -292,12 +292,12 @@ def test_hundreds_of_failures_of_a_real_worker_flood_neither_log_nor_show_a_payl
         text = process.log_path.read_text()
         assert SECRET not in text
         lines = list(process.events())
-        told = [line for line in lines if line["event"] == "task_failed"]
-        assert told
-        assert {line["level"] for line in told} == {"error"}
+        matching = [line for line in lines if line["event"] == "task_failed"]
+        assert matching
+        assert {line["level"] for line in matching} == {"error"}
         assert all(
             line["component"] == who and {"task_id", "worker_id", "duration_ms"} <= line.keys()
-            for line in told
+            for line in matching
         )
-        assert len(told) < count / 2
+        assert len(matching) < count / 2
         assert all(list(line)[:5] == LEADING for line in lines)

@@ -25,7 +25,7 @@ from tq.telemetry.metrics_server import (
 GET = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
-def with_door(scenario: Callable[[int], Awaitable[None]], gate: ScrapeAuthorizer | None = None) -> None:
+def with_server(scenario: Callable[[int], Awaitable[None]], gate: ScrapeAuthorizer | None = None) -> None:
     async def run() -> None:
         registry = CollectorRegistry()
         Gauge("tq_x", "X.", registry=registry).set(1)
@@ -46,7 +46,7 @@ def test_a_scrape_gets_the_plain_format() -> None:
         assert headers["content-type"] == CONTENT_TYPE
         assert body.endswith(b"tq_x 1.0\n")
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 def test_a_scrape_that_prefers_openmetrics_gets_it() -> None:
@@ -56,7 +56,7 @@ def test_a_scrape_that_prefers_openmetrics_gets_it() -> None:
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
         assert [family.name for family in parse_open_metrics(body.decode())] == ["tq_x"]
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 def test_a_connection_serves_scrape_after_scrape() -> None:
@@ -71,7 +71,7 @@ def test_a_connection_serves_scrape_after_scrape() -> None:
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         writer.close()
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_other_paths_and_methods_are_rejected(request_line: bytes, status: str) 
         answered, _, _ = await http_request(port, request_line + b"\r\n\r\n")
         assert answered == f"HTTP/1.1 {status}"
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 def test_head_gets_the_headers_only() -> None:
@@ -102,7 +102,7 @@ def test_head_gets_the_headers_only() -> None:
         assert answer.endswith(b"\r\n\r\n")
         writer.close()
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize("method", [b"GET", b"HEAD"])
@@ -133,7 +133,7 @@ def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
         assert (await http_request(port, b"GET /other HTTP/1.1\r\n\r\n"))[0] == "HTTP/1.1 404 Not Found"
         writer.close()
 
-    with_door(scenario, gate)
+    with_server(scenario, gate)
 
 
 def test_oversized_request_closes_the_connection() -> None:
@@ -148,7 +148,7 @@ def test_oversized_request_closes_the_connection() -> None:
         writer.close()
         assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,7 +160,7 @@ def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         writer.close()
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +171,7 @@ def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         writer.close()
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 def test_idle_connections_are_evicted_for_a_new_scraper() -> None:
@@ -192,7 +192,7 @@ def test_idle_connections_are_evicted_for_a_new_scraper() -> None:
         for _, writer in held:
             writer.close()
 
-    with_door(scenario)
+    with_server(scenario)
 
 
 async def closed_on() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -50,9 +50,9 @@ def test_a_worker_with_a_metrics_port_serves_them_there() -> None:
 
         async with running_worker(app, WorkerOptions(metrics_port=0)) as it:
             await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
-            door = it.worker._metrics
-            assert door is not None
-            status, _, body = await http_request(door.port, b"GET /metrics HTTP/1.1\r\n\r\n")
+            server = it.worker._metrics
+            assert server is not None
+            status, _, body = await http_request(server.port, b"GET /metrics HTTP/1.1\r\n\r\n")
             assert status == "HTTP/1.1 200 OK"
             assert b"tq_worker_connected 1.0" in body
 
@@ -70,6 +70,6 @@ def test_every_metric_is_documented() -> None:
             await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
             return exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
 
-    told = {sample.name for family in parse(run(scenario())) for sample in family.samples}
-    worker = {name for name in told if name.startswith("tq_worker_")}
+    names = {sample.name for family in parse(run(scenario())) for sample in family.samples}
+    worker = {name for name in names if name.startswith("tq_worker_")}
     assert set(re.findall(r"`(tq_worker_\w+)", PAGE.read_text())) == worker

@@ -82,7 +82,7 @@ def pid() -> int:
     return os.getpid()
 
 
-def end_when_told(directory: str) -> None:
+def exit_on_request(directory: str) -> None:
     """Return once the file `end` exists. Create `ended` after the result has been sent."""
 
     def on_call(_frame: object, event: str, function: object) -> None:
@@ -131,7 +131,7 @@ def make_app() -> App:
     for function in (sleep_python, spin, block, raise_system_exit, double, pid, tell_and_extend):
         app.task(name=f"thread.{function.__name__}", kind="thread")(function)
         app.task(name=f"process.{function.__name__}", kind="process")(function)
-    for function in (exit_with, kill_self, segfault, end_when_told, leave_thread, wake_thread):
+    for function in (exit_with, kill_self, segfault, exit_on_request, leave_thread, wake_thread):
         app.task(name=f"process.{function.__name__}", kind="process")(function)
     for async_function in (sleep_async, spin_async, block_async, swallow_async):
         app.task(name=f"async.{async_function.__name__}")(async_function)

@@ -195,21 +195,21 @@ LEADERLESS = messages.Health(
 
 
 def test_waiting_for_a_leader_prints_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_told = threading.Event()
+    was_printed = threading.Event()
 
     say = session.print_message
 
-    def told(text: str) -> None:
+    def record_message(text: str) -> None:
         say(text)
-        is_told.set()
+        was_printed.set()
 
     monkeypatch.setattr("tq.admin.session.NO_LEADER_HINT_SECONDS", 0.0)
-    monkeypatch.setattr("tq.admin.session.print_message", told)
+    monkeypatch.setattr("tq.admin.session.print_message", record_message)
 
     def answer(request: messages.Request) -> messages.Reply | TqError:
         if isinstance(request, messages.GetHealth):
             return LEADERLESS
-        return NotLeader("no leader", retry_after_ms=10 if not is_told.is_set() else TOO_LATE_MS)
+        return NotLeader("no leader", retry_after_ms=10 if not was_printed.is_set() else TOO_LATE_MS)
 
     with scripted_broker(answer) as address:
         done = Admin(address).run("stats", "--timeout", "30")

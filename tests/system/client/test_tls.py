@@ -83,9 +83,7 @@ def test_client_never_falls_back_to_plaintext(flavour: str, trusting: ssl.SSLCon
         assert not broker.hellos
 
 
-def test_client_without_tls_is_told_that_the_broker_is_unavailable(
-    flavour: str, at_broker: ssl.SSLContext
-) -> None:
+def test_client_without_tls_gets_broker_unavailable(flavour: str, at_broker: ssl.SSLContext) -> None:
     with (
         FakeBroker(tls=at_broker) as broker,
         ClientDriver(flavour, broker.address, timeout=0.5) as client,

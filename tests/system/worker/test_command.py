@@ -181,10 +181,10 @@ def test_second_signal_requeues_running_tasks(app: App, address: str, tmp_path: 
 def test_a_worker_ends_though_a_thread_that_a_handler_started_does_not(
     app: App, address: str, tmp_path: Path
 ) -> None:
-    told = tmp_path / "pid"
+    pid_file = tmp_path / "pid"
     with worker(tmp_path, address, SHOP) as process:
-        handle = shop.block_another_thread.send(str(told))
-        wait_until(told.exists, RESULT_S_MAX, what=process.log_tail)
+        handle = shop.block_another_thread.send(str(pid_file))
+        wait_until(pid_file.exists, RESULT_S_MAX, what=process.log_tail)
         process.terminate()
         process.wait_for_event("draining")
         process.terminate()
@@ -193,10 +193,12 @@ def test_a_worker_ends_though_a_thread_that_a_handler_started_does_not(
 
 
 def test_a_child_at_work_ends_when_its_worker_is_killed(app: App, address: str, tmp_path: Path) -> None:
-    told = tmp_path / "pid"
+    pid_file = tmp_path / "pid"
     with worker(tmp_path, address, SHOP) as process:
-        handle = shop.tell_pid_and_block.send(str(told))
-        pid = wait_until(lambda: told.exists() and told.read_text(), RESULT_S_MAX, what=process.log_tail)
+        handle = shop.tell_pid_and_block.send(str(pid_file))
+        pid = wait_until(
+            lambda: pid_file.exists() and pid_file.read_text(), RESULT_S_MAX, what=process.log_tail
+        )
         process.kill()
         wait_until(
             lambda: not _is_alive(int(pid)), RESULT_S_MAX, what=lambda: f"process {pid} is still there"

@@ -121,8 +121,10 @@ def test_progress_is_sent_with_the_next_heartbeat() -> None:
 
         async with running_worker(app, OPTIONS) as it:
             key = it.broker.submit("slow", arguments())
-            told = (key[0], 250, "a quarter")
-            await it.broker.until(lambda: any(told in beat.progress for beat in it.broker.of_type(Heartbeat)))
+            progress = (key[0], 250, "a quarter")
+            await it.broker.until(
+                lambda: any(progress in heartbeat.progress for heartbeat in it.broker.of_type(Heartbeat))
+            )
 
     run(scenario())
 
@@ -222,7 +224,7 @@ def test_timed_out_child_is_not_reported_as_out_of_memory() -> None:
 def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
-            first = it.broker.submit("process.end_when_told", arguments(str(tmp_path)))
+            first = it.broker.submit("process.exit_on_request", arguments(str(tmp_path)))
             second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
             await until(lambda: it.worker.counts.running == 2)
             # Block the worker while the result arrives, so that it sees the cancel first.

@@ -43,7 +43,7 @@ def options(concurrency: int = 1) -> WorkerOptions:
     return WorkerOptions(concurrency=concurrency, app_path=victim.PATH)
 
 
-def double_in_lane_of(handler: str) -> str:
+def double_in_executor_of(handler: str) -> str:
     return handler.partition(".")[0] + ".double"
 
 
@@ -52,13 +52,13 @@ def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), options()) as it:
             # A first task, so that the measured one does not wait for a child process to start.
-            await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
             stuck = it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS)
             outcome, seconds = await seconds_of(it.broker.settlement(stuck))
             assert outcome.cause == Cause.TIMEOUT
             assert "time limit of 0.3 s" in outcome.error
             assert seconds < LIMIT_MS / 1000 + FREE_WITHIN_S
-            after = await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
             assert msgpack.unpackb(after.result) == 42
 
     run(scenario())
@@ -68,7 +68,7 @@ def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
 def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
     async def scenario() -> None:
         async with running_worker(victim.make_app(), options()) as it:
-            await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
             stuck = it.broker.submit(handler, NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             it.broker.abort(stuck, "not needed any more")
@@ -76,7 +76,7 @@ def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
             assert outcome.cause == Cause.CANCELLED
             assert outcome.error == "not needed any more"
             assert seconds < FREE_WITHIN_S
-            after = await it.broker.settlement(it.broker.submit(double_in_lane_of(handler), TWENTY_ONE))
+            after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
             assert msgpack.unpackb(after.result) == 42
 
     run(scenario())
@@ -126,21 +126,21 @@ def test_worker_stall_does_not_count_toward_abandonment() -> None:
 
     async def scenario() -> None:
         app, clock = App(), ShiftedClock()
-        is_told, may_leave = threading.Event(), threading.Event()
+        is_signalled, may_leave = threading.Event(), threading.Event()
 
         @app.task(name="polite")
         def polite() -> None:
             context = current()
             while not context.cancelled:
-                is_told.wait(POLL_S)
-            is_told.set()
+                is_signalled.wait(POLL_S)
+            is_signalled.set()
             may_leave.wait()
 
         async with running_worker(app, WorkerOptions(), clock=clock) as it:
             key = it.broker.submit("polite", NO_ARGUMENTS)
             await until(lambda: it.worker.counts.running == 1)
             it.broker.abort(key)
-            await until(is_told.is_set)
+            await until(is_signalled.is_set)
             looks = clock.looks
             clock.ahead_ms = 10_000
             await until(lambda: clock.looks >= looks + SWEEPS)

@@ -216,13 +216,13 @@ def test_list_is_cut_where_there_are_too_many_dependencies() -> None:
 def test_batched_submits_respect_the_dependency_limit() -> None:
     depends = Submit((TaskSpec(b"1" * 16, "t", dependencies=(b"0" * 16,) * DEPENDENCIES_MAX),))
     gathering = SubmitBatcher()
-    while gathering.try_add(depends, Patient()):
+    while gathering.try_add(depends, UnboundedWaiter()):
         pass
     count = sum(len(spec.dependencies) for spec in gathering.specs)
     assert BATCH_DEPENDENCIES_MAX - 2 * DEPENDENCIES_MAX < count <= BATCH_DEPENDENCIES_MAX
 
 
-class Patient:
+class UnboundedWaiter:
     """A waiter without a deadline."""
 
     deadline = inf

@@ -39,7 +39,7 @@ def refusal_of(pair: Pair, kind: int, content: bytes) -> str:
     return event.error.text
 
 
-# ---------------------------------------------------------------- strangers
+# ---------------------------------------------------------------- other protocols
 
 
 @pytest.mark.parametrize(
@@ -387,7 +387,7 @@ def test_unreadable_body_with_an_id_in_use_ends_the_connection() -> None:
     assert failure_of(pair.broker, frame(FrameType.SUBMIT_TASK, b"\x92\x01\xc1"))
 
 
-def test_failure_is_told_to_the_other_side() -> None:
+def test_failure_is_sent_to_the_peer() -> None:
     pair = new_pair()
     pair.peer.start_hello("client")
     pair.peer.data_to_send()

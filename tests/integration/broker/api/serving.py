@@ -90,16 +90,16 @@ async def serving(
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     service = Service(backend, access or OpenAccess(), admission, observer, unhandled.append)
-    door = TcpServer(service, admission, observer, SystemClock(), node_id="node1")
-    host, port = await door.open("127.0.0.1", 0, tls)
-    here = Serving(door, backend, service, observer, host, port, [])
+    server = TcpServer(service, admission, observer, SystemClock(), node_id="node1")
+    host, port = await server.open("127.0.0.1", 0, tls)
+    here = Serving(server, backend, service, observer, host, port, [])
     try:
         yield here
     finally:
         for writer in here.writers:
             writer.transport.abort()
         backend.release()
-        await door.abort()
+        await server.abort()
     assert unhandled == []
 
 

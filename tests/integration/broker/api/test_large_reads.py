@@ -23,8 +23,8 @@ def test_pipelined_reads_beyond_the_send_buffer_limit_all_succeed() -> None:
         [task_id] = await engine.submit(spec(payload=bytes(2 * MIB)))
         admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), RequestCounters()
         service = Service(engine.backend, OpenAccess(), admission, observer, engine.fatal.append)
-        door = TcpServer(service, admission, observer, engine.clock, node_id="node1")
-        peer = ProtocolClient(*await asyncio.open_connection(*await door.open("127.0.0.1", 0)))
+        server = TcpServer(service, admission, observer, engine.clock, node_id="node1")
+        peer = ProtocolClient(*await asyncio.open_connection(*await server.open("127.0.0.1", 0)))
         try:
             peer.core.start_hello("client")
             peer.flush()
@@ -43,6 +43,6 @@ def test_pipelined_reads_beyond_the_send_buffer_limit_all_succeed() -> None:
                 assert isinstance(await peer.reply_to(read), TaskView)
         finally:
             peer.writer.transport.abort()
-            await door.abort()
+            await server.abort()
 
     with_engine(run)

@@ -65,14 +65,14 @@ def test_a_call_takes_its_permission_and_all_others_do_not_open_it(name: str) ->
 async def opened(recorder: Recorder, keys: dict[str, list[Permission]]) -> AsyncIterator[Any]:
     """The service over a recorder. keys: token -> its permissions."""
     parts = server_parts(keyring(*(key(token, token, held) for token, held in keys.items())), recorder)
-    door = GrpcServer(parts.service, parts.admission, parts.observer, parts.feed, additions=(StackDuck,))
-    host, port = await door.open("127.0.0.1", 0)
+    server = GrpcServer(parts.service, parts.admission, parts.observer, parts.feed, additions=(StackDuck,))
+    host, port = await server.open("127.0.0.1", 0)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:
             yield StackDuckServiceStub(channel)  # type: ignore[no-untyped-call]
     finally:
-        door.stop_accepting()
-        await door.close(0)
+        server.stop_accepting()
+        await server.close(0)
 
 
 async def code_of(stub: Any, name: str, message: object, token: str | None) -> str:

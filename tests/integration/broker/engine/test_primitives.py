@@ -79,7 +79,7 @@ def test_slow_watcher_gets_one_stale_notice_when_it_catches_up():
     with_engine(scenario)
 
 
-def test_slow_subscriber_has_a_bounded_buffer_and_delays_nobody():
+def test_slow_subscriber_has_a_bounded_buffer_and_delays_no_other():
     async def scenario(engine):
         slow, fast = FakePeer(), FakePeer()
         slow.is_behind = True

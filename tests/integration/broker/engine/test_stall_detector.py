@@ -61,7 +61,7 @@ async def is_lost_later(engine: Engine) -> None:
     await is_given_up(engine, task_id, 4_000)
 
 
-async def is_lost_after_a_beat(engine: Engine) -> None:
+async def is_lost_after_a_heartbeat(engine: Engine) -> None:
     """Its last heartbeat is read before the stall is detected."""
     (task_id,) = await engine.submit(spec())
     worker = await engine.worker(heartbeat_ms=1_000)
@@ -101,7 +101,7 @@ async def is_given_up(engine: Engine, task_id: bytes, after_ms: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "case", [settles, comes_back, is_lost_later, is_lost_after_a_beat, has_left_first, ran_before]
+    "case", [settles, comes_back, is_lost_later, is_lost_after_a_heartbeat, has_left_first, ran_before]
 )
 def test_stall_does_not_count_against_workers(
     case: Callable[[Engine], Awaitable[None]],

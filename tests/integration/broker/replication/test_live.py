@@ -102,15 +102,15 @@ def test_node_with_another_secret_is_not_accepted(tmp_path: Path) -> None:
     async def test() -> None:
         async with LiveCluster.running(tmp_path) as cluster:
             leader = await cluster.leader()
-            stranger = next(node for node in cluster.nodes.values() if node is not leader)
-            await stranger.kill()
-            stranger.secret = "another secret of the right length"
-            await cluster.restart(stranger)
-            before = len(stranger.committed)
+            outsider = next(node for node in cluster.nodes.values() if node is not leader)
+            await outsider.kill()
+            outsider.secret = "another secret of the right length"
+            await cluster.restart(outsider)
+            before = len(outsider.committed)
             for number in range(20):
                 await cluster.commit(b"%d" % number)
-            assert len(stranger.committed) == before
-            assert stranger.log.leader == ""
+            assert len(outsider.committed) == before
+            assert outsider.log.leader == ""
 
     run(test)
 
@@ -200,7 +200,7 @@ def test_sole_node_restored_with_another_disk_id_starts_without_leading(
             disk.start()
             log = single_node_raft(journal, disk, errors.append, directory)
             committed: list[bytes] = []
-            await log.start(0, lambda _, data, told=committed: told.append(data))
+            await log.start(0, lambda _, data, into=committed: into.append(data))
             assert log.is_leader is leads
             if leads:
                 await log.change_members(Configuration.from_specs({"alone": MemberSpec("", disk=directory)}))

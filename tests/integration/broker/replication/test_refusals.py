@@ -16,17 +16,17 @@ from tq.broker.replication.transport.handshake import NONCE_BYTES, PeerHello, pa
 ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
 
-def test_node_that_a_peer_refuses_is_told_why_and_tells_it_once() -> None:
+def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
     def refuse(node: str, disk: str) -> bool:
         raise disk_mismatch_error(node)
 
     async def test(log: Logged) -> None:
-        ears = RecordingCallbacks()
-        a, b = transport("a", ears), transport("b", RecordingCallbacks())
+        callbacks = RecordingCallbacks()
+        a, b = transport("a", callbacks), transport("b", RecordingCallbacks())
         b._check_disk = refuse
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: len([None for _, _, message in ears.heard if type(message) is Refusal]) >= 3)
+        await until(lambda: len([None for _, _, message in callbacks.heard if type(message) is Refusal]) >= 3)
         assert "b refuses this node: a connected with another data directory" in a.refusals["b"]
         assert len(log.lines("refused_by_peer")) == 1
         assert log.lines("refused_by_peer")[0]["message"] == a.refusals["b"]
@@ -40,9 +40,9 @@ def test_node_that_a_peer_refuses_is_told_why_and_tells_it_once() -> None:
 
 def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> None:
     async def test() -> None:
-        ears = RecordingCallbacks()
+        callbacks = RecordingCallbacks()
         async with AsyncExitStack() as stack:
-            a, b = transport("a", ears), transport("b", RecordingCallbacks())
+            a, b = transport("a", callbacks), transport("b", RecordingCallbacks())
             for each in (a, b):
                 stack.push_async_callback(each.close)
             host, port = await b.open("127.0.0.1", 0)
@@ -50,7 +50,7 @@ def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> 
             await until(lambda: bool(a.connected and b.connected))
             b.send("a", Refusal(0, "it is none of ours"))
             b.send("a", WallTime(0, 1))
-            await until(lambda: len(ears.heard) == 2)
+            await until(lambda: len(callbacks.heard) == 2)
             assert a.refusals == {"b": "b refuses this node: it is none of ours"}
             b.send("a", PreVoteRequest(1, 5, 9, 1))
             await until(lambda: a.refusals == {})
@@ -58,7 +58,7 @@ def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> 
     run(test)
 
 
-def test_outsider_is_not_told_why_it_is_refused() -> None:
+def test_unauthenticated_peer_gets_no_reason() -> None:
     async def test() -> None:
         b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
@@ -93,7 +93,7 @@ def test_empty_node_stands_when_the_peer_that_refused_it_speaks_to_it_after_all(
     assert bench.ask().last_index == 0
 
 
-def test_node_that_holds_something_votes_whoever_refuses_it() -> None:
+def test_node_with_a_log_votes_even_if_a_peer_refuses_it() -> None:
     bench = SingleCore(ONES)
     bench.hear("b", Refusal(0, "no"))
     assert bench.ask().last_index == len(ONES)

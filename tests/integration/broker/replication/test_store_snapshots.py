@@ -22,7 +22,7 @@ LINK = EntryId(7, 2, 99)
 ROWS = [(Table.META, b"key %d" % number, b"value" * 100) for number in range(500)]
 
 
-class Side:
+class SnapshotNode:
     """One node's data directory with what is around its snapshots."""
 
     def __init__(self, directory: Path) -> None:
@@ -54,7 +54,7 @@ class Side:
         self.restarts += 1
 
 
-async def made(side: Side) -> tuple[StoreSnapshots, SnapshotInfo]:
+async def made(side: SnapshotNode) -> tuple[StoreSnapshots, SnapshotInfo]:
     store = RocksStore.open(str(side.directory / "store"), create=True)
     store.write(ROWS)
     snapshots = side.open(store)
@@ -93,7 +93,7 @@ def rows(directory: Path) -> list[tuple[bytes, bytes]]:
 
 def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path: Path) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         old = RocksStore.open(str(b.directory / "store"), create=True)
         old.write([(Table.META, b"old", b"state")])
@@ -116,7 +116,7 @@ def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path: Path)
 
 def test_transfer_continues_after_a_restart_of_the_receiver(tmp_path: Path) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         first = b.open()
         copy(source, first, info, stop=12_000)
@@ -136,7 +136,7 @@ def test_transfer_continues_after_a_restart_of_the_receiver(tmp_path: Path) -> N
 
 def test_stream_with_one_changed_byte_is_never_installed(tmp_path: Path) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         target = b.open()
         copy(source, target, info)
@@ -161,7 +161,7 @@ def test_stream_with_one_changed_byte_is_never_installed(tmp_path: Path) -> None
 )
 def test_crash_within_the_swap_is_finished_by_the_next_start(tmp_path: Path, crash: str) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         RocksStore.open(str(b.directory / "store"), create=True).close()
         target = b.open()
@@ -193,7 +193,7 @@ def test_corrupt_note_of_an_installation_is_not_guessed_at(tmp_path: Path) -> No
 
 def test_next_start_removes_what_an_unpacking_that_failed_left(tmp_path: Path) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         target = b.open()
         copy(source, target, info, stop=12_000)
@@ -214,7 +214,7 @@ def test_next_start_removes_what_an_unpacking_that_failed_left(tmp_path: Path) -
 
 def test_unpacked_snapshot_is_on_the_disk_once(tmp_path: Path) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         target = b.open()
         copy(source, target, info)
@@ -230,7 +230,7 @@ def test_unpacked_snapshot_is_on_the_disk_once(tmp_path: Path) -> None:
 
 def test_snapshot_is_refused_while_there_is_no_space_for_it(tmp_path: Path) -> None:
     async def test() -> None:
-        a, b = Side(tmp_path / "a"), Side(tmp_path / "b")
+        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
         source, info = await made(a)
         b.free_bytes = info.size
         target = b.open()

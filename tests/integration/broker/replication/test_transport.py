@@ -172,20 +172,24 @@ def test_corrupt_peer_disk_file_is_reset_only_if_the_log_has_its_data(tmp_path: 
 
 def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() -> None:
     async def test() -> None:
-        ears_a, ears_b = RecordingCallbacks(), RecordingCallbacks()
-        a, b, again = transport("a", ears_a), transport("b", ears_b), transport("a", RecordingCallbacks())
+        callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
+        a, b, again = (
+            transport("a", callbacks_a),
+            transport("b", callbacks_b),
+            transport("a", RecordingCallbacks()),
+        )
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: bool(ears_a.peers) and bool(ears_b.peers))
+        await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
         for message in EXAMPLES:
             a.send("b", message)
-        await until(lambda: len(ears_b.heard) == len(EXAMPLES))
-        assert [message for _, _, message in ears_b.heard] == EXAMPLES
+        await until(lambda: len(callbacks_b.heard) == len(EXAMPLES))
+        assert [message for _, _, message in callbacks_b.heard] == EXAMPLES
         assert b.client_address("a") == "a:6379"
         again.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: len(ears_b.peers) >= 2)
-        await until(lambda: ("a", 1) in ears_b.gone)
-        assert [epoch for _, epoch in ears_b.peers] == sorted({epoch for _, epoch in ears_b.peers})
+        await until(lambda: len(callbacks_b.peers) >= 2)
+        await until(lambda: ("a", 1) in callbacks_b.gone)
+        assert [epoch for _, epoch in callbacks_b.peers] == sorted({epoch for _, epoch in callbacks_b.peers})
         for each in (a, b, again):
             await each.close()
 
@@ -209,8 +213,8 @@ def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() ->
 )
 def test_outsider_is_cut_and_never_heard(words: list[bytes]) -> None:
     async def test() -> None:
-        ears = RecordingCallbacks()
-        b = transport("b", ears)
+        callbacks = RecordingCallbacks()
+        b = transport("b", callbacks)
         host, port = await b.open("127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(host, port)
         writer.write(b"".join(words))
@@ -220,7 +224,7 @@ def test_outsider_is_cut_and_never_heard(words: list[bytes]) -> None:
         except ConnectionError:
             pass
         writer.close()
-        assert (ears.peers, ears.heard) == ([], [])
+        assert (callbacks.peers, callbacks.heard) == ([], [])
         await b.close()
 
     run(test)
@@ -238,32 +242,36 @@ def security_by(authority: trustme.CA, trusted: trustme.CA, directory: Path) -> 
     )
 
 
-def test_mutual_tls_lets_in_who_has_a_certificate_of_our_authority_and_nobody_else(tmp_path: Path) -> None:
+def test_mutual_tls_accepts_only_certificates_of_the_cluster_ca(tmp_path: Path) -> None:
     ours, theirs = trustme.CA(), trustme.CA()
 
     async def test() -> None:
-        ears_a, ears_b, ears_c = RecordingCallbacks(), RecordingCallbacks(), RecordingCallbacks()
-        a, b, c = transport("a", ears_a), transport("b", ears_b), transport("0", ears_c)
+        callbacks_a, callbacks_b, callbacks_c = (
+            RecordingCallbacks(),
+            RecordingCallbacks(),
+            RecordingCallbacks(),
+        )
+        a, b, c = transport("a", callbacks_a), transport("b", callbacks_b), transport("0", callbacks_c)
         a.security = b.security = security_by(ours, ours, tmp_path)
         c.security = security_by(theirs, ours, tmp_path)
         host, port = await b.open("127.0.0.1", 0)
         c.set_peers([("b", f"{host}:{port}")])
         a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: bool(ears_a.peers) and bool(ears_b.peers))
+        await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
         a.send("b", EXAMPLES[0])
-        await until(lambda: bool(ears_b.heard))
-        assert ears_b.heard == [("a", 1, EXAMPLES[0])]
-        assert (ears_c.peers, {peer for peer, _ in ears_b.peers}) == ([], {"a"})
+        await until(lambda: bool(callbacks_b.heard))
+        assert callbacks_b.heard == [("a", 1, EXAMPLES[0])]
+        assert (callbacks_c.peers, {peer for peer, _ in callbacks_b.peers}) == ([], {"a"})
         for each in (a, b, c):
             await each.close()
 
     run(test)
 
 
-def test_peers_find_each_other_whoever_crowds_their_ports() -> None:
+def test_peers_connect_despite_idle_connections_on_their_ports() -> None:
     async def test() -> None:
-        ears_a, ears_b = RecordingCallbacks(), RecordingCallbacks()
-        a, b = transport("a", ears_a), transport("b", ears_b)
+        callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
+        a, b = transport("a", callbacks_a), transport("b", callbacks_b)
         ports = [await each.open("127.0.0.1", 0) for each in (a, b)]
         other = await asyncio.open_connection(*ports[1])
         crowd = [
@@ -272,7 +280,7 @@ def test_peers_find_each_other_whoever_crowds_their_ports() -> None:
             for _ in range(UNAUTHENTICATED_MAX + 10)
         ]
         a.set_peers([("b", f"127.0.0.1:{ports[1][1]}")])
-        await until(lambda: bool(ears_a.peers) and bool(ears_b.peers))
+        await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
         # It is the crowd that gives way, and nobody else.
         assert await crowd[-1 - UNAUTHENTICATED_MAX][0].read(1) == b""
         with pytest.raises(TimeoutError):
@@ -295,10 +303,10 @@ def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pyte
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("c", f"{host}:{port}"), ("d", "no..host:1"), ("e", "127.0.0.1:1")])
         await until(lambda: len(log.lines("peer_unreachable")) == 3)
-        told = {str(line["peer"]): str(line["message"]) for line in log.lines("peer_unreachable")}
-        assert "certificate" in told["c"]
-        assert "no..host" in told["d"]
-        assert "refused" in told["e"].lower()
+        messages_by_peer = {str(line["peer"]): str(line["message"]) for line in log.lines("peer_unreachable")}
+        assert "certificate" in messages_by_peer["c"]
+        assert "no..host" in messages_by_peer["d"]
+        assert "refused" in messages_by_peer["e"].lower()
         for each in (a, b):
             await each.close()
 
@@ -316,9 +324,11 @@ def test_repeated_refusals_are_rate_limited_in_the_log() -> None:
             with suppress(ConnectionError):
                 await reader.read()
             writer.close()
-        told = log.lines("peer_refused")
-        assert len(told) == LINES_MAX
-        assert all("an unauthenticated client at 127.0.0.1:" in str(line["message"]) for line in told)
+        messages_by_peer = log.lines("peer_refused")
+        assert len(messages_by_peer) == LINES_MAX
+        assert all(
+            "an unauthenticated client at 127.0.0.1:" in str(line["message"]) for line in messages_by_peer
+        )
         await b.close()
 
     with logged() as log:
@@ -343,10 +353,10 @@ def test_peers_without_number_take_bounded_memory() -> None:
     news = PeerLogLimiter(lambda: now)
     with logged() as log:
         for number in range(TOPICS_MAX + 100):
-            news.warn("peer_refused", f"stranger {number}", "no")
+            news.warn("peer_refused", f"outsider {number}", "no")
         assert len(log.lines()) == TOPICS_MAX + LINES_MAX
         now = WINDOW_SECONDS
-        news.warn("peer_refused", "stranger of the next minute", "no")
+        news.warn("peer_refused", "outsider of the next minute", "no")
         assert len(log.lines()) == TOPICS_MAX + LINES_MAX + 1
 
 
@@ -365,7 +375,7 @@ def test_nodes_that_are_given_as_a_list_go_by_their_addresses() -> None:
     assert (joining.voters, joining.observers) == (("h2:1",), ("h1:1",))
 
 
-def test_closing_in_the_moment_in_which_a_dial_succeeds_comes_to_an_end() -> None:
+def test_close_finishes_if_it_races_with_a_successful_dial() -> None:
     async def test() -> None:
         closing: list[asyncio.Task[None]] = []
 

@@ -31,7 +31,7 @@ class RecordingCallbacks:
 
 def transport(
     name: str,
-    ears: RecordingCallbacks,
+    callbacks: RecordingCallbacks,
     secret: str = SECRET,
     by_file: Mapping[str, str] | None = None,
     client_address: Callable[[], str] | None = None,
@@ -39,7 +39,7 @@ def transport(
     return PeerTransport(
         name,
         (f"uuid of {name}", 1),
-        ears,
+        callbacks,
         PeerSecurity(secret),
         check_disk=lambda *_: True,
         client_address=client_address or (lambda: f"{name}:6379"),

@@ -46,7 +46,7 @@ from tq.protocol.connection import Connection, Role
 from tq.protocol.events import HelloReceived, RequestReceived
 from tq.task import COMPLETED, TaskSpec, TaskView
 
-PATIENCE_S = 2.0
+TIMEOUT_S = 2.0
 SUBMIT = Submit((TaskSpec(new_id(), "t"),))
 SUBMITTED = Submitted(1, b"\x03")
 HEALTH = Health("healthy", False, "", 0, 0, "strict")
@@ -58,7 +58,7 @@ class Leader:
     def __init__(self) -> None:
         self.script: dict[type[Request], list[Reply | TqError | None]] = {}
         self.asked: list[Request] = []
-        self.visits: list[Visit] = []
+        self.visits: list[TunnelTransport] = []
 
     def answer(self, request: Request) -> Reply | TqError | None:
         """None: hang up instead."""
@@ -72,7 +72,7 @@ class Leader:
             visit.flush()
 
 
-class Visit(asyncio.Transport):
+class TunnelTransport(asyncio.Transport):
     """The leader's end of a link, which takes this for its transport."""
 
     def __init__(self, leader: Leader, visitor: asyncio.Protocol) -> None:
@@ -116,7 +116,7 @@ class Visit(asyncio.Transport):
             self.visitor.data_received(data)
 
 
-class Seat:
+class FakeClusterView:
     """A node of three. leaders: those that can be visited."""
 
     node_id = "here"
@@ -139,7 +139,7 @@ class Seat:
         leader = self.leaders.get(node)
         if leader is None:
             raise BrokerUnavailable(f"{node} cannot be reached")
-        visit = Visit(leader, visitor)
+        visit = TunnelTransport(leader, visitor)
         leader.visits.append(visit)
         visitor.connection_made(visit)
 
@@ -153,7 +153,7 @@ class Seat:
     async def transfer(self, target: str = "") -> None: ...
 
 
-class Own:
+class LocalBackend:
     """The node's own backend."""
 
     capabilities = Capabilities()
@@ -178,19 +178,19 @@ class Own:
 
 class Bench:
     def __init__(self) -> None:
-        self.seat, self.own = Seat(), Own()
-        self.links = PeerClients(self.seat)
+        self.view, self.own = FakeClusterView(), LocalBackend()
+        self.links = PeerClients(self.view)
         loop = asyncio.get_running_loop()
-        self.backend = ForwardingBackend(self.own, self.seat, self.links, loop, timeout_s=PATIENCE_S)
+        self.backend = ForwardingBackend(self.own, self.view, self.links, loop, timeout_s=TIMEOUT_S)
         self.peer = FakePeer()
 
     @property
     def a(self) -> Leader:
-        return self.seat.leaders["a"]
+        return self.view.leaders["a"]
 
     @property
     def b(self) -> Leader:
-        return self.seat.leaders["b"]
+        return self.view.leaders["b"]
 
     async def ask(self, request: Request) -> Reply:
         return await asyncio.wait_for(self.begin(request), 60)
@@ -217,7 +217,7 @@ def test_request_goes_to_the_leader_and_what_is_about_this_node_stays() -> None:
         assert await bench.ask(GetHealth()) == HEALTH
         assert await bench.ask(GetTask(new_id(), consistency=0)) == Done()
         assert (len(bench.a.asked), len(bench.own.asked)) == (1, 2)
-        bench.seat.is_leader, bench.seat.leader = True, "here"
+        bench.view.is_leader, bench.view.leader = True, "here"
         assert await bench.ask(SUBMIT) == Done()
         assert len(bench.a.asked) == 1
 
@@ -243,12 +243,12 @@ def test_requests_that_wait_for_a_leader_find_out_together_that_there_is_none() 
 
     async def test(bench: Bench) -> None:
         bench.a.script = {Submit: [SUBMITTED]}
-        bench.seat.leader = ""
+        bench.view.leader = ""
         answers = [bench.begin(SUBMIT) for _ in range(100)]
-        begun_with = bench.seat.times_asked
-        await until(lambda: bench.seat.times_asked >= begun_with + 3)
-        assert bench.seat.times_asked < begun_with + 100
-        bench.seat.leader = "a"
+        begun_with = bench.view.times_asked
+        await until(lambda: bench.view.times_asked >= begun_with + 3)
+        assert bench.view.times_asked < begun_with + 100
+        bench.view.leader = "a"
         assert await asyncio.gather(*answers) == [SUBMITTED] * 100
 
     on_bench(test)
@@ -297,12 +297,12 @@ def test_what_must_not_happen_twice_is_unknown_when_its_answer_is_lost() -> None
 
 def test_request_waits_for_a_leader_and_is_unavailable_when_none_comes() -> None:
     async def test(bench: Bench) -> None:
-        bench.seat.leader = ""
+        bench.view.leader = ""
         waiting = bench.begin(SUBMIT)
         bench.b.script = {Submit: [SUBMITTED]}
-        asyncio.get_running_loop().call_later(0.02, setattr, bench.seat, "leader", "b")
+        asyncio.get_running_loop().call_later(0.02, setattr, bench.view, "leader", "b")
         assert await asyncio.wait_for(waiting, 60) == SUBMITTED
-        bench.seat.leader = "nobody that can be reached"
+        bench.view.leader = "nobody that can be reached"
         with pytest.raises(BrokerUnavailable):
             await bench.ask(SUBMIT)
 
@@ -315,11 +315,11 @@ def test_leader_that_hangs_is_left_for_the_next_one() -> None:
 
         async def hang(node: str, visitor: asyncio.Protocol) -> None:
             if node == "b":
-                await Seat.open_tunnel(bench.seat, node, visitor)
+                await FakeClusterView.open_tunnel(bench.view, node, visitor)
 
-        bench.seat.open_tunnel = hang
+        bench.view.open_tunnel = hang
         waiting = bench.begin(SUBMIT)
-        bench.seat.leader = "b"
+        bench.view.leader = "b"
         bench.backend.leader_changed("b")
         assert await asyncio.wait_for(waiting, 60) == SUBMITTED
 
@@ -348,7 +348,7 @@ def test_wait_for_a_task_follows_the_leader() -> None:
         task_id = new_id()
         bench.a.script = bench.b.script = {Watch: [Watching()]}
         assert await bench.ask(Watch((task_id,))) == Watching()
-        bench.seat.leader = "b"
+        bench.view.leader = "b"
         for visit in list(bench.a.visits):
             visit.abort()
         await until(lambda: bool(bench.b.asked))
@@ -378,8 +378,8 @@ def test_write_that_may_have_happened_stays_unknown_when_the_node_stops() -> Non
         bench.a.script = {Submit: [OutcomeUnknown("deposed")]}
         submitted = bench.begin(SUBMIT)
         await until(lambda: bool(bench.a.asked))
-        bench.seat.leader = ""
-        await until(lambda: bench.seat.times_asked > 0)
+        bench.view.leader = ""
+        await until(lambda: bench.view.times_asked > 0)
         await bench.backend.stop()
         with pytest.raises(OutcomeUnknown):
             await submitted

@@ -121,7 +121,7 @@ class Brokers:
 
     # ------------------------------------------------------------ over HTTP
 
-    def door(self, name: str, door: str) -> str:
+    def api_address(self, name: str, api: str) -> str:
         """Return the host:port of a node's `rest` or `grpc` API."""
         broker = self.running[name]
         broker.wait_for_event("ready")
@@ -129,12 +129,12 @@ class Brokers:
         ready = [event for event in broker.events() if event.get("event") == "ready"]
         addresses = ready[-1]["addresses"]
         assert isinstance(addresses, dict)
-        return str(addresses[door])
+        return str(addresses[api])
 
     def ask(self, name: str, method: str, path: str, body: object = None) -> tuple[int, Any]:
         """(HTTP status, document) of a REST call at this node."""
         data = None if body is None else json.dumps(body).encode()
-        url = f"http://{self.door(name, 'rest')}/api/v1{path}"
+        url = f"http://{self.api_address(name, 'rest')}/api/v1{path}"
         request = Request(url, data, {"Content-Type": "application/json"}, method=method)
         try:
             with urlopen(request, timeout=ANSWER_SECONDS) as answer:  # noqa: S310  our own broker

@@ -24,12 +24,12 @@ FILE = initial_configuration(
 
 def test_peer_is_found_where_the_file_says_when_it_is_not_where_the_log_says() -> None:
     async def test() -> None:
-        ears = RecordingCallbacks()
+        callbacks = RecordingCallbacks()
         b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
-        a = transport("a", ears, by_file={"b": f"{host}:{port}"})
+        a = transport("a", callbacks, by_file={"b": f"{host}:{port}"})
         a.set_peers([("b", NOWHERE)])
-        await until(lambda: bool(ears.peers))
+        await until(lambda: bool(callbacks.peers))
         for each in (a, b):
             await each.close()
 
@@ -49,19 +49,19 @@ def test_only_who_proves_to_be_the_node_is_found_at_an_address() -> None:
     run(test)
 
 
-def test_difference_between_file_and_cluster_is_told_once_with_its_remedy() -> None:
+def test_difference_between_file_and_cluster_is_logged_once_with_its_remedy() -> None:
     def lines(log: Logged) -> list[str]:
         return [str(line["message"]) for line in log.lines("address_differs")]
 
     agreed = Configuration.of({"n1": "h1:1", "n2": "h2:1", "n3": "h3:1", "n4": "h4:1"}, {})
     with logged() as log:
-        whereabouts = ConfiguredAddresses(FILE)
+        addresses = ConfiguredAddresses(FILE)
         for _ in range(2):
-            whereabouts.compare(agreed)
+            addresses.compare(agreed)
         assert len(lines(log)) == 1
         assert "tq-admin add-node n2 h2:2" in lines(log)[0]
-        whereabouts.compare(FILE)
-        whereabouts.compare(agreed)
+        addresses.compare(FILE)
+        addresses.compare(agreed)
         assert len(lines(log)) == 2
 
 

@@ -90,14 +90,14 @@ def test_every_node_shows_its_raft_metrics_and_the_leader_how_far_the_others_are
 
 def raft_metrics(brokers: Brokers, name: str) -> dict[str, str]:
     """Sample, labels included -> value."""
-    with urlopen(f"http://{brokers.door(name, 'rest')}/metrics", timeout=ANSWER_SECONDS) as answer:  # noqa: S310
+    with urlopen(f"http://{brokers.api_address(name, 'rest')}/metrics", timeout=ANSWER_SECONDS) as answer:  # noqa: S310
         page = answer.read().decode()
     return dict(re.findall(r"^(tq_raft_\w+(?:{[^}]*})?) (\S+)$", page, re.MULTILINE))
 
 
 def test_grpc_worker_at_a_follower_gets_its_tasks_and_ends_them(brokers: Brokers) -> None:
     follower = brokers.followers()[0]
-    with grpc.insecure_channel(brokers.door(follower, "grpc")) as channel:
+    with grpc.insecure_channel(brokers.api_address(follower, "grpc")) as channel:
         stub = TaskQueueStub(channel)
         made = stub.SubmitTask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="over-grpc", payload=b"x")))
         requests: list[pb.WorkRequest] = []
@@ -140,7 +140,7 @@ def test_grpc_worker_at_a_follower_gets_its_tasks_and_ends_them(brokers: Brokers
 def test_grpc_updates_at_a_follower_tell_what_happens_through_the_leader(brokers: Brokers) -> None:
     leader, follower = brokers.leader(), brokers.followers()[0]
     task_id = brokers.ask(leader, "POST", "/tasks", TASK)[1]["task_id"]
-    with grpc.insecure_channel(brokers.door(follower, "grpc")) as channel:
+    with grpc.insecure_channel(brokers.api_address(follower, "grpc")) as channel:
         stream = TaskQueueStub(channel).StreamTaskUpdates(
             pb.StreamTaskUpdatesRequest(task_id=task_id), timeout=30
         )
@@ -152,8 +152,8 @@ def test_grpc_updates_at_a_follower_tell_what_happens_through_the_leader(brokers
 def test_stackducks_calls_at_a_follower_enqueue_dequeue_and_complete(brokers: Brokers) -> None:
     follower, other = brokers.followers()
     with (
-        grpc.insecure_channel(brokers.door(follower, "grpc")) as here,
-        grpc.insecure_channel(brokers.door(other, "grpc")) as there,
+        grpc.insecure_channel(brokers.api_address(follower, "grpc")) as here,
+        grpc.insecure_channel(brokers.api_address(other, "grpc")) as there,
     ):
         duck = StackDuckServiceStub(here)
         made = StackDuckServiceStub(there).EnqueueJob(
@@ -198,7 +198,7 @@ def test_local_wait_finds_a_task_that_is_still_on_its_way_to_the_follower(broker
     def submitted() -> str:
         return str(brokers.ask(follower, "POST", "/tasks", {**TASK, "queue": "late"})[1]["task_id"])
 
-    with grpc.insecure_channel(brokers.door(follower, "grpc")) as channel:
+    with grpc.insecure_channel(brokers.api_address(follower, "grpc")) as channel:
         grpc.channel_ready_future(channel).result(ANSWER_SECONDS)
         assert brokers.ask(follower, "GET", f"/tasks/{submitted()}?consistency=local&wait=3")[0] == 200
         asked = pb.GetTaskStatusRequest(task_id=submitted(), wait_seconds=3, consistency=pb.CONSISTENCY_LOCAL)
@@ -231,7 +231,7 @@ def test_node_that_hears_no_leader_says_that_it_is_degraded_and_still_shows_what
     assert (health["status"], health["leader"]) == ("degraded", None)
     assert brokers.ask(second, "GET", path)[1]["status"] == "pending"
     assert brokers.ask(second, "GET", f"{path}&wait=0.01")[1].get("status") == "pending"
-    with grpc.insecure_channel(brokers.door(second, "grpc")) as channel:
+    with grpc.insecure_channel(brokers.api_address(second, "grpc")) as channel:
         asked = pb.GetTaskStatusRequest(
             task_id=made["task_id"], wait_seconds=0.01, consistency=pb.CONSISTENCY_LOCAL
         )

@@ -71,7 +71,7 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
             assert client.get_task(task_id).status == "pending"
 
 
-def test_node_that_was_never_added_is_told_how_and_then_is(tmp_path: Path) -> None:
+def test_unknown_node_reports_how_to_add_it_and_then_joins(tmp_path: Path) -> None:
     with ExitStack() as stack:
         brokers = Brokers(tmp_path, stack, names=("n1", "n2", "n3", "n4"))
         brokers.leader()

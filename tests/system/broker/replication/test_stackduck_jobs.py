@@ -59,7 +59,7 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
         brokers = Brokers(tmp_path, stack)
         leader, followers = brokers.leader(), brokers.followers()
         holders = [
-            Holder(stack.enter_context(grpc.insecure_channel(brokers.door(name, "grpc"))), name)
+            Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
             for name in (followers if change == "kill" else [leader, *followers])
         ]
         if change == "kill":
@@ -92,7 +92,7 @@ def test_job_is_ended_at_any_node(tmp_path: Path) -> None:
         brokers = Brokers(tmp_path, stack)
         brokers.leader()
         holders = [
-            Holder(stack.enter_context(grpc.insecure_channel(brokers.door(name, "grpc"))), name)
+            Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
             for name in brokers.running
         ]
 

@@ -47,7 +47,7 @@ class Broker:
 
     backend: StackDuckBackend
     service: Service
-    door: GrpcServer
+    server: GrpcServer
     channel: grpc.aio.Channel
     defects: list[object]
 
@@ -100,9 +100,9 @@ class Broker:
     async def stop(self) -> None:
         """As at a SIGTERM."""
         await self.channel.close()
-        self.door.stop_accepting()
+        self.server.stop_accepting()
         await self.backend.stop()
-        await self.door.close(0)
+        await self.server.close(0)
 
 
 @dataclass
@@ -122,12 +122,12 @@ class Deployment:
         backend = StackDuckBackend(settings, clock or SystemClock(), feed, defects.append, new_id=new_id)
         admission, observer = Admission(Limits()), RequestCounters()
         service = Service(backend, OpenAccess(), admission, observer, defects.append)
-        door = GrpcServer(service, admission, observer, feed, additions=(StackDuck,))
-        host, port = await door.open("127.0.0.1", 0, None)
+        server = GrpcServer(service, admission, observer, feed, additions=(StackDuck,))
+        host, port = await server.open("127.0.0.1", 0, None)
         await backend.start()
         options = [("grpc.use_local_subchannel_pool", 1)]
         channel = grpc.aio.insecure_channel(f"{host}:{port}", options=options)
-        made = Broker(backend, service, door, channel, defects)
+        made = Broker(backend, service, server, channel, defects)
         self.brokers.append(made)
         return made
 

@@ -28,7 +28,7 @@ def test_pages_show_every_row_once_and_in_order(servers: Servers, oldest_first: 
                 assert isinstance(page, TaskPage) and REPLIES[TaskPage].read(page) == page
                 assert [view.task_id for view in page.tasks] == ids[start : start + 2]
                 cursor = page.next_cursor
-                assert cursor < 10**18, "the REST door takes no longer one"
+                assert cursor < 10**18, "REST rejects longer cursors"
             assert not cursor
 
     run(scenario())

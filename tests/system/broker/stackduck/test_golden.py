@@ -32,7 +32,7 @@ KEYS = [
     "created_at",
     "updated_at",
 ]
-MOMENT = r'"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3}|\.\d{6})?Z"'
+TIMESTAMP = r'"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3}|\.\d{6})?Z"'
 
 
 async def cache_of(here: Deployment, job_id: str) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def test_queued_job_is_written_as_serde_writes_it(servers: Servers) -> None:
                 '"priority":3,"retry_count":0,"max_retries":1,"error_message":null,"delay":5,"scheduled_at":null,'
                 '"started_at":null,"completed_at":null,'
             )
-            times = f'"created_at":{MOMENT},"updated_at":{MOMENT}}}'
+            times = f'"created_at":{TIMESTAMP},"updated_at":{TIMESTAMP}}}'
             assert re.fullmatch(re.escape(fixed) + times, member), member
             assert 8e8 < score < 1.2e9, "the band of the lowest priority, below any time of this century"
             assert (await here.redis.get(f"Stackduck:job:{job_id}")).decode() == member
@@ -183,7 +183,7 @@ def test_tq_dispatches_at_once_what_a_rust_server_enqueued_in_order_of_priority(
     run(scenario())
 
 
-def test_job_of_a_type_that_was_never_seen_is_found_by_whoever_asks_for_it(servers: Servers) -> None:
+def test_job_of_a_new_type_can_be_dequeued(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker(PACE._replace(sweep_ms=3_600_000))

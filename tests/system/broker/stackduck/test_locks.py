@@ -7,7 +7,7 @@ import asyncio
 import asyncpg
 
 from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, run, until
-from tests.system.broker.stackduck.test_without_redis import redis_away
+from tests.system.broker.stackduck.test_without_redis import redis_outage
 from tests.system.broker.stackduck.workers import Worker
 from tq.broker.stackduck.stores.postgres_connection import LOCK_S
 from tq.errors import BrokerUnavailable
@@ -80,7 +80,7 @@ def test_without_redis_the_job_of_a_locked_row_waits_alone(servers: Servers) -> 
     async def scenario() -> None:
         async with deployed(servers) as here:
             broker = await here.broker()
-            async with redis_away(servers, broker):
+            async with redis_outage(servers, broker):
                 locked, free = await broker.enqueue(priority=1), await broker.enqueue()
                 holder = await asyncpg.connect(here.database_url)
                 try:

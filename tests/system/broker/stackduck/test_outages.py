@@ -204,20 +204,20 @@ def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_lat
     run(scenario())
 
 
-@pytest.mark.parametrize("away", ["redis", "postgres"])
-def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: Servers, away: str) -> None:
+@pytest.mark.parametrize("store", ["redis", "postgres"])
+def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: Servers, store: str) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here:
             first = await here.broker()
             waiting = await first.enqueue(payload='"old"')
             await first.stop()
             here.brokers.clear()
-            server = servers.redis if away == "redis" else servers.postgres
+            server = servers.redis if store == "redis" else servers.postgres
             server.kill()
             try:
                 broker = await here.broker()
                 assert await degraded(broker)
-                if away == "redis":
+                if store == "redis":
                     await broker.enqueue()
                 else:
                     assert (await broker.dequeued()).id == waiting
@@ -227,7 +227,7 @@ def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: Server
             await until(lambda: healthy(broker))
 
             async def all_there() -> bool:
-                if away == "redis":
+                if store == "redis":
                     return len(await here.queue()) == 2
                 return await here.status(waiting) == "completed"
 
@@ -256,10 +256,10 @@ def test_job_that_ends_while_redis_is_reported_that_it_runs_runs_nowhere(servers
             finally:
                 await asyncio.to_thread(servers.redis.start)
 
-            async def is_told() -> bool:
+            async def is_written() -> bool:
                 return bool(ending) and await ending[0]
 
-            await until(is_told)
+            await until(is_written)
             await until(lambda: healthy(broker))
             way.mark = b""
             assert (await here.running(), await here.redis.hlen("tq:stackduck:leases")) == ([], 0)

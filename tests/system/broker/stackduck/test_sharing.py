@@ -122,7 +122,7 @@ def test_row_that_no_queue_knows_is_requeued_once(servers: Servers) -> None:
     run(scenario())
 
 
-async def nobody_holds_anything(here: Deployment, broker: Broker) -> bool:
+async def has_no_leases(here: Deployment, broker: Broker) -> bool:
     workers = await broker.ask(ListWorkers())
     assert isinstance(workers, Workers)
     return not (
@@ -144,7 +144,7 @@ def test_job_that_fails_at_a_rust_server_runs_again_at_the_consumer_that_had_it(
             assert await broker.complete(job_id)
             assert await here.status(job_id) == "completed"
             assert (await here.running(), await here.redis.llen("tq:stackduck:aside")) == ([], 0)
-            assert await nobody_holds_anything(here, broker)
+            assert await has_no_leases(here, broker)
             stream.cancel()
 
     run(scenario())
@@ -160,7 +160,7 @@ def test_job_that_ends_at_a_rust_server_is_not_its_workers_any_more(
             job_id = await broker.enqueue(max_retries=1, delay=3600)
             assert await broker.dequeued()
             await end(here, job_id)
-            await until(lambda: nobody_holds_anything(here, broker))
+            await until(lambda: has_no_leases(here, broker))
             assert await here.running() == []
 
     run(scenario())
@@ -275,7 +275,7 @@ def test_job_without_a_row_gets_one(servers: Servers) -> None:
     run(scenario())
 
 
-# ---------------------------------------------------------------- tq's own doors
+# ---------------------------------------------------------------- tq's own APIs
 
 
 def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) -> None:

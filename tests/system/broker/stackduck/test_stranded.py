@@ -8,7 +8,7 @@ import pytest
 
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.serving import Servers, deployed, run, until
-from tests.system.broker.stackduck.test_lost_sight import NO_ORPHANS
+from tests.system.broker.stackduck.test_orphans import NO_ORPHANS
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tq.broker.stackduck.stores.redis_queue import PUSH
 from tq.ids import from_text

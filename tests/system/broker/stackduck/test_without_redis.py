@@ -17,7 +17,7 @@ from tq.task import CANCELLED, PENDING
 
 
 @asynccontextmanager
-async def redis_away(servers: Servers, broker: Broker) -> AsyncIterator[None]:
+async def redis_outage(servers: Servers, broker: Broker) -> AsyncIterator[None]:
     servers.redis.kill()
     try:
         await until(lambda: degraded(broker))
@@ -33,7 +33,7 @@ def test_purge_is_refused_until_redis_is_back_and_leaves_nothing_to_run(servers:
             broker = await here.broker()
             waiting, cancelled = await broker.enqueue(), await broker.enqueue()
             assert len(await here.queue()) == 2
-            async with redis_away(servers, broker):
+            async with redis_outage(servers, broker):
                 await broker.ask(Cancel(from_text(cancelled)))
                 for state in (PENDING, CANCELLED):
                     with pytest.raises(BrokerUnavailable, match="Redis is unavailable"):
@@ -52,7 +52,7 @@ def test_failure_that_is_reported_again_spends_no_retry(servers: Servers) -> Non
             broker = await here.broker()
             job_id = await broker.enqueue(max_retries=1, delay=600)
             await broker.dequeued()
-            async with redis_away(servers, broker):
+            async with redis_outage(servers, broker):
                 assert await broker.fail(job_id) and await broker.fail(job_id)
                 assert await here.status(job_id) == "Queued"
                 await here.sql("UPDATE jobs SET scheduled_at = NOW() - INTERVAL '1 second'")

@@ -168,7 +168,7 @@ def run(deployment: Deployment, broker: str, queue: str, *options: str) -> Any:
     )
 
 
-def test_jobs_of_another_queue_stay_there_and_are_told_of(deployment: Deployment, broker: str) -> None:
+def test_jobs_of_another_queue_stay_there_and_are_reported(deployment: Deployment, broker: str) -> None:
     own, other = f"{deployment.name}-own", f"{deployment.name}-other"
 
     async def produce() -> None:

@@ -226,7 +226,7 @@ def test_a_job_that_killed_its_workers_three_times_is_set_aside(deployment: Depl
     asyncio.run(scene())
 
 
-def test_a_queue_that_somebody_made_with_arguments_is_used_as_it_is(deployment: Deployment) -> None:
+def test_existing_queue_with_arguments_is_used_unchanged(deployment: Deployment) -> None:
     async def scene() -> None:
         async with deployment.queue() as queue, deployment.stores() as (_, channel):
             await channel.declare_queue(deployment.name, durable=True, arguments={"x-max-priority": 5})
@@ -277,7 +277,7 @@ def test_jobs_of_a_queue_that_is_deleted_under_its_consumers_run_all_the_same(de
     asyncio.run(scene())
 
 
-def test_jobs_of_a_queue_that_was_deleted_while_nobody_served_it_run_if_they_name_it(
+def test_jobs_of_a_queue_deleted_without_a_worker_run_if_they_name_it(
     deployment: Deployment,
 ) -> None:
     async def scene() -> None:

@@ -67,9 +67,11 @@ def test_each_of_a_mixed_lot_learns_what_became_of_itself(deployment: Deployment
             sent = [confirms.send(b"%d" % n, queue=name) for n, name in enumerate(names)]
             ends = await asyncio.gather(*sent, return_exceptions=True)
 
-            told = {missing: exceptions.PublishError, full: exceptions.DeliveryError}
+            expected = {missing: exceptions.PublishError, full: exceptions.DeliveryError}
             for name, end in zip(names, ends, strict=True):
-                assert (type(end) is told[name]) if name in told else not isinstance(end, Exception), end
+                assert (
+                    (type(end) is expected[name]) if name in expected else not isinstance(end, Exception)
+                ), end
             queue = await channel.get_queue(deployment.name)
             assert [(await queue.get(no_ack=True)).body for _ in range(3)] == [b"0", b"5", b"6"]
 
@@ -89,7 +91,7 @@ def test_body_of_any_number_of_frames_arrives_whole(deployment: Deployment, fram
     asyncio.run(scene())
 
 
-def test_those_who_wait_when_the_channel_is_lost_are_told_and_so_is_who_comes_after(
+def test_lost_channel_fails_pending_and_later_publishes(
     deployment: Deployment, rabbit_server: RabbitServer
 ) -> None:
     async def scene() -> None:

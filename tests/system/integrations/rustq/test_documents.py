@@ -82,7 +82,7 @@ def test_what_is_left_of_a_backoff_goes_on_where_it_was(
 
 
 @given(BACKOFFS)
-def test_a_backoff_is_told_from_the_policy_it_became(backoff: BackoffStrategy) -> None:
+def test_backoff_is_recovered_from_its_retry_policy(backoff: BackoffStrategy) -> None:
     assert BackoffStrategy.of_policy(backoff.policy()) == backoff
 
 

@@ -88,7 +88,7 @@ def test_only_pending_jobs_whose_time_is_over_are_looked_for_and_again_only_late
     asyncio.run(scene())
 
 
-def test_an_overdue_job_that_is_queued_again_is_told_no_more_unless_it_is_watched_anew(
+def test_requeued_overdue_job_is_not_reported_until_it_is_watched_again(
     deployment: Deployment,
 ) -> None:
     async def scene() -> None:

@@ -40,7 +40,7 @@ def test_a_job_that_was_added_is_pending_until_it_has_run_and_completed_then(pla
 
 
 @pytest.mark.parametrize("job_id", [str(uuid.UUID(int=404)), "order-17"])
-def test_nobody_knows_a_job_that_was_never_added(place: Place, job_id: str) -> None:
+def test_job_that_was_never_added_is_not_found(place: Place, job_id: str) -> None:
     async def scene() -> None:
         async with place.queue() as queue:
             assert await queue.get_job(job_id) is None

@@ -29,7 +29,7 @@ def test_a_copy_from_before_a_retry_stays_stale_when_the_retry_is_handed_back(de
     asyncio.run(scene())
 
 
-def test_a_lease_that_is_renewed_behind_the_end_of_the_attempt_keeps_nobody_from_the_next(
+def test_lease_renewed_after_its_attempt_does_not_block_the_next(
     deployment: Deployment,
 ) -> None:
     async def scene() -> None:

@@ -16,7 +16,7 @@ from tq.integrations.rustq.rabbitmq import worker as deployment_worker
 from tq.integrations.rustq.redis_storage import RedisStorage
 
 
-class Narrow(RabbitServer):
+class SmallMessageServer(RabbitServer):
     """A server that limits messages to 20 kB."""
 
     def _env(self) -> Mapping[str, str]:
@@ -58,7 +58,7 @@ def test_a_job_that_is_too_large_for_rabbitmq_is_refused_and_those_beside_it_are
             assert isinstance(large, BadRequest) and "max_message_size" in large.text
             assert all(isinstance(other, str) for other in others)
 
-    with Narrow() as server:
+    with SmallMessageServer() as server:
         asyncio.run(scene(server.url))
 
 
@@ -73,11 +73,11 @@ def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(deployment
             async with serving(queue, WorkerOptions(grace=0), work=work):
                 await ended(queue, job_id, JobStatus.FAILED)
 
-    with Narrow() as server:
+    with SmallMessageServer() as server:
         asyncio.run(scene(server.url))
 
 
-class Looking(RedisStorage):
+class PollCountingStorage(RedisStorage):
     """Counts the looks for jobs that did not arrive."""
 
     def __init__(self, url: str) -> None:
@@ -95,7 +95,7 @@ def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_fro
     monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
     async def scene(amqp_url: str) -> None:
-        storage = Looking(deployment.redis_url)
+        storage = PollCountingStorage(deployment.redis_url)
         async with (
             deployment.queue() as before,
             AsyncQueue(deployment.name, "", amqp_url, storage=storage) as queue,
@@ -117,7 +117,7 @@ def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_fro
             assert worker.get_metrics().duplicates == 0
             assert await queue.get_job_status(large) is JobStatus.PENDING
 
-    with Narrow() as server:
+    with SmallMessageServer() as server:
         asyncio.run(scene(server.url))
 
 
@@ -127,7 +127,7 @@ def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_wo
     monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
     async def scene(amqp_url: str) -> None:
-        storage = Looking(deployment.redis_url)
+        storage = PollCountingStorage(deployment.redis_url)
         async with (
             deployment.queue() as before,
             AsyncQueue(deployment.name, "", amqp_url, storage=storage) as queue,
@@ -146,7 +146,7 @@ def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_wo
                 await ended(queue, await queue.add("work", 2))
             assert await queue.get_job_status(large) is JobStatus.PENDING
 
-    with Narrow() as server:
+    with SmallMessageServer() as server:
         asyncio.run(scene(server.url))
 
 

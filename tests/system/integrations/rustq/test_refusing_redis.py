@@ -98,7 +98,7 @@ def test_the_end_of_a_job_is_written_when_redis_takes_writes_again(deployment: D
     asyncio.run(scene())
 
 
-class HardOfHearing(Watched):
+class SwallowsCancellation(Watched):
     """Swallows one cancellation, as redis-py can on Python 3.11 right after sending a command."""
 
     async def end_jobs(self, ends: Sequence[End], worker_id: str) -> Sequence[bool]:
@@ -118,7 +118,7 @@ def test_a_worker_ends_though_a_refused_write_misses_its_cancellation(
         raise RuntimeError("to be written down")
 
     async def scene() -> None:
-        storage = HardOfHearing(deployment.redis_url)
+        storage = SwallowsCancellation(deployment.redis_url)
         async with deployment.queue(storage=storage) as queue:
             job_id = await queue.add("work", 1, JobOptions(max_retries=0))
             async with serving(queue, WorkerOptions(grace=0.1), work=fail):

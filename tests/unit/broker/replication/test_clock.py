@@ -11,7 +11,7 @@ YEAR_MS = 365 * 24 * 3600 * 1000
 
 
 @pytest.mark.parametrize("off_ms", [YEAR_MS, -YEAR_MS])
-def test_one_wrong_clock_of_three_changes_nothing_and_is_told(off_ms: int) -> None:
+def test_one_wrong_clock_of_three_changes_nothing_and_is_reported(off_ms: int) -> None:
     own = ManualClock()
     right_ms = own.now_ms()
     own.step_wall(off_ms)

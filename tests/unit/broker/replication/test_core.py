@@ -104,7 +104,7 @@ def test_followers_refuse_proposals_and_name_the_leader() -> None:
     assert refusal.leader == leader.name
 
 
-def test_follower_that_is_cut_off_again_and_again_deposes_nobody() -> None:
+def test_repeatedly_partitioned_follower_does_not_depose_the_leader() -> None:
     rig = VirtualCluster(3)
     leader = rig.elect()
     victim = next(name for name in rig.nodes if name != leader.name)

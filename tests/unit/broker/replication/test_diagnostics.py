@@ -11,7 +11,7 @@ THREE = Configuration.of({"n1": "", "n2": "", "n3": ""}, {})
 MISSING = "n2 cannot be reached, and 2 of the 3 voters must be up"
 
 
-def told(
+def diagnose(
     configuration: Configuration = THREE,
     *,
     connected: Collection[str] = (),
@@ -25,16 +25,16 @@ def told(
 
 
 def test_with_a_majority_that_can_elect_nothing_stands_in_the_way() -> None:
-    assert told(connected=["n2"]) == ()
-    assert told(connected=["n2"], refusals={"n3": "n3 is not let in"}) == ("n3 is not let in",)
+    assert diagnose(connected=["n2"]) == ()
+    assert diagnose(connected=["n2"], refusals={"n3": "n3 is not let in"}) == ("n3 is not let in",)
 
 
 def test_node_whose_start_would_help_is_named_when_the_other_one_is_refused() -> None:
-    assert told(refusals={"n3": "n3 is not let in"}) == (MISSING, "n3 is not let in")
+    assert diagnose(refusals={"n3": "n3 is not let in"}) == (MISSING, "n3 is not let in")
 
 
 def test_node_that_is_shut_out_names_who_is_missing_to_those_that_could_let_it_in() -> None:
-    missing, refused, own = told(refusals={"n3": "n3 refuses this node"}, has_empty_log=True)
+    missing, refused, own = diagnose(refusals={"n3": "n3 refuses this node"}, has_empty_log=True)
     assert (missing, refused) == (MISSING, "n3 refuses this node")
     assert "has an empty log" in own
 
@@ -42,7 +42,10 @@ def test_node_that_is_shut_out_names_who_is_missing_to_those_that_could_let_it_i
 def test_node_that_waits_to_be_added_says_how_a_new_cluster_begins() -> None:
     joining = Configuration.of({"n2": "", "n3": ""}, {"n1": ""})
     alone = Configuration.of({}, {"n1": ""})
-    for said in (told(joining, connected=["n2", "n3"], has_empty_log=True), told(alone, has_empty_log=True)):
+    for said in (
+        diagnose(joining, connected=["n2", "n3"], has_empty_log=True),
+        diagnose(alone, has_empty_log=True),
+    ):
         assert len(said) == 1
         assert "start the nodes without `join`" in said[0]
 

@@ -57,7 +57,7 @@ def test_of_two_that_ask_each_other_the_one_whose_log_holds_less_yields() -> Non
         assert any(isinstance(message, VoteRequest) for _, message in sent) is stands
 
 
-def test_a_peer_that_asks_again_and_again_and_is_never_elected_holds_nobody_up() -> None:
+def test_peer_that_keeps_losing_elections_does_not_block_others() -> None:
     bench = SingleCore(ONES)
     bench.hear("b", PreVoteRequest(1, 7, 6, 1))
     due = bench.core.next_due

@@ -141,7 +141,7 @@ def test_answer_that_waited_while_the_leader_hung_does_not_count() -> None:
     assert "no majority" in refused[0].text
 
 
-def test_removed_node_disturbs_nobody() -> None:
+def test_removed_node_does_not_disrupt_the_cluster() -> None:
     rig = VirtualCluster(3)
     rig.commit(b"x")
     leader = rig.elect()

@@ -91,7 +91,7 @@ def test_corrupt_snapshot_is_not_sent_for_ever_but_made_anew() -> None:
 def test_node_without_space_for_a_snapshot_continues_and_is_given_one_when_there_is() -> None:
     rig = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(rig)
-    lagging.snapshots.has_room = False
+    lagging.snapshots.has_space = False
     before = list(lagging.commands)
     rig.heal()
     for number in range(20):
@@ -101,7 +101,7 @@ def test_node_without_space_for_a_snapshot_continues_and_is_given_one_when_there
     leader = rig.elect()
     leader.save()
     assert leader.journal.base.index > len(before) + 5, "the log is not kept for it"
-    lagging.snapshots.has_room = True
+    lagging.snapshots.has_space = True
     rig.run_until(lambda: lagging.installed is not None)
     rig.settle()
 

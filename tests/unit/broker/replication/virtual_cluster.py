@@ -36,7 +36,7 @@ class Snapshots:
         """How long a copy is read for its digest, before it is the newest."""
         self.made = 0
         self._is_making = False
-        self.has_room = True
+        self.has_space = True
 
     def newest(self) -> SnapshotInfo | None:
         return self._newest
@@ -65,7 +65,7 @@ class Snapshots:
         return self.contents.get(info, b"")[offset : offset + min(bytes_max, 100)]
 
     def begin(self, info: SnapshotInfo) -> int:
-        if not self.has_room:
+        if not self.has_space:
             self._partial = None
             return info.size
         if self._partial is None or self._partial[0] != info:
@@ -190,16 +190,16 @@ class Node:
             self._is_syncing = True
             incarnation = self.incarnation
             self.rig.after(self.sync_seconds, lambda: self._synced(incarnation))
-            self._beat(incarnation)
+            self._tick_periodically(incarnation)
         else:
             self._sleep()
 
-    def _beat(self, incarnation: int) -> None:
+    def _tick_periodically(self, incarnation: int) -> None:
         """As `raft.RaftLog` does while it syncs."""
         if incarnation == self.incarnation and self._is_syncing and not self.is_paused:
             due = self.core.send_heartbeats()
             if due != float("inf"):
-                self.rig.at(due, lambda: self._beat(incarnation))
+                self.rig.at(due, lambda: self._tick_periodically(incarnation))
 
     def _synced(self, incarnation: int) -> None:
         if incarnation != self.incarnation:

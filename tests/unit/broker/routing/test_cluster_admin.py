@@ -35,8 +35,8 @@ ANEW = Cluster(
 N3 = Cluster((member("n3", "follower", last=99, is_self=True),), "n2")
 
 
-class Around:
-    """A seat, and links, of n1, which learns the log anew and reads that it votes."""
+class FakeCluster:
+    """The cluster view and peer clients of n1, which is resyncing and is listed as a voter."""
 
     peers = ("n2", "n3")
 
@@ -51,7 +51,7 @@ def test_who_votes_is_the_leaders_word_even_where_a_node_asks_itself() -> None:
     async def ask() -> Cluster:
         answered: asyncio.Future[Reply | TqError] = asyncio.get_running_loop().create_future()
         answer: ReplyCallback = answered.set_result
-        ClusterAdmin(Around(), Around()).show(GetCluster(), answer)
+        ClusterAdmin(FakeCluster(), FakeCluster()).show(GetCluster(), answer)
         cluster = await answered
         assert isinstance(cluster, Cluster)
         return cluster

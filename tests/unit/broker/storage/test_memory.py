@@ -101,7 +101,7 @@ def test_full_disk_refuses_the_write_that_does_not_fit() -> None:
     assert held(store) == [1]
 
 
-def test_deleting_makes_room() -> None:
+def test_deleting_frees_space() -> None:
     store = MemoryStore(disk_bytes_max=8)
     for number in range(20):
         put(store, number)

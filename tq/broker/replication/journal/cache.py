@@ -87,7 +87,7 @@ class TrimMarks:
         self._base = self._last = TrimMark(base, 0)
 
     def take(self, upto: int) -> EntryId | None:
-        """The last entry to trim away, at most `upto`; None when it is not worth it."""
+        """Return the last entry to trim, at most `upto`, or None if there is too little to trim."""
         chosen = None
         for mark in self._marks:
             leaves_entries = self._last.link.index - mark.link.index

@@ -148,10 +148,10 @@ class MemoryJournal:
         if previous < self._seen.base.index:
             return None
         found: list[tuple[int, bytes]] = []
-        room = bytes_max
+        bytes_left = bytes_max
         for link, data in self._seen.entries[previous - self._seen.base.index :][:entries_max]:
-            room -= len(data)
-            if found and room < 0:
+            bytes_left -= len(data)
+            if found and bytes_left < 0:
                 break
             found.append((link.term, data))
         return LogSlice(self.entry_id(previous), tuple(found))

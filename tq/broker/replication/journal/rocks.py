@@ -268,14 +268,14 @@ class Journal:
         Reads the disk: call it on the disk thread. Raises StoreDamaged.
         """
         found: list[Entry] = []
-        room = bytes_max
+        bytes_left = bytes_max
         for key, record in self._database.scan(self._database.families[ENTRIES], entry_key(start)):
             index = start + len(found)
             if key != entry_key(index):
                 raise StoreDamaged(f"{self._database.path} is corrupt: entry {index} is missing")
             entry = unpack_entry(record, None, index)[1]
-            room -= len(entry.data)
-            if found and room < 0:
+            bytes_left -= len(entry.data)
+            if found and bytes_left < 0:
                 break
             found.append(entry)
             if len(found) >= entries_max:

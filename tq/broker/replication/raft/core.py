@@ -108,7 +108,7 @@ class RaftCore:
         self._epochs: dict[str, int] = {}
         self.may_campaign = self._is_stepping = self._is_syncing = False
         self._last_step = self._due = clock()
-        self._told: tuple[str, str, int] = ("", "", -1)
+        self._reported_role: tuple[str, str, int] = ("", "", -1)
         self._replica = Replica(
             journal,
             configuration,
@@ -425,10 +425,10 @@ class RaftCore:
         self._outbox.release(self._replica.durable_index, may_commit=not self._snapshots_in.is_installing)
         if self._raft.is_leader:
             self._requests.confirm_reads()
-        told = (self._role(), self._elections.leader, self._raft.term)
-        if told != self._told:
-            self._told = told
-            self._listener.on_role(*told)
+        current = (self._role(), self._elections.leader, self._raft.term)
+        if current != self._reported_role:
+            self._reported_role = current
+            self._listener.on_role(*current)
 
     def _role(self) -> str:
         if self.node_id not in self._membership.current.voters:

@@ -166,13 +166,13 @@ class MessageHandler:
             self._append(term, data)
         return index
 
-    def _on_heartbeat(self, peer: str, beat: LeaderHeartbeat) -> None:
-        if not self._accepts_leader(peer, beat.term):
+    def _on_heartbeat(self, peer: str, heartbeat: LeaderHeartbeat) -> None:
+        if not self._accepts_leader(peer, heartbeat.term):
             return
         term, proven = self._proven
-        is_proven = term == beat.term and not self._snapshots_in.is_installing
-        self._follow(peer, beat.term, min(beat.commit, proven) if is_proven else 0)
-        self._acknowledge(peer, beat.seq, self._journal.last.index + 1)
+        is_proven = term == heartbeat.term and not self._snapshots_in.is_installing
+        self._follow(peer, heartbeat.term, min(heartbeat.commit, proven) if is_proven else 0)
+        self._acknowledge(peer, heartbeat.seq, self._journal.last.index + 1)
 
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Accept a chunk unless the log already covers the snapshot (M8)."""

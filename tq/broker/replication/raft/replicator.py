@@ -214,7 +214,7 @@ class Replicator:
             else:
                 is_sent = False
             if not is_sent and is_due:
-                self._beat(peer, progress, term, commit)
+                self._send_heartbeat(peer, progress, term, commit)
                 is_sent = True
             if is_sent:
                 progress.sent_at = now
@@ -225,12 +225,12 @@ class Replicator:
         for peer, progress in self.peers.items():
             if progress.is_connected:
                 if now >= progress.sent_at + self._times.heartbeat:
-                    self._beat(peer, progress, term, commit)
+                    self._send_heartbeat(peer, progress, term, commit)
                     progress.sent_at = now
                 due = min(due, progress.sent_at + self._times.heartbeat)
         return due
 
-    def _beat(self, peer: str, progress: PeerProgress, term: int, commit: int) -> None:
+    def _send_heartbeat(self, peer: str, progress: PeerProgress, term: int, commit: int) -> None:
         self.seq += 1
         self._send(peer, LeaderHeartbeat(term, self.seq, min(commit, progress.match)))
 
@@ -290,11 +290,11 @@ class Replicator:
 
     def _entries(self, start: int, entries_max: int) -> tuple[tuple[int, bytes], ...]:
         found: list[tuple[int, bytes]] = []
-        room = APPEND_BYTES_MAX
+        bytes_left = APPEND_BYTES_MAX
         for index in range(start, min(start + entries_max, self._journal.last.index + 1)):
             entry = self._journal.entry(index)
-            room -= len(entry.data)
-            if found and room < 0:
+            bytes_left -= len(entry.data)
+            if found and bytes_left < 0:
                 break
             found.append((entry.term, entry.data))
         return tuple(found)

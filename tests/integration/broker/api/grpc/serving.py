@@ -306,11 +306,11 @@ async def serving(
         backend or engine.backend, access or OpenAccess(), admission, observer, unhandled.append, rates
     )
     additions = (partial(StackDuck, idle_s=idle_s),)
-    door = GrpcServer(
+    server = GrpcServer(
         service, admission, observer, engine.feed, additions=additions, clock=_AheadClock(ahead_ms)
     )
-    host, port = await door.open("127.0.0.1", 0, tls)
-    here = Serving(door, engine, service, observer, f"{host}:{port}", Client(cast(Any, None)))
+    host, port = await server.open("127.0.0.1", 0, tls)
+    here = Serving(server, engine, service, observer, f"{host}:{port}", Client(cast(Any, None)))
     here.client = here.connect()
     try:
         yield here
@@ -319,8 +319,8 @@ async def serving(
             await channel.close()
         for raw in here.raws:
             raw.close()
-        door.stop_accepting()
-        await door.close(0)
+        server.stop_accepting()
+        await server.close(0)
         await engine.stop()
     assert unhandled == [], unhandled
     assert engine.fatal == []

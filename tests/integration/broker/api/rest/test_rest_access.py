@@ -117,7 +117,7 @@ def test_without_a_known_key_only_probes_are_answered() -> None:
     run(scenario())
 
 
-def test_a_refused_key_is_told_which_scheme_to_use() -> None:
+def test_rejected_key_gets_the_authentication_scheme() -> None:
     async def scenario() -> None:
         async with scripted(access=Keys()) as server:
             answer = await server.http.get("/api/v1/stats")
@@ -169,11 +169,11 @@ MALFORMED = [
 def test_authentication_precedes_validation(method: str, path: str) -> None:
     async def scenario() -> None:
         async with scripted(access=Keys()) as server:
-            stranger = await server.http.request(method, path)
+            anonymous = await server.http.request(method, path)
             worker = {"authorization": f"bearer {Permission.WORK_TASKS}"}
             denied = await server.http.request(method, path, headers=worker)
 
-        assert stranger.status_code == 401
+        assert anonymous.status_code == 401
         assert denied.status_code == (400 if path.startswith("/api/v1/me?") else 403)
 
     run(scenario())

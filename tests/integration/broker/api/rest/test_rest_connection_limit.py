@@ -18,7 +18,7 @@ from tests.integration.broker.api.rest.serving import (
 )
 from tests.integration.broker.api.rest.test_rest_events import address, next_of, tell
 from tq.broker.admission import Limits
-from tq.broker.api.rest import server as rest_door
+from tq.broker.api.rest import server as rest_server
 from tq.broker.api.rest.connection import Phase
 from tq.messages import GetStats
 
@@ -28,7 +28,7 @@ Dialled = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 @pytest.fixture(autouse=True)
 def _give_way_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rest_door, "EVICTABLE_MS", 0)
+    monkeypatch.setattr(rest_server, "EVICTABLE_MS", 0)
 
 
 async def crowd(server: ScriptedServer, count: int, sent: bytes = b"") -> list[Dialled]:
@@ -86,7 +86,7 @@ def test_unused_connection_is_evicted_before_an_idle_one() -> None:
 
 
 def test_new_connection_is_not_evicted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rest_door, "EVICTABLE_MS", 60_000)
+    monkeypatch.setattr(rest_server, "EVICTABLE_MS", 60_000)
 
     async def scenario() -> None:
         async with scripted(limits=Limits(connections_max=2)) as server:
@@ -125,9 +125,9 @@ def test_full_server_serves_probes_and_rejects_other_requests() -> None:
             busy = await crowd(server, 2, STATS)
             await server.until(lambda: len(server.backend.held) == 2)
             server.backend.hold = False
-            told = await server.dial()
-            told[1].write(STATS)
-            answer = await read_response(told[0])
+            rejected = await server.dial()
+            rejected[1].write(STATS)
+            answer = await read_response(rejected[0])
             assert (answer.status, answer.code) == (503, "BROKER_UNAVAILABLE")
             assert answer.headers["retry-after"] == "5"
             for method in ("GET", "HEAD"):

@@ -240,7 +240,7 @@ def test_internal_error_hides_its_details(verb: type[Submit] | type[GetStats]) -
     run(scenario())
 
 
-def test_rate_limits_are_told_in_headers_and_a_batch_costs_what_it_holds() -> None:
+def test_rate_limits_are_reported_in_headers_and_a_batch_costs_its_size() -> None:
     async def scenario() -> None:
         async with scripted(rates=RateLimiter(lambda: 0, per_address=10)) as server:
             first = await server.http.post(TASKS, json={"task_type": "t"})

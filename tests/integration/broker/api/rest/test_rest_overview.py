@@ -106,7 +106,7 @@ def test_tasks_of_a_group_are_listed_retried_and_deleted_in_steps(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "told"),
+    ("path", "body", "message"),
     [
         ("cancel", {}, "task_ids"),
         ("cancel", {"task_ids": [], "filter": None}, "task_ids"),
@@ -119,13 +119,13 @@ def test_tasks_of_a_group_are_listed_retried_and_deleted_in_steps(tmp_path: Path
     ],
     ids=["nothing", "empty", "both", "cancel-dead", "limit", "status", "cursor", "unknown"],
 )
-def test_ambiguous_bulk_request_is_rejected(tmp_path: Path, path: str, body: object, told: str) -> None:
+def test_ambiguous_bulk_request_is_rejected(tmp_path: Path, path: str, body: object, message: str) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             answer = await broker.http.post(f"/api/v1/tasks/bulk/{path}", json=body)
 
         assert answer.status_code == 400
-        assert answer.json()["error"].startswith(told)
+        assert answer.json()["error"].startswith(message)
 
     run(scenario())
 
@@ -146,7 +146,7 @@ def test_list_supports_oldest_first_and_a_worker_filter(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_result_is_left_out_on_demand_and_its_length_is_told(tmp_path: Path) -> None:
+def test_result_can_be_omitted_and_its_length_is_reported(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as broker:
             task_id = await broker.submit()

@@ -50,7 +50,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("data", BROKEN.values(), ids=BROKEN.keys())
-def test_a_peer_that_breaks_the_protocol_is_told_and_disconnected_and_others_are_unharmed(
+def test_protocol_violation_gets_an_error_and_closes_only_that_connection(
     data: bytes,
 ) -> None:
     async def scenario() -> None:
@@ -123,7 +123,7 @@ def test_a_frame_that_comes_byte_by_byte_is_understood() -> None:
     run(scenario())
 
 
-def test_a_peer_that_leaves_in_the_middle_of_a_frame_harms_nobody() -> None:
+def test_disconnect_inside_a_frame_affects_no_other_connection() -> None:
     async def scenario() -> None:
         async with serving() as here:
             honest, client = await here.dial(), await here.dial()
@@ -139,7 +139,7 @@ def test_a_peer_that_leaves_in_the_middle_of_a_frame_harms_nobody() -> None:
     run(scenario())
 
 
-def test_a_peer_that_says_no_hello_in_time_is_told_and_closed() -> None:
+def test_handshake_timeout_sends_an_error_and_closes() -> None:
     async def scenario() -> None:
         async with serving(QUICK) as here:
             reader, writer = await here.connect_raw()

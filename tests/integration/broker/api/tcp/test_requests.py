@@ -192,7 +192,7 @@ def test_a_key_decides_what_a_connection_may_do() -> None:
     run(scenario())
 
 
-def test_an_unknown_key_is_told_so_and_the_connection_ends() -> None:
+def test_unknown_key_gets_an_error_and_is_disconnected() -> None:
     async def scenario() -> None:
         access = OneKey()
         async with serving(access=access) as here:

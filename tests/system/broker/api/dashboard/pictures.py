@@ -52,7 +52,7 @@ def work(site: Site) -> str:
     failed = [
         client.submit_task(
             "fail",
-            f"ConnectionError: smtp-{n}.example.org:25 does not answer".encode(),
+            f"ConnectionError: smtp-{n}.example.org:25 timed out".encode(),
             queue="mail",
             max_retries=1,
             retry=["0.05s"],

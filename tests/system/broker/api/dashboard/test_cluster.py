@@ -24,7 +24,7 @@ def test_leadership_transfer_and_node_failures(browser: Browser, tmp_path: Path)
         first = brokers.leader()
         second, third = brokers.followers()
         # Use a follower, which forwards the transfer request.
-        tab = Tab(browser, f"http://{brokers.door(third, 'rest')}")
+        tab = Tab(browser, f"http://{brokers.api_address(third, 'rest')}")
         stack.callback(tab.close)
         tab.may_fail = True  # between two leaders the node's health is a 503
         tab.open("/cluster", "cluster")
@@ -57,20 +57,20 @@ def test_leadership_transfer_and_node_failures(browser: Browser, tmp_path: Path)
         tab.check()
 
 
-def without_a_quorum(tab: Tab, away: tuple[str, str]) -> None:
+def without_a_quorum(tab: Tab, stopped: tuple[str, str]) -> None:
     """Check that the last node reports the lost quorum on every page, also after a reload."""
     tab.find("leaderless").get_by_text("there is no leader").wait_for(timeout=SOON_MS)
     tab.find("health").get_by_text("no quorum: 2 are needed").wait_for(timeout=SOON_MS)
     assert tab.find("live").inner_text() == "No leader"
     tab.page.reload()
     tab.find("health").get_by_text("no quorum: 2 are needed").wait_for(timeout=SOON_MS)
-    for node in away:
+    for node in stopped:
         assert f"Node {node} is unreachable" in tab.find("health").inner_text()
     tab.open("/tasks")
     tab.find("unreadable").wait_for(timeout=SOON_MS)
     assert tab.find("error").count() == 0
 
     tab.open("/cluster", "cluster")
-    has_role(tab, away[0], "unreachable").wait_for()
+    has_role(tab, stopped[0], "unreachable").wait_for()
     assert tab.find("transfer").count() == 0
-    assert "unknown" in tab.row("members", away[0]).locator("td").nth(2).inner_text()
+    assert "unknown" in tab.row("members", stopped[0]).locator("td").nth(2).inner_text()

@@ -315,7 +315,7 @@ def test_dead_letters_are_grouped_by_error(tab: Tab, site: Site) -> None:
     assert "3" in row.inner_text()
 
 
-def test_dead_letters_are_filtered_by_queue_and_the_filter_can_be_taken_away(tab: Tab, site: Site) -> None:
+def test_dead_letters_are_filtered_by_queue_and_the_filter_can_be_cleared(tab: Tab, site: Site) -> None:
     cancelled = site.client.submit_task("echo", delay="1h")
     site.client.cancel_task(cancelled)
     ids = [

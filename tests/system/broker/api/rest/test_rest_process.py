@@ -63,7 +63,7 @@ def test_a_port_that_is_taken_is_said_to_be_the_rest_port(tmp_path: Path) -> Non
     assert "the rest port" in str(message)
 
 
-def test_a_broker_that_is_told_to_stop_ends_waits_and_stops_cleanly(tmp_path: Path) -> None:
+def test_shutdown_ends_long_polls_and_exits_cleanly(tmp_path: Path) -> None:
     with start_broker(tmp_path) as broker, ThreadPoolExecutor() as pool:
         rest = f"http://{addresses(broker)['rest']}"
         task_id = httpx.post(f"{rest}{TASKS}", json={"task_type": "t"}).json()["task_id"]

@@ -17,11 +17,11 @@ def test_an_event_is_written_once_however_many_listen() -> None:
     first, second = event(1), event(2)
 
     # As two listeners take them who each take both.
-    told = [[texts.encode(first), texts.encode(second)] for _ in range(2)]
+    encoded = [[texts.encode(first), texts.encode(second)] for _ in range(2)]
 
-    assert told[0][0] is told[1][0]
-    assert told[0][1] is told[1][1]
-    assert json.loads(told[0][1]) == {
+    assert encoded[0][0] is encoded[1][0]
+    assert encoded[0][1] is encoded[1][1]
+    assert json.loads(encoded[0][1]) == {
         "type": "stats",
         "seq": 2,
         "at": "1970-01-01T00:00:01.000Z",
@@ -32,13 +32,13 @@ def test_an_event_is_written_once_however_many_listen() -> None:
 def test_messages_are_kept_up_to_a_bound_the_oldest_go_first() -> None:
     one = len(EventEncoder().encode(event(1)))
     texts = EventEncoder(chars_max=2 * one)
-    told = [texts.encode(event(seq)) for seq in (1, 2, 3)]
+    encoded = [texts.encode(event(seq)) for seq in (1, 2, 3)]
 
-    assert texts.encode(event(3)) is told[2]
-    assert texts.encode(event(2)) is told[1]
+    assert texts.encode(event(3)) is encoded[2]
+    assert texts.encode(event(2)) is encoded[1]
     again = texts.encode(event(1))
-    assert again == told[0]
-    assert again is not told[0]
+    assert again == encoded[0]
+    assert again is not encoded[0]
 
 
 def test_a_message_above_the_bound_is_sent_and_not_kept() -> None:

@@ -14,7 +14,7 @@ from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import STATUS_OF_STATE, Attempt, Cause, Counters, TaskView
 
 COUNT = st.integers(0, 2**31)
-MOMENT = st.just(0) | st.integers(1, 2**44) | st.integers(0, 2**63)
+TIMESTAMP = st.just(0) | st.integers(1, 2**44) | st.integers(0, 2**63)
 LENGTH = st.just(-1) | st.integers(0, 10**7)
 TEXT = st.text(max_size=20)
 ID = st.binary(min_size=16, max_size=16)
@@ -33,8 +33,8 @@ ATTEMPT = st.builds(
     number=COUNT,
     worker_id=TEXT,
     token=COUNT,
-    started_ms=MOMENT,
-    ended_ms=MOMENT,
+    started_ms=TIMESTAMP,
+    ended_ms=TIMESTAMP,
     cause=st.sampled_from(Cause).map(int) | st.just(99),
     error=TEXT,
 )
@@ -46,9 +46,9 @@ TASK = st.builds(
     state=st.sampled_from(list(STATUS_OF_STATE)),
     state_reason=TEXT,
     priority=st.integers(0, 255),
-    created_ms=MOMENT,
-    updated_ms=MOMENT,
-    schedule_at_ms=MOMENT,
+    created_ms=TIMESTAMP,
+    updated_ms=TIMESTAMP,
+    schedule_at_ms=TIMESTAMP,
     timeout_ms=COUNT,
     max_retries=COUNT,
     retry_count=COUNT,
@@ -59,10 +59,10 @@ TASK = st.builds(
     counters=st.builds(Counters, *[COUNT] * 6),
     payload=BYTES,
     payload_bytes=LENGTH,
-    started_ms=MOMENT,
-    ended_ms=MOMENT,
+    started_ms=TIMESTAMP,
+    ended_ms=TIMESTAMP,
     token=COUNT,
-    expires_at_ms=MOMENT,
+    expires_at_ms=TIMESTAMP,
     retry=POLICY,
     dependencies=st.lists(ID, max_size=2).map(tuple),
     unique_key=TEXT,

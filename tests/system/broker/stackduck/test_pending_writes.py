@@ -13,7 +13,7 @@ from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
 from tq.ids import new_id, to_text
 
-OWED = "tq:stackduck:owed"
+PENDING_WRITES = "tq:stackduck:owed"
 
 
 async def connected(redis_url: str) -> RedisQueue:
@@ -28,19 +28,21 @@ def test_newer_pending_write_survives_removal_of_an_older_one(servers: Servers, 
         async with deployed(servers) as here, cutter(servers.redis.port) as way:
             redis = await connected(here.redis_url.replace(str(servers.redis.port), str(way.port)))
             job_id = new_id()
-            await here.redis.hset(OWED, to_text(job_id), "older")
+            await here.redis.hset(PENDING_WRITES, to_text(job_id), "older")
             steps = 0
 
             async def write_newer() -> None:
                 nonlocal steps
                 steps += 1
                 if steps == step:
-                    await here.redis.hset(OWED, to_text(job_id), "newer")
+                    await here.redis.hset(PENDING_WRITES, to_text(job_id), "newer")
 
             way.mark, way.before = to_text(job_id).encode(), write_newer
             await redis.pending_writes.remove([PendingWrite(to_text(job_id).encode(), b"older")])
             await redis.close()
-            assert await here.redis.hget(OWED, to_text(job_id)) == (b"newer" if steps >= step else None)
+            assert await here.redis.hget(PENDING_WRITES, to_text(job_id)) == (
+                b"newer" if steps >= step else None
+            )
 
     run(scenario())
 
@@ -51,12 +53,12 @@ def test_large_results_are_read_some_at_a_time(servers: Servers) -> None:
             redis = await connected(here.redis_url)
             ids = {to_text(new_id()).encode() for _ in range(3)}
             for key in ids:
-                await here.redis.hset(OWED, key, "a job")
+                await here.redis.hset(PENDING_WRITES, key, "a job")
                 await here.redis.hset("tq:stackduck:owed_results", key, b"x" * (PAGE_BYTES // 2 + 1))
             for left in (3, 2, 1):
                 [debt] = await redis.pending_writes.next_batch()
                 assert len(debt.result) > PAGE_BYTES // 2
-                assert await here.redis.hlen(OWED) == left
+                assert await here.redis.hlen(PENDING_WRITES) == left
                 await redis.pending_writes.remove([debt])
             assert await redis.pending_writes.next_batch() == []
             assert not await here.redis.exists("tq:stackduck:owed_results")

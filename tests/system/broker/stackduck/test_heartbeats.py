@@ -22,9 +22,9 @@ def test_progress_of_a_job_is_not_kept_after_its_end(servers: Servers) -> None:
             await worker.ask(Heartbeat(progress=((task.task_id, 500, text),)))
             await worker.settle(task)
 
-            told = weakref.ref(text)
+            reference = weakref.ref(text)
             del text
             await worker.ask(Heartbeat())
-            assert told() is None
+            assert reference() is None
 
     run(scenario())

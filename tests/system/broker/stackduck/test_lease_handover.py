@@ -9,7 +9,7 @@ import pytest
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import WAIT_S, Broker, Servers, deployed, run, until
-from tests.system.broker.stackduck.test_lost_sight import NO_ORPHANS, brokers_alive
+from tests.system.broker.stackduck.test_orphans import NO_ORPHANS, brokers_alive
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.broker.stackduck.stores.availability import StoreStatus

@@ -38,8 +38,8 @@ def test_job_completed_twice_while_postgres_returns_is_not_cancelled() -> None:
     caller = Caller(NullPeer(), principal("tests", (Permission.ADMIN,)))
 
     async def complete() -> bool:
-        endings = JobFinisher(cast(Service, service), LeaseTable())
-        return await awaited(partial(endings.complete, caller, new_id(), ""))
+        finisher = JobFinisher(cast(Service, service), LeaseTable())
+        return await awaited(partial(finisher.complete, caller, new_id(), ""))
 
     assert asyncio.run(complete())
 

@@ -18,7 +18,7 @@ from tq.ids import from_text
 from tq.messages import SETTLED_OK, Cancel, GetHealth, GetTask, Health, Retry, Settled, TaskRef
 from tq.task import COMPLETED, DEAD_LETTER, TaskView
 
-OWED, OWED_RESULTS = "tq:stackduck:owed", "tq:stackduck:owed_results"
+PENDING_WRITES, PENDING_RESULTS = "tq:stackduck:owed", "tq:stackduck:owed_results"
 UPDATE_STATUS = b"completed"
 """Bytes that occur only in the statement that completes a job."""
 WRITES_DOWN = b"NOT IN ('completed', lower"
@@ -30,8 +30,8 @@ async def healthy(broker: Broker) -> bool:
     return isinstance(found, Health) and found.status == "healthy"
 
 
-async def nothing_is_owed(here: Deployment) -> bool:
-    return not await here.redis.exists(OWED, OWED_RESULTS)
+async def has_no_pending_writes(here: Deployment) -> bool:
+    return not await here.redis.exists(PENDING_WRITES, PENDING_RESULTS)
 
 
 @asynccontextmanager
@@ -50,10 +50,10 @@ async def late(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         yield here, broker
         may_write_down.set()
 
-        await until(lambda: nothing_is_owed(here))
+        await until(lambda: has_no_pending_writes(here))
 
 
-async def end_while_away(here: Deployment, broker: Broker, *, fails: bool = False) -> str:
+async def end_during_outage(here: Deployment, broker: Broker, *, fails: bool = False) -> str:
     """Finish a job during a PostgreSQL outage, then restart PostgreSQL."""
     job_id = await broker.enqueue(max_retries=0)
     await broker.dequeued()
@@ -63,7 +63,7 @@ async def end_while_away(here: Deployment, broker: Broker, *, fails: bool = Fals
     finally:
         await asyncio.to_thread(here.servers.postgres.start)
     await until(lambda: healthy(broker))
-    assert await here.redis.hlen(OWED) == 1
+    assert await here.redis.hlen(PENDING_WRITES) == 1
     assert await here.status(job_id) in ("running", "Queued"), "a mark may go with the server"
     return job_id
 
@@ -74,7 +74,7 @@ def test_job_whose_outcome_is_not_written_yet_is_not_cancelled(
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_while_away(here, broker)
+            job_id = await end_during_outage(here, broker)
             with pytest.raises(InvalidStatus, match="ended as completed"):
                 await broker.ask(Cancel(from_text(job_id), force=force))
         assert await here.status(job_id) == "completed"
@@ -87,7 +87,7 @@ def test_job_whose_outcome_is_not_written_yet_is_shown_as_ended_and_failing_it_c
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_while_away(here, broker)
+            job_id = await end_during_outage(here, broker)
             other = await here.broker()
             view = await other.ask(GetTask(from_text(job_id)))
             assert isinstance(view, TaskView) and view.state == COMPLETED
@@ -106,14 +106,14 @@ def test_result_of_a_job_that_completes_while_postgres_is_down_is_kept(servers: 
             servers.postgres.kill()
             try:
                 assert await worker.settle(task, b"3") == Settled(bytes([SETTLED_OK]))
-                assert await here.redis.hlen(OWED) == 1
+                assert await here.redis.hlen(PENDING_WRITES) == 1
             finally:
                 await asyncio.to_thread(servers.postgres.start)
             await until(lambda: healthy(broker))
 
             view = await broker.ask(GetTask(task.task_id, with_result=True))
             assert isinstance(view, TaskView) and (view.state, view.result) == (COMPLETED, b"3")
-            await until(lambda: nothing_is_owed(here))
+            await until(lambda: has_no_pending_writes(here))
 
     run(scenario())
 
@@ -123,7 +123,7 @@ def test_pending_write_does_not_undo_a_manual_retry(
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_while_away(here, broker, fails=True)
+            job_id = await end_during_outage(here, broker, fails=True)
             view = await broker.ask(GetTask(from_text(job_id)))
             assert isinstance(view, TaskView) and view.state == DEAD_LETTER
             assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
@@ -173,7 +173,7 @@ def test_job_whose_outcome_is_not_written_yet_is_not_requeued_to_run_again(
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
-            await end_while_away(here, broker)
+            await end_during_outage(here, broker)
             lost = await broker.enqueue()
             assert await here.redis.delete("Stackduck:queue:mail")
 
@@ -246,7 +246,7 @@ def test_outcome_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_po
             way.mark, way.reaches = UPDATE_STATUS, False
             await first.complete(job_id)
             way.mark = b""
-            assert (way.cuts, await here.redis.hlen(OWED)) == (1, 0)
+            assert (way.cuts, await here.redis.hlen(PENDING_WRITES)) == (1, 0)
             await until(lambda: healthy(first))
             assert await here.status(job_id) == "Cancelled"
 
@@ -259,7 +259,7 @@ def test_acknowledged_outcome_overrides_an_unacknowledged_one(
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_while_away(here, broker)
+            job_id = await end_during_outage(here, broker)
             # Another broker read the job before it finished, wrote afterwards, and died without replying.
             await here.sql("UPDATE jobs SET status = $1, retry_count = 1 WHERE id = $2", status, job_id)
         assert await here.status(job_id) == "completed"
@@ -284,7 +284,7 @@ def test_outcome_that_postgres_refuses_for_now_is_written_later(
 ) -> None:
     async def scenario() -> None:
         async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_while_away(here, broker)
+            job_id = await end_during_outage(here, broker)
             connection = await asyncpg.connect(here.database_url)
             await connection.execute(REFUSES_ONCE)
             await connection.close()

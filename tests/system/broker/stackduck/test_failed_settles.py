@@ -47,7 +47,7 @@ def test_job_released_while_both_stores_are_down_runs_afterwards(
     run(scenario())
 
 
-def test_job_that_failed_where_its_lease_was_lost_is_completed_by_whoever_has_it(servers: Servers) -> None:
+def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_holder(servers: Servers) -> None:
     async def scenario() -> None:
         async with deployed(servers) as here, cutter(servers.redis.port) as way:
             second = await here.broker()
