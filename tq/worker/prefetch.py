@@ -14,13 +14,17 @@ log = get_logger("worker")
 
 ROUND_TRIPS = 3
 """A result waits for the Settle in flight and then for its own. The third lets the limit grow."""
-BUFFERED_S_MAX = 0.030
-"""The most work to hold beyond one round trip. Well below PREFETCH_WAIT_MS_MAX, so that returns are rare."""
+BUFFERED_S_MAX = 0.045
+"""The most work to hold beyond one round trip. Below PREFETCH_WAIT_MS_MAX, so that returns are rare."""
 RUN_MS_MAX = 100
 """Tasks that run longer on average gain too little to be prefetched."""
 SAMPLE_S_MIN = 0.025
-SAMPLE_ROUND_TRIPS = 4
-"""Results arrive in one burst per round trip, so a sample must span several."""
+SAMPLE_ROUND_TRIPS = 2
+"""Tasks arrive in one burst per round trip, so a sample ends on a commit and spans a whole cycle."""
+IDLE_SAMPLES = 3
+"""A sample without a commit ends after this many times its usual length."""
+CHANGE_MIN = 0.1
+"""Every change of the limit is a log command, so a smaller fraction is skipped."""
 REFRESH_S = 1.0
 """The limit is resent this often, because the broker resets it when it cannot deliver in time."""
 UNSUPPORTED_RETRY_S = 60.0
@@ -60,9 +64,7 @@ class PrefetchController:
     def disconnect(self) -> None:
         self._connection = None
         self.limit = 0
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._stop_sample()
 
     def record_task(self, run_ms: int) -> None:
         self._tasks += 1
@@ -71,8 +73,12 @@ class PrefetchController:
     def record_commit(self, latency_s: float) -> None:
         """Record the round trip of a Settle."""
         self._latency_s = (3 * self._latency_s + latency_s) / 4 if self._timer else latency_s
-        if self._timer is None and self._limit_max and self._loop.time() >= self._retry_s:
-            self._start_sample()
+        now_s = self._loop.time()
+        if self._timer is None:
+            if self._limit_max and now_s >= self._retry_s:
+                self._start_sample()
+        elif now_s - self._sampled_s >= self._sample_s:
+            self._resize()
 
     def confirm(self, started: Sequence[LeaseKey]) -> None:
         """Report prefetched tasks that are now running, so that a crash counts as their attempt."""
@@ -85,25 +91,32 @@ class PrefetchController:
         if self._timer is not None:
             self._start_sample()
 
+    @property
+    def _sample_s(self) -> float:
+        return max(SAMPLE_S_MIN, SAMPLE_ROUND_TRIPS * self._latency_s)
+
     def _start_sample(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._stop_sample()
         self._tasks = self._run_ms = 0
         self._sampled_s = self._loop.time()
-        sample_s = max(SAMPLE_S_MIN, SAMPLE_ROUND_TRIPS * self._latency_s)
-        self._timer = self._loop.call_later(sample_s, self._resize)
+        self._timer = self._loop.call_later(IDLE_SAMPLES * self._sample_s, self._resize)
+
+    def _stop_sample(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _resize(self) -> None:
-        self._timer = None
+        self._stop_sample()
         now_s, tasks = self._loop.time(), self._tasks
         wanted = 0
         if tasks:
             wanted = prefetch_for(tasks / (now_s - self._sampled_s), self._run_ms / tasks, self._latency_s)
             self._start_sample()
         wanted = min(wanted, self._limit_max)
-        # Every change is a log command, so small ones are skipped.
-        is_close = self.limit / 2 <= wanted <= self.limit * 1.25
-        if not is_close or (wanted and now_s - self._sent_s > REFRESH_S):
+        if 0 < wanted < self.limit:
+            wanted = (wanted + self.limit) // 2  # one slow sample must not starve the slots
+        if abs(wanted - self.limit) > CHANGE_MIN * self.limit or (wanted and now_s - self._sent_s > REFRESH_S):
             self._send(Prefetch(wanted))
 
     def _send(self, request: Prefetch) -> None:
@@ -122,8 +135,6 @@ class PrefetchController:
                 log.info("prefetch_unsupported", f"running without prefetch: {error.text}")
             self._retry_s = self._loop.time() + UNSUPPORTED_RETRY_S
             self.limit = 0
-            if self._timer is not None:
-                self._timer.cancel()
-                self._timer = None
+            self._stop_sample()
         elif error is not None and (request.started or request.returned):
             connection.close()
