@@ -18,7 +18,7 @@ from tq.protocol.events import CloseReceived
 from tq.task import TaskSpec, TaskView
 
 
-def test_one_connection_too_many_is_told_the_limit_and_the_others_stay() -> None:
+def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> None:
     async def scenario() -> None:
         async with serving(Limits(connections_max=2)) as here:
             first, second = await here.dial(), await here.dial()
