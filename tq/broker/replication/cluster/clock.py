@@ -53,13 +53,13 @@ class ClusterClock:
         own_ms = self._own.now_ms()
         if not self._heard:
             return own_ms
-        middle_ms = self._middle_ms(own_ms)
-        return own_ms if abs(own_ms - middle_ms) <= TOLERANCE_MS else middle_ms
+        median_ms = self._median_ms(own_ms)
+        return own_ms if abs(own_ms - median_ms) <= TOLERANCE_MS else median_ms
 
     @property
     def problem(self) -> str:
         """A description of this node's clock skew, or empty if there is none."""
-        off_ms = (own_ms := self._own.now_ms()) - self._middle_ms(own_ms)
+        off_ms = (own_ms := self._own.now_ms()) - self._median_ms(own_ms)
         if abs(off_ms) <= TOLERANCE_MS:
             return ""
         return (
@@ -67,7 +67,7 @@ class ClusterClock:
             " the other nodes', so cluster time is used instead; synchronise it with NTP"
         )
 
-    def _middle_ms(self, own_ms: int) -> int:
+    def _median_ms(self, own_ms: int) -> int:
         at_ms = self.monotonic_ms()
         clocks = [
             ahead_ms + at_ms

@@ -184,8 +184,8 @@ class ClusterMember:
             times=raft_timeouts(raft),
             address_of=self.transport.client_address,
             on_role=self._role_changed,
-            on_lead=self._lead_changed,
-            on_installed=_never_in_place,
+            on_lead=self._on_leadership_change,
+            on_installed=_reject_live_install,
             on_members=self._members_changed,
             installed=storage.installed,
         )
@@ -434,7 +434,7 @@ class ClusterMember:
             return False
         return True
 
-    def _lead_changed(self, leads: bool) -> None:
+    def _on_leadership_change(self, leads: bool) -> None:
         # A leader accepts only recognised disks, and must find out about replaced ones.
         self.transport.recheck()
         self._notify_non_members(self.transport.connected)
@@ -470,5 +470,5 @@ def raft_timeouts(raft: RaftSection) -> RaftTimeouts:
     )
 
 
-def _never_in_place(link: EntryId) -> None:
+def _reject_live_install(link: EntryId) -> None:
     raise AssertionError("a snapshot of the store is installed by a restart")

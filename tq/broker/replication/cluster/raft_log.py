@@ -321,15 +321,15 @@ class RaftLog:
 
         Raises NotLeader or BrokerUnavailable.
         """
-        return await self._ask(lambda core, done: core.read_index(done))
+        return await self._call_core(lambda core, done: core.read_index(done))
 
     async def transfer(self, target: str) -> None:
         """Transfer leadership, rejecting proposals meanwhile. Raises TqError on failure."""
-        await self._ask(lambda core, done: core.transfer(target, done))
+        await self._call_core(lambda core, done: core.transfer(target, done))
 
     async def change_members(self, configuration: Configuration) -> None:
         """See `core.RaftCore.change_members`."""
-        await self._ask(lambda core, done: core.change_members(configuration, done))
+        await self._call_core(lambda core, done: core.change_members(configuration, done))
 
     @property
     def knows_members(self) -> bool:
@@ -372,7 +372,7 @@ class RaftLog:
         if self._core is not None and not self._wakes_up:
             self._wakes_up = True
             assert self._loop is not None
-            self._loop.call_soon(self._woken)
+            self._loop.call_soon(self._on_wake_up)
 
     def members_as_of(self, index: int) -> bytes:
         """Return the encoded configuration as of a retained entry, for a snapshot."""
@@ -396,7 +396,7 @@ class RaftLog:
 
     # ------------------------------------------------------------ driving
 
-    def _woken(self) -> None:
+    def _on_wake_up(self) -> None:
         self._wakes_up = False
         self._drive()
 
@@ -499,11 +499,11 @@ class RaftLog:
 
         self._disk.call(read, found)
 
-    async def _ask(self, ask: Callable[[RaftCore, Callable[[int | TqError], None]], None]) -> int:
+    async def _call_core(self, call: Callable[[RaftCore, Callable[[int | TqError], None]], None]) -> int:
         if self._core is None or self._loop is None or self._watch.is_late:
             raise BrokerUnavailable(self._refusal or DISK_STALLED)
         future: Future[int] = self._loop.create_future()
 
-        ask(self._core, lambda outcome: self._redirect.settle(future, outcome))
+        call(self._core, lambda outcome: self._redirect.settle(future, outcome))
         self._drive()
         return await future

@@ -104,7 +104,7 @@ class StreamSegment(NamedTuple):
     size: int
 
 
-class _Made(NamedTuple):
+class _Checkpoint(NamedTuple):
     info: SnapshotInfo
     header: bytes
     pieces: list[StreamSegment]
@@ -144,7 +144,7 @@ class StoreSnapshots:
         self._on_fatal = on_fatal
         self._wake_up = wake_up
         self._thread = ThreadPoolExecutor(1, "tq-snapshots")
-        self._made: _Made | None = None
+        self._made: _Checkpoint | None = None
         self._elapsed_ns = elapsed_ns
         self._made_ns = 0
         self._is_making = False
@@ -180,7 +180,7 @@ class StoreSnapshots:
         link, members = self._link(result), self._members(result)
         self._run(lambda: _describe(target, link, members), self._described)
 
-    def _described(self, made: _Made) -> None:
+    def _described(self, made: _Checkpoint) -> None:
         self._is_making = False
         self._made, self._made_ns = made, self._elapsed_ns()
         self._wake_up()
@@ -336,7 +336,7 @@ def _held(incoming: Path, info: SnapshotInfo) -> int:
     return min(stream.stat().st_size, info.size) if stream.exists() else 0
 
 
-def _describe(target: Path, link: EntryId, members: bytes) -> _Made:
+def _describe(target: Path, link: EntryId, members: bytes) -> _Checkpoint:
     """Read a checkpoint once, for its digest."""
     files = sorted(path for path in target.rglob("*") if path.is_file())
     names = [(str(path.relative_to(target)), path.stat().st_size) for path in files]
@@ -350,7 +350,7 @@ def _describe(target: Path, link: EntryId, members: bytes) -> _Made:
             while block := file.read(BLOCK_BYTES):
                 digest.update(block)
     size = pieces[-1].offset + pieces[-1].size
-    return _Made(SnapshotInfo(link, size, digest.digest(), members), header, pieces)
+    return _Checkpoint(SnapshotInfo(link, size, digest.digest(), members), header, pieces)
 
 
 def _unpack(root: Path, info: SnapshotInfo) -> bool:
@@ -377,7 +377,7 @@ def _unpack(root: Path, info: SnapshotInfo) -> bool:
             raise StoreDamaged("a snapshot is not as long as the files it lists")
         for name, size in reversed(files):
             end -= size
-            _cut_off(file, end, size, _path_within(target, name))
+            _move_tail(file, end, size, _path_within(target, name))
     for directory in sorted({path.parent for path in target.rglob("*")} | {target}):
         sync_directory(directory)
     sync_directory(root)
@@ -394,7 +394,7 @@ def _path_within(target: Path, name: str) -> Path:
     return path
 
 
-def _cut_off(stream: BinaryIO, start: int, size: int, path: Path) -> None:
+def _move_tail(stream: BinaryIO, start: int, size: int, path: Path) -> None:
     """Move the stream's last `size` bytes, which begin at `start`, to a file one block at a time."""
     with path.open("wb") as file:
         for offset in reversed(range(0, size, BLOCK_BYTES)):

@@ -97,13 +97,13 @@ class TrimMarks:
             ):
                 break
             chosen = mark
-        if chosen is None or not self._is_worth_it(chosen):
+        if chosen is None or not self._frees_enough(chosen):
             return None
         while self._marks and self._marks[0].link.index <= chosen.link.index:
             self._marks.popleft()
         self._base = chosen
         return chosen.link
 
-    def _is_worth_it(self, mark: TrimMark) -> bool:
+    def _frees_enough(self, mark: TrimMark) -> bool:
         entries = mark.link.index - self._base.link.index
         return entries >= TRIM_ENTRIES_MIN or mark.bytes_total - self._base.bytes_total >= TRIM_BYTES_MIN

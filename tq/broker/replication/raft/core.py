@@ -34,7 +34,7 @@ from tq.broker.replication.raft.messages import ENTRY_BYTES_MAX, Message
 from tq.broker.replication.raft.outbox import Outbox
 from tq.broker.replication.raft.pysyncobj_adapter import CANDIDATE, LEADER, NO_OP, SyncObjAdapter
 from tq.broker.replication.raft.replica import Replica
-from tq.broker.replication.raft.replicator import PeerProgress, Replicator, fetch_now, fetched_in_steps
+from tq.broker.replication.raft.replicator import PeerProgress, Replicator, defer_fetch_results, fetch_now
 from tq.broker.replication.raft.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from tq.broker.replication.raft.voter_identity import KNOWN_PEER, PeerIdentity, VoterIdentities
 from tq.errors import BadRequest, BrokerUnavailable
@@ -166,7 +166,7 @@ class RaftCore:
             clock=clock,
             times=times,
             send_snapshot=self._send_snapshot,
-            fetch=fetched_in_steps(fetch or fetch_now(journal), self._inbox.put),
+            fetch=defer_fetch_results(fetch or fetch_now(journal), self._inbox.put),
         )
         self._inbound = MessageHandler(
             self._raft,
@@ -348,7 +348,7 @@ class RaftCore:
 
     def apply(self) -> None:
         index = self._raft.applied + 1
-        self._outbox.commit(index, lambda: self._tell(index))
+        self._outbox.commit(index, lambda: self._deliver_entry(index))
 
     def library_sends(self, peer: str, message: dict[str, Any]) -> None:
         self._elections.library_sends(peer, message)
@@ -412,7 +412,7 @@ class RaftCore:
     def _send_snapshot(self, peer: str, progress: PeerProgress, seq: int) -> bool:
         return self._snapshots_out.send(peer, self._raft.term, seq)
 
-    def _tell(self, index: int) -> None:
+    def _deliver_entry(self, index: int) -> None:
         """Deliver a committed, durable entry to the listener, then complete its proposal."""
         entry = self._journal.entry(index)
         self._replica.applied = index

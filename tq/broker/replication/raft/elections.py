@@ -131,10 +131,10 @@ class Elections:
             self._round = 0
             return True
         if not self._round or now >= self._asks_at:
-            self._ask(now)
+            self._request_pre_votes(now)
         return self._is_majority({self._node_id})
 
-    def _ask(self, now: float) -> None:
+    def _request_pre_votes(self, now: float) -> None:
         if not self._round or self._asked == ROUND_ASKS:
             # Random, so that replies to a round from before a restart do not match.
             self._round = 1 + int(self._chance() * ROUND_MAX)

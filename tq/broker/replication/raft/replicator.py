@@ -358,7 +358,7 @@ def fetch_now(journal: RaftJournal) -> Fetch:
     return fetch
 
 
-def fetched_in_steps(fetch: Fetch, put: Callable[[Callable[[], None]], None]) -> Fetch:
+def defer_fetch_results(fetch: Fetch, put: Callable[[Callable[[], None]], None]) -> Fetch:
     """Wrap a Fetch so that its result is handled in the next step."""
     return lambda previous, entries_max, done: fetch(
         previous, entries_max, lambda found: put(lambda: done(found))

@@ -144,7 +144,7 @@ class PeerConnection(asyncio.Protocol):
                 at = stop
         except TqError as error:
             self.reason = error.text
-            self._owner.refused(self._whom(), error.text)
+            self._owner.refused(self._peer_description(), error.text)
             if self._should_explain(error):
                 self.refuse(error.text)
             else:
@@ -159,7 +159,7 @@ class PeerConnection(asyncio.Protocol):
             # Bytes after the proof belong to the tunnel.
             self._tunnel.data_received(bytes(buffer))
 
-    def _whom(self) -> str:
+    def _peer_description(self) -> str:
         """Identify an unauthenticated client by its address, not by the name it claims."""
         return self.proven or self._dials or f"an unauthenticated client at {self.host}"
 
@@ -226,14 +226,14 @@ class PeerConnection(asyncio.Protocol):
         self.proven = hello.node_id
         self._owner.check(hello)
         if self._tunnel is not None or hello.purpose is ConnectionPurpose.VISIT:
-            self._hand_over(self._tunnel or self._owner.accept_tunnel(hello))
+            self._switch_to_tunnel(self._tunnel or self._owner.accept_tunnel(hello))
             return
         self._peer = hello.node_id
         if self._deadline is not None:
             self._deadline.cancel()
         self._epoch = self._owner.joined(self, hello)
 
-    def _hand_over(self, tunnel: asyncio.Protocol) -> None:
+    def _switch_to_tunnel(self, tunnel: asyncio.Protocol) -> None:
         assert self._transport is not None
         self._tunnel = tunnel
         self.is_handed_over = True

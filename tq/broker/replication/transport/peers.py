@@ -244,7 +244,7 @@ class PeerTransport:
                 stream.abort()
         for node, address in wanted.items():
             if node not in self._peers:
-                task = asyncio.get_running_loop().create_task(self._dial_for_ever(node, address))
+                task = asyncio.get_running_loop().create_task(self._keep_dialing(node, address))
                 self._peers[node] = _Peer(address, task)
 
     def recheck(self) -> None:
@@ -331,7 +331,7 @@ class PeerTransport:
         if self._server is not None:
             await self._server.wait_closed()
 
-    async def _dial_for_ever(self, node: str, address: str) -> None:
+    async def _keep_dialing(self, node: str, address: str) -> None:
         shortest, longest = REDIAL_SECONDS
         pause = shortest if node > self.node_id else longest
         now = asyncio.get_running_loop().time
