@@ -50,7 +50,7 @@ class Checker:
         is_drained = self._drain()
         self._look_at_kv()
         if not self._wait(self._are_equal, EQUAL_SECONDS):
-            self._violated("I16 nodes differ", "", self._stalled())
+            self._violated("I16 nodes differ", "", self._applied_indexes())
         elif not is_drained:
             self._violated("I16 work is left", "", f"{self._live()} tasks, none ended in {STUCK_SECONDS} s")
         self._look_at_tasks()
@@ -103,7 +103,7 @@ class Checker:
             return False
         return len({one.machine.digest() for one in running}) == 1
 
-    def _standing(self) -> str:
+    def _applied_indexes(self) -> str:
         return ", ".join(
             f"{node.name}: {node.broker.applied_index}" if node.broker is not None else f"{node.name}: down"
             for node in self._cluster.nodes

@@ -15,6 +15,8 @@ from tests.sim.schedule import Fault, Options, Schedule, from_seed
 
 ABSENT = object()
 """Deletes an override, exposing the inherited method."""
+SPARE_SEEDS = range(1, 21)
+"""Any change to the simulated workload shifts every seed's timing, so a pinned seed may stop failing."""
 
 
 class Change(NamedTuple):
@@ -26,9 +28,10 @@ class Change(NamedTuple):
 
 
 class Seeds(NamedTuple):
-    """Short runs of which one must violate `sign`; tried in this order.
+    """Short runs of which one must violate `sign`.
 
-    kinds: of faults. options: beside those of the seed. faults: these instead of those of the seed.
+    kinds: fault kinds to draw from. seeds: tried first, then SPARE_SEEDS.
+    options, faults: replace those that the seed generates.
     """
 
     sign: str
@@ -39,7 +42,7 @@ class Seeds(NamedTuple):
     faults: tuple[Fault, ...] = ()
 
     def schedules(self) -> Iterator[Schedule]:
-        for seed in self.seeds:
+        for seed in dict.fromkeys((*self.seeds, *SPARE_SEEDS)):
             schedule = from_seed(seed, seconds=self.seconds, kinds=self.kinds)
             options = schedule.options._replace(**self.options)
             yield schedule._replace(options=options, faults=self.faults or schedule.faults)
@@ -56,7 +59,7 @@ class Scene(NamedTuple):
 
 
 class Ablation(NamedTuple):
-    """codes: of the mitigations it takes away; more than one where one covers for the other."""
+    """codes: ids of the disabled safeguards; several if they back each other up."""
 
     codes: str
     name: str
@@ -64,7 +67,7 @@ class Ablation(NamedTuple):
     trap: Seeds | Scene
 
     def make(self) -> NodeFactory:
-        """A kind of node without it."""
+        """Return a factory of nodes that lack the safeguard."""
 
         @contextmanager
         def during(options: Options) -> Iterator[None]:

@@ -195,7 +195,7 @@ MESSAGES = (
         "M4",
         "commit never passes what is proven equal",
         (Change(MessageHandler, "_on_append", _believe_commit),),
-        Seeds("raised:BrokenCluster", ("isolate", "halves"), (5,), BUSY),
+        Seeds("raised:BrokenCluster", ("isolate", "halves"), (4,), BUSY),
     ),
     Ablation(
         "M5",
