@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 
 from celery import Celery
 from redis import Redis
 
-from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from benchmarks.peers.workloads import PAYLOAD, block_on_io, burn_cpu
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
 
@@ -25,7 +24,7 @@ def noop(payload: str) -> None:
 
 @app.task
 def io(payload: str) -> None:
-    time.sleep(IO_S)
+    block_on_io()
 
 
 @app.task

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import time
 
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 from redis import Redis
 
-from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from benchmarks.peers.workloads import PAYLOAD, block_on_io, burn_cpu
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
 
@@ -24,7 +23,7 @@ def noop(payload: str) -> None:
 
 @dramatiq.actor
 def io(payload: str) -> None:
-    time.sleep(IO_S)
+    block_on_io()
 
 
 @dramatiq.actor

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import argparse
 import os
-import time
 from functools import cache, partial
 from typing import Any
 
 import pika
 
-from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from benchmarks.peers.workloads import IO_S, PAYLOAD, block_on_io, burn_cpu
 
 SERVER = pika.URLParameters(os.environ["PEERS_ADDRESS"])
 QUEUE = "tasks"
@@ -112,7 +111,7 @@ def main() -> None:
             channel.connection.call_later(IO_S, partial(finish, delivery.delivery_tag))
             return
         if properties.type == "io":
-            time.sleep(IO_S)
+            block_on_io()
         elif properties.type == "cpu":
             burn_cpu()
         finish(delivery.delivery_tag)

@@ -14,11 +14,8 @@ from benchmarks.peers.redis_streams import count_unacknowledged
 from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
-OPTIONS = {
-    name: int(os.environ[name]) for name in ("xread_count", "max_connection_pool_size") if name in os.environ
-}
 
-broker = RedisStreamBroker(ADDRESS, **OPTIONS)
+broker = RedisStreamBroker(ADDRESS)
 redis = Redis.from_url(ADDRESS)
 
 

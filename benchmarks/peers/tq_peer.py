@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from functools import cache
 from typing import Any
 
-from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from benchmarks.peers.workloads import IO_S, PAYLOAD, block_on_io, burn_cpu
 from tq import App, Client
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
@@ -23,7 +22,7 @@ def noop(payload: str) -> None:
 
 @app.task
 def io(payload: str) -> None:
-    time.sleep(IO_S)
+    block_on_io()
 
 
 @app.task

@@ -11,6 +11,10 @@ WORKLOADS = {"noop": "no-op", "io": "10 ms of I/O", "cpu": "1 ms of CPU"}
 """task name -> title"""
 
 
+def block_on_io() -> None:
+    time.sleep(IO_S)
+
+
 def burn_cpu() -> None:
     """Spin on the thread's CPU clock, so that time spent preempted does not count as work."""
     deadline = time.thread_time() + CPU_S
