@@ -46,15 +46,15 @@ def _one(arguments: argparse.Namespace) -> int:
 
 def _many(arguments: argparse.Namespace) -> int:
     totals = Totals()
-    told = began = time.monotonic()
+    reported_at = began = time.monotonic()
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     for report in run_many(arguments.kind, seeds, processes=arguments.processes, is_short=arguments.short):
         totals.add(report)
         if report.has_failed:
             print(f"seed {report.schedule.seed} failed: {', '.join(sorted(report.kinds))}", flush=True)
         now = time.monotonic()
-        if now - told > PROGRESS_SECONDS:
-            told = now
+        if now - reported_at > PROGRESS_SECONDS:
+            reported_at = now
             print(f"{totals.seeds} of {len(seeds)} seeds, {len(totals.failed)} failed", flush=True)
     print("\n".join(totals.lines()))
     print(f"{time.monotonic() - began:.0f} s")

@@ -31,7 +31,7 @@ from tq.messages import Heartbeat, Prefetch, Register, Request, Settle
 from tq.task import TaskSpec
 
 GRACE_MS = 2_000
-CHORE_SECONDS = 0.25
+PERIODIC_JOB_SECONDS = 0.25
 RAISE_INDEX = 60
 """The cluster version is raised from this index on, so that runs cover both versions."""
 KV_RAISE_INDEX = 10
@@ -234,7 +234,7 @@ class Broker:
         self._ticker.reschedule()
 
     def _run_periodic_jobs(self) -> None:
-        self._loop.call_later(CHORE_SECONDS, self._run_periodic_jobs)
+        self._loop.call_later(PERIODIC_JOB_SECONDS, self._run_periodic_jobs)
         if self._leads:
             self._workers.close_lost_sessions()
             self.primitives.sweep()

@@ -21,7 +21,7 @@ from tests.sim.workload import Workload
 from tq.broker.machine.records import EndedRecord
 
 LEADER_SECONDS = 4.0
-"""Three of the longest election time-outs, and the redial."""
+"""Three of the longest election timeouts, and the redial."""
 LEADER_MESSAGES = 12
 """Network hops in three elections, which matter on slow links."""
 EQUAL_SECONDS = 12.0
@@ -69,7 +69,7 @@ class Checker:
         return True
 
     def _probe(self) -> None:
-        """New work is taken again."""
+        """Check that the cluster accepts new tasks."""
         end = self._world.now + EQUAL_SECONDS
         probes: list[bytes] = []
         while self._world.now < end:
@@ -80,7 +80,7 @@ class Checker:
         self._violated("I16 not live", "", f"{len(probes)} probes in {EQUAL_SECONDS} s after healing")
 
     def _drain(self) -> bool:
-        """Until no task lives; False when for so long none has ended."""
+        """Wait for all tasks to finish. Return False if none finishes for STUCK_SECONDS."""
         left, since = self._live(), self._world.now
         while left != 0 and self._world.now - since < STUCK_SECONDS:
             self._world.run_until(self._world.now + STEP_SECONDS)

@@ -60,9 +60,9 @@ class Cluster:
         Both the leader's log and a majority's must say so, since the latest change may be in the leader's
         alone.
         """
-        leader, everybody = self.leader, set(self.names)
-        whole = [each for each in self.nodes if each.raft is not None and each.raft.members == everybody]
-        is_whole = leader in whole and 2 * len(whole) > len(everybody)
+        leader, all_names = self.leader, set(self.names)
+        whole = [each for each in self.nodes if each.raft is not None and each.raft.members == all_names]
+        is_whole = leader in whole and 2 * len(whole) > len(all_names)
         return is_whole and not any(each.is_forgetful for each in self.nodes)
 
     def take_in(self, node: SimNode) -> None:

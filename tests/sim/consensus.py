@@ -79,7 +79,7 @@ class Consensus(Protocol):
     def commit_index(self) -> int: ...
 
     @property
-    def told_index(self) -> int:
+    def delivered_index(self) -> int:
         """The last entry of which it was said that it is committed."""
         ...
 

@@ -109,7 +109,7 @@ class SimDatabase:
         """Nothing to let go of."""
 
     def _check(self, batch: SimBatch) -> None:
-        """A disk that fails may have kept the batch, or not; nobody is told which."""
+        """A failing disk may or may not have stored the batch."""
         if self.failure is not None:
             raise self.failure
         try:

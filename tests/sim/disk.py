@@ -48,9 +48,9 @@ class SimDisk:
         error, self.fails_next = self.fails_next, None
         if error is not None:
             raise error
-        self.take_room()
+        self.reserve_space()
 
-    def take_room(self) -> None:
+    def reserve_space(self) -> None:
         """To be called by whatever writes. Raises OSError when the disk is full."""
         if self.writes_left is None:
             return
@@ -63,7 +63,7 @@ class SimDisk:
             content.crash(self.rng)
 
     def repair(self) -> None:
-        """An operator made room and put in a new disk cable."""
+        """Clear all injected disk faults."""
         self.fails_next = None
         self.writes_left = None
         self.slow_until = 0.0
@@ -94,7 +94,7 @@ class SimDiskThread:
         self._put(job, done)
 
     def cut_short(self, rng: Random) -> None:
-        """The process is killed: the job the kernel is at may still be done, and nobody hears of it."""
+        """Kill the process. The job in progress may still complete, without its callback."""
         if self._jobs and rng.random() < 0.5:
             job, done = self._jobs[0]
             if done is not None:

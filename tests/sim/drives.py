@@ -85,7 +85,7 @@ class ProductionDrive:
 
 
 class WatchedJournal(Journal):
-    """The production journal; what is done to it is told to the invariants."""
+    """The production journal, which also reports its changes to the invariants."""
 
     watcher: Watcher
     node: str

@@ -56,7 +56,7 @@ class ProductionNode:
         self._applied = 0
         self._is_syncing = False
         self._silent_from = 0.0
-        self._beats = False
+        self._is_ticking = False
         self._is_due = False
         self._timer: TimerHandle | None = None
         self._timer_at = self._due = 0.0
@@ -142,21 +142,21 @@ class ProductionNode:
             self._is_syncing = True
             self._silent_from = self.around.world.now + TIMES.election_max
             self.around.disk_thread.call(self.journal.sync, self._synced)
-            if not self._beats:
-                self._beats = True
-                self.around.loop.call_later(TIMES.heartbeat, self._beat)
+            if not self._is_ticking:
+                self._is_ticking = True
+                self.around.loop.call_later(TIMES.heartbeat, self._on_heartbeat_timer)
         else:
             self._wait(core)
         self._look(core)
 
-    def _beat(self) -> None:
+    def _on_heartbeat_timer(self) -> None:
         """As `raft.RaftLog` does while it syncs."""
-        self._beats = False
+        self._is_ticking = False
         if self._is_syncing and self.core is not None and self.around.world.now < self._silent_from:
             due = self.core.send_heartbeats()
             if due != float("inf"):
-                self._beats = True
-                self.around.loop.call_at(due, self._beat)
+                self._is_ticking = True
+                self.around.loop.call_at(due, self._on_heartbeat_timer)
 
     def _look(self, core: RaftCore) -> None:
         """As `raft.RaftLog` does when it has driven the core."""
@@ -220,7 +220,7 @@ class ProductionNode:
         self._replace(self.store)
 
     def on_role(self, role: str, leader: str, term: int) -> None:
-        """Nobody here waits for it: who leads is asked when it matters."""
+        """Unused: the simulator polls for the leader."""
 
     def _position(self) -> tuple[EntryId, bytes]:
         assert self.core is not None
@@ -241,7 +241,7 @@ class ProductionNode:
         return self.core._raft.commit_index if self.core is not None else 0
 
     @property
-    def told_index(self) -> int:
+    def delivered_index(self) -> int:
         return self._applied
 
     @property

@@ -101,10 +101,10 @@ class Invariants:
         if self.leaders.setdefault(term, node.name) != node.name:
             self.violated("I1 two leaders", node.name, f"in term {term}, the other is {self.leaders[term]}")
         self._look_at_matches(node, term)
-        told = raft.told_index
-        if told > self._checked.get(node.name, 0):
-            self._checked[node.name] = told
-            self._look_at_commit(node, told)
+        delivered = raft.delivered_index
+        if delivered > self._checked.get(node.name, 0):
+            self._checked[node.name] = delivered
+            self._look_at_commit(node, delivered)
 
     def _look_at_matches(self, leader: SimNode, term: int) -> None:
         assert leader.raft is not None

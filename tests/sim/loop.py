@@ -44,7 +44,7 @@ class SimHandle:
             loop.hold(self)
             return
         self.is_done = True
-        # Nobody asks for the running loop between two events, so it is not taken back: see `run`.
+        # The running loop is not read between events, so it stays set; see `run`.
         if asyncio._get_running_loop() is not loop:
             _set_running_loop(loop)
         try:
@@ -60,7 +60,7 @@ class SimLoop(AbstractEventLoop):
     """As much of an event loop as brokers use."""
 
     def __init__(self, world: World, on_raised: OnRaised) -> None:
-        """on_raised: told of what a callback raised."""
+        """on_raised: receives exceptions from callbacks."""
         self.world = world
         self._on_raised = on_raised
         self.is_dead = False

@@ -38,7 +38,7 @@ class Nemesis:
             self._world.at(fault.at, partial(self._happen, fault))
 
     def _happen(self, fault: Fault) -> None:
-        node, peer = self._whom(fault)
+        node, peer = self._targets(fault)
         if getattr(self, f"_{fault.kind}")(node, peer, fault.seconds) is not False:
             self.done[fault.kind] += 1
 
@@ -46,7 +46,7 @@ class Nemesis:
         """The rest of a fault. It does not outlast the faults: what is healed stays so."""
         self._world.after(seconds, lambda: None if self._cluster.is_healed else strike())
 
-    def _whom(self, fault: Fault) -> tuple[SimNode, SimNode]:
+    def _targets(self, fault: Fault) -> tuple[SimNode, SimNode]:
         nodes = self._cluster.nodes
         leader = self._cluster.leader
         position = fault.node

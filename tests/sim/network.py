@@ -15,7 +15,7 @@ from tests.sim.world import StormError, World
 
 SEND_SECONDS = 2e-5
 IN_FLIGHT_MAX = 20_000
-"""Frames on one link; more is a sender that runs away."""
+"""Frames on one link; more means that the sender lacks backpressure."""
 REDIAL_SECONDS = (0.05, 0.5)
 CUT_POLL_SECONDS = 0.05
 LATE_SECONDS = (0.4, 3.4)
@@ -42,7 +42,7 @@ class Endpoint(Protocol):
     def admits(self, peer: str, disk: str) -> bool: ...
 
     def refused(self, peer: str, epoch: int) -> None:
-        """It let the peer in, was not let in by it, and is told so."""
+        """The node accepted the peer, but the peer refused it."""
         ...
 
     def connected(self, peer: str, epoch: int) -> None: ...

@@ -79,11 +79,11 @@ class SimNode:
         self.is_forgetful = False
         """Its disk lost something that it had promised, and it is not a voter again."""
         self._is_spoiled = False
-        """Whoever opens it now has to notice."""
+        """The next open must detect the damage."""
         self.process: Process | None = None
         self.starts = 0
         self.is_held_down = False
-        """Nobody starts it again: its disk is gone, or it was removed."""
+        """Never restart it: its disk is lost, or it was removed."""
         network.attach(name, self)
 
     # ------------------------------------------------------------ what is known of it
@@ -224,22 +224,22 @@ class SimNode:
         return self.raft is not None and self.raft.admits(peer, disk)
 
     def refused(self, peer: str, epoch: int) -> None:
-        self._tell(lambda raft: raft.refused(peer, epoch))
+        self._notify(lambda raft: raft.refused(peer, epoch))
 
     def connected(self, peer: str, epoch: int) -> None:
-        self._tell(lambda raft: raft.connected(peer, epoch))
+        self._notify(lambda raft: raft.connected(peer, epoch))
 
     def disconnected(self, peer: str, epoch: int) -> None:
-        self._tell(lambda raft: raft.disconnected(peer, epoch))
+        self._notify(lambda raft: raft.disconnected(peer, epoch))
 
     def receive(self, peer: str, frame: Any, epoch: int) -> None:
-        self._tell(lambda raft: raft.receive(peer, frame, epoch))
+        self._notify(lambda raft: raft.receive(peer, frame, epoch))
 
     def ask(self, action: Callable[[Consensus], None]) -> None:
         """Let the process do something from outside, an operator's wish."""
-        self._tell(action)
+        self._notify(action)
 
-    def _tell(self, action: Callable[[Consensus], None]) -> None:
+    def _notify(self, action: Callable[[Consensus], None]) -> None:
         process = self.process
         if process is None or process.raft is None:
             return

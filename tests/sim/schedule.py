@@ -7,7 +7,7 @@ from random import Random
 from typing import NamedTuple
 
 LEADER = -1
-"""As the node of a fault: whoever leads at that moment."""
+"""As a fault's node: the leader at that time."""
 
 FAULTS: dict[str, int] = {
     "kill": 4,

@@ -26,7 +26,7 @@ class SimStore(MemoryStore):
         self._disk = disk
 
     def write(self, batch: Batch) -> None:
-        self._disk.take_room()
+        self._disk.reserve_space()
         super().write(batch)
 
     def sync(self) -> None:
@@ -133,7 +133,7 @@ class SimSnapshots:
         assert self._drive.partial is not None
         assert self._drive.partial[0] == info
         assert len(self._drive.partial[1]) == offset
-        self._disk.take_room()
+        self._disk.reserve_space()
         self._drive.partial[1].extend(data)
 
     def install(self, info: SnapshotInfo, done: Callable[[bool], None]) -> None:
@@ -150,13 +150,13 @@ class SimSnapshots:
             self._drive.newest = (info, data)
             return True
 
-        def told(result: bool | Exception) -> None:
+        def on_result(result: bool | Exception) -> None:
             if isinstance(result, Exception):
                 raise result
             (self._on_installed if result else self._on_damaged)()
             done(result)
 
-        self._thread.call(job, told)
+        self._thread.call(job, on_result)
 
 
 def _pack(store: MemoryStore) -> bytes:

@@ -140,7 +140,7 @@ class StockNode:
         return int(self._replica.raftCommitIndex)
 
     @property
-    def told_index(self) -> int:
+    def delivered_index(self) -> int:
         return self.commit_index
 
     @property
@@ -180,7 +180,7 @@ class StockNode:
         self._write_back()
 
     def refused(self, peer: str, epoch: int) -> None:
-        """The library asks nobody for a disk."""
+        """The stock library does not check disk identity."""
 
     def connected(self, peer: str, epoch: int) -> None:
         self._transport._onNodeConnected(node_of(peer))

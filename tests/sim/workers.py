@@ -26,7 +26,7 @@ from tq.messages import (
 )
 from tq.task import Cause
 
-BEAT_SECONDS = 1.0
+HEARTBEAT_SECONDS = 1.0
 LOOK_SECONDS = 0.3
 ANSWER_SECONDS = 2.0
 RUN_SECONDS = (0.002, 0.2)
@@ -100,7 +100,7 @@ class Worker:
         elif self._world.now - self._asked > ANSWER_SECONDS:
             self._leave()
         elif self._is_registered:
-            self._beat(self._connection)
+            self._send_heartbeat(self._connection)
             started, self._unconfirmed = self._unconfirmed, []
             self._prefetch(Prefetch(PREFETCH, started=tuple(one for one in started if one in self._running)))
             self._settle()
@@ -121,7 +121,7 @@ class Worker:
             (TASK_TYPE,),
             CAPACITY,
             holds,
-            int(BEAT_SECONDS * 1000),
+            int(HEARTBEAT_SECONDS * 1000),
         )
 
         def answer(reply: Reply | TqError) -> None:
@@ -151,7 +151,7 @@ class Worker:
         if connection is not None and connection.process.broker is not None:
             connection.process.loop.call_soon(connection.process.broker.gone, connection)
 
-    def _beat(self, connection: Connection) -> None:
+    def _send_heartbeat(self, connection: Connection) -> None:
         process = connection.process
         assert process.broker is not None
 

@@ -144,19 +144,23 @@ def test_without_faults_one_leader_serves_to_the_end() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kinds", "wanted"),
+    ("kinds", "compact_entries", "wanted"),
     [
-        (("compact", "isolate", "kill", "reset"), {"snapshots installed", "truncations", "late", "reads"}),
-        (("transfer", "remove_node"), {"transfers", "membership changes"}),
+        (("compact", "isolate", "kill", "reset"), 20, {"snapshots installed", "late", "reads"}),
+        # With frequent compaction, a snapshot usually replaces a divergent log before it can be truncated.
+        (("isolate",), 10_000, {"truncations"}),
+        (("transfer", "remove_node"), 20, {"transfers", "membership changes"}),
     ],
-    ids=["logs", "members"],
+    ids=["snapshots", "truncations", "members"],
 )
-def test_runs_reach_the_required_coverage(kinds: tuple[str, ...], wanted: set[str]) -> None:
+def test_runs_reach_the_required_coverage(
+    kinds: tuple[str, ...], compact_entries: int, wanted: set[str]
+) -> None:
     missing = set(wanted)
     for seed in SEEDS_TO_COVER:
         schedule = from_seed(seed, seconds=SECONDS, kinds=kinds)
         options = schedule.options._replace(
-            nodes=3, rate=40.0, compact_entries=20, latency=(0.0005, 0.03), is_late=True
+            nodes=3, rate=40.0, compact_entries=compact_entries, latency=(0.0005, 0.03), is_late=True
         )
         report = run(schedule._replace(options=options), HARDENED)
         check(report)

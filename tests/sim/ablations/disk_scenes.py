@@ -143,7 +143,7 @@ def failed_sync_ends_the_process_and_acknowledges_nothing() -> None:
 
     assert {type(error) for error in alone.fatal} == {OSError}
     assert isinstance(ended.exception(), OutcomeUnknown)
-    assert alone.told == []
+    assert alone.delivered == []
 
 
 def bit_flipped_in_the_newest_log_is_refused(tmp_path: Path) -> None:

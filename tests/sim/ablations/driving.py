@@ -24,7 +24,7 @@ from tq.errors import BrokerUnavailable
 
 def _expire_as_refused(self: PendingProposals, now: float) -> None:
     for index in [index for index, waiting in self._waiting.items() if waiting.deadline <= now]:
-        self._waiting.pop(index).done(BrokerUnavailable("nobody answered in time"))
+        self._waiting.pop(index).done(BrokerUnavailable("the proposal timed out"))
 
 
 def _confirm_alone(self: PendingReads, majority_seq: int, applied: int) -> None:
@@ -79,11 +79,11 @@ DRIVING = (
                 ("(is_due or progress.next_index <= self._journal.last.index)", "is_due"),
             ),
         ),
-        Scene(test_tq_replication.test_t17_an_entry_larger_than_a_message_travels_whole),
+        Scene(test_tq_replication.test_t17_an_entry_larger_than_a_message_is_sent_whole),
     ),
     Ablation(
         "D5",
-        "proposals under way are bounded",
+        "proposals in flight are bounded",
         (edited(PendingProposals, "is_full", ("len(self._waiting) >= PROPOSALS_MAX", "False")),),
         Scene(scenes.proposals_under_way_are_bounded),
     ),
@@ -154,7 +154,7 @@ DRIVING = (
         "the library reads no commands",
         (Change(SyncObjOverrides, "_SyncObj__doApplyCommand", ABSENT),),
         Scene(
-            test_tq_durability.test_t6_every_entry_is_told_once_whatever_it_looks_like_to_the_library,
+            test_tq_durability.test_t6_every_entry_is_delivered_once_whatever_its_content,
             by=TypeError,
         ),
     ),

@@ -17,7 +17,7 @@ from tq.broker.replication.raft.messages import Message
 
 
 class SingleNodeLog:
-    """told: entries said to be committed. fatal: what ended the process."""
+    """delivered: entries reported as committed. fatal: errors that stopped the process."""
 
     def __init__(self) -> None:
         self.world = World(1)
@@ -26,7 +26,7 @@ class SingleNodeLog:
         database = SimDatabase("A", Image(tuple(family.name for family in FAMILIES)), self.disk)
         journal = Journal(database)
         journal._load(may_be_new=True)
-        self.told: list[bytes] = []
+        self.delivered: list[bytes] = []
         self.fatal: list[BaseException] = []
         self.leads_at_start: bool | None = None
         self.log = RaftLog(
@@ -52,7 +52,7 @@ class SingleNodeLog:
         self.leads_at_start = self.log.is_leader
 
     def send(self, peer: str, message: Message) -> None:
-        raise AssertionError("there is nobody to send to")
+        raise AssertionError("a single node has no peers")
 
     def propose(self, data: bytes) -> Future[int]:
         futures: list[Future[int]] = []
@@ -63,7 +63,7 @@ class SingleNodeLog:
     def _committed(self, index: int, data: bytes) -> None:
         if data == b"poison":
             raise ZeroDivisionError
-        self.told.append(data)
+        self.delivered.append(data)
 
     def _failed(self, error: BaseException) -> None:
         self.fatal.append(error)

@@ -85,7 +85,7 @@ MESSAGES = (
         "ID1",
         "only voters that are believed vouch for a leader",
         (_ANYBODY,),
-        Scene(test_inbound.test_voucher_of_a_peer_that_is_not_trusted_lets_nobody_in),
+        Scene(test_inbound.test_voucher_of_an_untrusted_peer_is_ignored),
     ),
     Ablation(
         "M1 ID1 ID2",
@@ -135,7 +135,7 @@ MESSAGES = (
         "M4",
         "a leader of an earlier term is not heard",
         (edited(MessageHandler, "_accepts_leader", ("if term < self._raft.term:", "if False:")),),
-        Scene(test_inbound.test_older_term_is_told_so_and_changes_nothing),
+        Scene(test_inbound.test_older_term_is_rejected_and_changes_nothing),
     ),
     Ablation(
         "M4",
@@ -241,7 +241,7 @@ MESSAGES = (
                 ("if self._round and self._is_majority(self._granted | {self._node_id}):", "if True:"),
             ),
         ),
-        Scene(scenes.node_whom_nobody_would_vote_for_does_not_stand),
+        Scene(scenes.node_that_cannot_win_does_not_campaign),
     ),
     Ablation(
         "M6",
@@ -257,7 +257,7 @@ MESSAGES = (
     ),
     Ablation(
         "M6",
-        "whoever is granted goes first",
+        "the granted candidate goes first",
         (edited(Elections, "_yield_to", ("self.postpone()", "pass")),),
         Scene(
             test_elections.test_survivors_of_a_leader_elect_the_next_one_in_one_term_on_slow_links,
@@ -278,7 +278,7 @@ MESSAGES = (
     ),
     Ablation(
         "M7",
-        "a deposed leader waits a whole time-out",
+        "a deposed leader waits a whole timeout",
         (
             edited(Elections, "step_down", ("self.postpone()", "pass")),
             edited(RaftCore, "role_changed", ("self._elections.postpone()", "pass")),

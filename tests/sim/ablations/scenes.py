@@ -182,7 +182,7 @@ def voter_who_answers_twice_does_not_elect() -> None:
     assert not node.core._raft.is_leader
 
 
-def node_whom_nobody_would_vote_for_does_not_stand() -> None:
+def node_that_cannot_win_does_not_campaign() -> None:
     node = ManualCore("F", "LG")
 
     node.wait(3.0)
@@ -214,7 +214,7 @@ def proposals_under_way_are_bounded() -> None:
 
 
 class ByHand(ManualCore):
-    """Steps only when it is told to."""
+    """Steps only on request."""
 
     def go(self) -> None:
         return None
@@ -231,7 +231,7 @@ def one_step_applies_no_more_than_its_share() -> None:
 
     node.core.step()
 
-    assert 0 < len(node.told) <= APPLIED_AT_ONCE
+    assert 0 < len(node.delivered) <= APPLIED_AT_ONCE
 
 
 # ------------------------------------------------------------ the library

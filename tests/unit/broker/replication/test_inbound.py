@@ -108,7 +108,7 @@ def test_commit_index_counts_only_as_far_as_this_leaders_log_was_compared() -> N
     assert bench.committed == [b"1", b"2", b"3"]
 
 
-def test_older_term_is_told_so_and_changes_nothing() -> None:
+def test_older_term_is_rejected_and_changes_nothing() -> None:
     bench = SingleCore([(1, b"a"), (4, b"b")])
     for message in (
         LeaderHeartbeat(3, 1, 2),
@@ -251,7 +251,7 @@ def test_leader_that_a_voter_vouches_for_is_accepted_with_that_disk_alone() -> N
     assert not bench.core.trust.is_vouched_for("c", "b's second/1")
 
 
-def test_voucher_of_a_peer_that_is_not_trusted_lets_nobody_in() -> None:
+def test_voucher_of_an_untrusted_peer_is_ignored() -> None:
     bench = SingleCore(ONES)
     bench.core.connected("c", 10, PeerIdentity("c's second/1", is_familiar=False))
     bench.hear("c", Voucher(2, "b", "b's second/1"), epoch=10)

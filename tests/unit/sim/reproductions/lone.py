@@ -82,7 +82,7 @@ class MemorySnapshots:
 
 
 class ManualCore:
-    """out: what it sent, as (peer, message). told: what it said to be committed, as (index, data)."""
+    """out: sent messages, as (peer, message). delivered: committed entries, as (index, data)."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class ManualCore:
         self.journal = journal or MemoryJournal()
         self.copies = MemorySnapshots()
         self.out: list[tuple[str, Message]] = []
-        self.told: list[tuple[int, bytes]] = []
+        self.delivered: list[tuple[int, bytes]] = []
         self.core = RaftCore(
             me,
             Configuration.of({name: name for name in me + others}, {name: name for name in observers}),
@@ -121,7 +121,7 @@ class ManualCore:
         self.out.append((peer, message))
 
     def on_commit(self, index: int, data: bytes) -> None:
-        self.told.append((index, data))
+        self.delivered.append((index, data))
 
     def on_installed(self, link: EntryId) -> None:
         """The copies know."""
@@ -132,7 +132,7 @@ class ManualCore:
     # ------------------------------------------------------------ what the hand does
 
     def go(self) -> None:
-        """Step and sync until there is nothing to be done at this moment."""
+        """Step and sync until the node is idle."""
         for _ in range(STEPS_MAX):
             if self.core.step():
                 self.journal.sync()

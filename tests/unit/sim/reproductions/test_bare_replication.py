@@ -44,7 +44,7 @@ def test_t1_an_old_heartbeat_cuts_off_what_was_acknowledged_after_it() -> None:
         assert follower.end == (3, 1)
 
 
-def test_t2_an_acknowledgement_of_an_earlier_term_commits_what_nobody_else_has() -> None:
+def test_t2_an_acknowledgement_of_an_earlier_term_commits_an_unreplicated_entry() -> None:
     answers: list[tuple[Any, int]] = []
     with bare_library() as time:
         leader = time.elect("L", "FG", "F")

@@ -49,7 +49,7 @@ def test_t9_a_snapshot_that_cannot_be_read_never_takes_the_place_of_the_state() 
 
     assert node.copies.installed is None
     assert node.journal.base.index == 0
-    assert not node.told
+    assert not node.delivered
 
 
 def test_t9_state_and_log_that_do_not_meet_keep_the_node_from_starting() -> None:
@@ -98,7 +98,7 @@ def test_t12_a_commit_index_ahead_of_a_cut_log_commits_nothing_of_the_next_leade
 
     node.hear("L", append(2, 1, LINKS[5], [(2, b"uncommitted")], commit=5))
 
-    assert [data for _, data in node.told] == [data for _, data in ENTRIES[:5]]
+    assert [data for _, data in node.delivered] == [data for _, data in ENTRIES[:5]]
 
 
 def test_t5_what_cannot_be_applied_stops_the_process_instead_of_its_heartbeats() -> None:
@@ -113,14 +113,14 @@ def test_t5_what_cannot_be_applied_stops_the_process_instead_of_its_heartbeats()
         node.hear("L", append(1, 1, LINKS[0], ENTRIES, commit=1))
 
 
-def test_t6_every_entry_is_told_once_whatever_it_looks_like_to_the_library() -> None:
+def test_t6_every_entry_is_delivered_once_whatever_its_content() -> None:
     version, membership, no_op = b"\3\x80\x02K\x07.", b"\2\x80\x02K\x07.", b"\1"
     texts = [b"a", version, b"b", membership, no_op, b"c"]
     node = ManualCore("F", "LG")
 
     node.hear("L", append(1, 1, LINKS[0], [(1, text) for text in texts], commit=6))
 
-    assert [data for _, data in node.told] == texts
+    assert [data for _, data in node.delivered] == texts
 
 
 def test_t13_what_waits_on_a_leader_whose_log_a_snapshot_replaces_ends_as_unknown() -> None:

@@ -21,14 +21,14 @@ def test_t14_one_voter_who_answers_twice_does_not_elect() -> None:
     assert node.core.status.role != "leader"
 
 
-def test_t15_an_observer_deposes_nobody_and_has_nothing_applied() -> None:
+def test_t15_an_observer_cannot_depose_the_leader_or_get_entries_applied() -> None:
     node = ManualCore("L", "FG", observers="0")
     node.lead("F")
 
     node.hear("0", append(10**9, 1, chain()[0], [(10**9, b"evil")], commit=1))
 
     assert node.core.is_leader
-    assert b"evil" not in [data for _, data in node.told]
+    assert b"evil" not in [data for _, data in node.delivered]
 
 
 def test_t18_a_leader_whose_term_is_over_gives_up_at_once() -> None:

@@ -58,7 +58,7 @@ def test_t7_a_snapshot_that_cannot_be_read_is_not_acknowledged_and_commits_nothi
     assert node.commit == 0
 
 
-def test_t17_an_entry_larger_than_a_message_travels_whole() -> None:
+def test_t17_an_entry_larger_than_a_message_is_sent_whole() -> None:
     data = b"y" * (APPEND_BYTES_MAX + 1)
     node = ManualCore("L", "FG")
     node.lead("FG")
@@ -72,12 +72,12 @@ def test_t17_an_entry_larger_than_a_message_travels_whole() -> None:
 def test_t20_a_snapshot_of_what_is_committed_changes_nothing() -> None:
     node = ManualCore("F", "LG")
     node.hear("L", append(1, 1, LINKS[0], ENTRIES, commit=10))
-    told = list(node.told)
-    assert len(told) == 10
+    delivered = list(node.delivered)
+    assert len(delivered) == 10
 
     node.hear("L", chunk(1, 2, LINKS[5], b"old", b"old"))
 
-    assert (node.journal.last, node.told, node.copies.installed) == (LINKS[-1], told, None)
+    assert (node.journal.last, node.delivered, node.copies.installed) == (LINKS[-1], delivered, None)
     assert node.sent(Ack)[-1].next_index == 11
 
 
@@ -108,7 +108,7 @@ def test_t22_a_deposed_leader_commits_nothing_on_the_first_chunk_of_a_snapshot()
     node.hear("G", LeaderHeartbeat(9, 2, 5_000))
 
     assert node.commit == before
-    assert not any(ended), "nobody is told anything yet"
+    assert not any(ended), "no proposal has ended yet"
     node.wait(6.0)
     assert all(isinstance(outcome[0], OutcomeUnknown) for outcome in ended)
 
