@@ -44,7 +44,7 @@ def leak(kind):
 
 
 app = App()
-for function in (append, hold_gil, leak, victim.pid, victim.exit_with, victim.end_when_told):
+for function in (append, hold_gil, leak, victim.pid, victim.exit_with, victim.exit_on_request):
     app.task(name=function.__name__, kind="process")(function)
 
 
@@ -80,7 +80,9 @@ def tasks_stay_queued(monkeypatch):
 def test_a_child_runs_its_queue_without_the_worker(tmp_path, tasks_stay_queued):
     async def scenario():
         async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
-            keys = prefetch(it, ("pid",), ("end_when_told", str(tmp_path)), ("append", str(tmp_path / "log")))
+            keys = prefetch(
+                it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(tmp_path / "log"))
+            )
             await it.broker.settlement(keys[0])
             assert it.worker.counts.running == 1
             (tmp_path / "end").touch()
@@ -117,7 +119,7 @@ def test_a_queued_task_that_is_cancelled_or_returned_never_starts(tmp_path, task
         clock, log = ManualClock(), tmp_path / "log"
         async with running_worker(app, OPTIONS, clock=clock) as it:
             first, running, cancelled, overdue = prefetch(
-                it, ("pid",), ("end_when_told", str(tmp_path)), ("append", str(log)), ("append", str(log))
+                it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)), ("append", str(log))
             )
             pid = msgpack.unpackb((await it.broker.settlement(first)).result)
             it.worker.on_abort(Abort(((*cancelled, "by request"),)))
@@ -137,7 +139,7 @@ def test_time_queued_in_a_child_does_not_count_toward_the_timeout(tmp_path, task
     async def scenario():
         clock = ManualClock()
         async with running_worker(app, OPTIONS, clock=clock) as it:
-            first, _ = prefetch(it, ("pid",), ("end_when_told", str(tmp_path)))
+            first, _ = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)))
             (queued,) = prefetch(it, ("hold_gil",), timeout_ms=50)
             await it.broker.settlement(first)
             clock.advance(60)
@@ -154,7 +156,7 @@ def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks_stay_
     async def scenario():
         log = tmp_path / "log"
         async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
-            keys = prefetch(it, ("pid",), ("end_when_told", str(tmp_path)), ("append", str(log)))
+            keys = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)))
             pid = msgpack.unpackb((await it.broker.settlement(keys[0])).result)
             (tmp_path / "end").touch()
             wait_until(log.exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
