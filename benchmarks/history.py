@@ -1,7 +1,8 @@
 """How costs grow from 500,000 to 5,000,000 finished tasks with random ids.
 
 Both stores are filled first and then measured in alternating rounds, each after a restart and with only one
-broker running. The target is a cost ratio of at most 1.3.
+broker running. Submit and drain are the broker's CPU time per task, which includes compaction. The target is
+a cost ratio of at most 1.3.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ PAYLOAD = b"x" * 200
 BATCH = 5_000
 ROUNDS = 3
 LOOKUPS = 3_000
-SUBMITS = 20_000
+SUBMITS = 50_000
 IDLE_SECONDS = 10.0
 CALL_SECONDS_MAX = 120.0
 
@@ -71,13 +72,12 @@ async def _costs(running: Lab, known_ids: list[str]) -> dict[str, float]:
             costs["idle CPU (%)"] = max(cpu_seconds_of(broker) - cpu, 0.01) / IDLE_SECONDS * 100
 
             batches = list(_batches(SUBMITS))
-            start = time.perf_counter()
+            cpu = cpu_seconds_of(broker)
             task_ids = [await client.submit_tasks(batch) for batch in batches]
-            costs["submit (µs)"] = (time.perf_counter() - start) / SUBMITS * 1e6
+            costs["submit (µs)"] = (cpu_seconds_of(broker) - cpu) / SUBMITS * 1e6
 
+            cpu = cpu_seconds_of(broker)
             with running.start_worker(concurrency=256):
-                await client.wait_for_result(task_ids[0][0], CALL_SECONDS_MAX)
-                start = time.perf_counter()
                 await client.wait_for_result(task_ids[-1][-1], CALL_SECONDS_MAX)
-                costs["drain (µs)"] = (time.perf_counter() - start) / SUBMITS * 1e6
+                costs["drain (µs)"] = (cpu_seconds_of(broker) - cpu) / SUBMITS * 1e6
     return costs

@@ -25,6 +25,8 @@ OPEN_FILES_MAX = 256
 """Table files kept open. At 64 MiB each, they cover 16 GiB."""
 TOMBSTONE_RATIO = 0.6
 """A history file with this share of deletions is compacted at once. Steady retention gives 0.5."""
+RANDOM_KEY_BASE_LEVEL_BYTES = 32 * 1024**2
+"""With random keys, each compaction of level 0 rewrites the whole next level. The default is 256 MiB."""
 LOG_FILES_KEPT = 3
 LOG_FILE_BYTES_MAX = 4 * 1024**2
 """Size of each RocksDB info log (`LOG`)."""
@@ -84,6 +86,7 @@ def family_options(family: Family, cache: Cache, *, create: bool) -> Options:
         table.set_index_type(BlockBasedIndexType.two_level_index_search())
         table.set_partition_filters(True)
     if family.has_point_lookups:
+        options.set_max_bytes_for_level_base(RANDOM_KEY_BASE_LEVEL_BYTES)
         table.set_bloom_filter(10, block_based=False)
         # Filter the memtable too.
         options.set_memtable_prefix_bloom_ratio(0.1)
