@@ -88,6 +88,12 @@ def test_the_same_id_and_the_same_unique_key_are_the_same_task(admin: Admin) -> 
     assert admin.submit("--type", "t", "--queue", "same", "--unique-key", "k") == first
 
 
+def test_result_ttl_is_submitted_and_shown(admin: Admin) -> None:
+    task_id = admin.submit("--type", "t", "--queue", "brief", "--result-ttl", "10m")
+
+    assert admin.document("status", task_id)["result_ttl"] == 600
+
+
 def test_a_task_can_be_scheduled_depend_be_cancelled_and_retried(admin: Admin) -> None:
     first = admin.submit("--type", "t", "--queue", "later", "--schedule-at", "+1h")
     second = admin.submit("--type", "t", "--queue", "later", "--depends-on", first)

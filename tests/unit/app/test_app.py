@@ -134,6 +134,12 @@ def test_a_unique_ttl_for_one_call_needs_a_unique_key() -> None:
     assert (spec.unique_key, spec.unique_ttl_ms) == ("k", 60_000)
 
 
+def test_result_ttl_reaches_the_task_and_must_be_positive() -> None:
+    assert add.options(result_ttl="1m").prepare(1, 2).task.spec_with(b"").result_ttl_ms == 60_000
+    with pytest.raises(BadRequest, match="result_ttl"):
+        add.options(result_ttl=0).prepare(1, 2)
+
+
 def test_duplicate_name_is_rejected() -> None:
     app = App()
     app.task(name="t")(add.definition.function)

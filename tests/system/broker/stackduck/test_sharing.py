@@ -312,6 +312,7 @@ def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) -> None:
         {"expires_at_ms": 4_000_000_000_000},
         {"metadata": {"a": "b"}},
         {"timeout_ms": 1_000},
+        {"result_ttl_ms": 1_000},
     ],
     ids=lambda changes: next(iter(changes)),
 )

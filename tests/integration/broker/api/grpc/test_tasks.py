@@ -32,6 +32,7 @@ def test_every_task_field_round_trips() -> None:
                 expires_at=Timestamp(seconds=2_000_000_000),
                 unique_key="once",
                 unique_ttl_seconds=60,
+                result_ttl_seconds=90.5,
                 metadata={"trace": "1"},
             )
             answer = await here.client.ask(pb.SubmitTaskRequest(task=sent))
@@ -48,6 +49,7 @@ def test_every_task_field_round_trips() -> None:
                 "schedule_at",
                 "timeout_seconds",
                 "max_retries",
+                "result_ttl_seconds",
             )
             for name in (*same, "dependencies", "expires_at", "unique_key", "metadata"):
                 assert getattr(found, name) == getattr(sent, name), name

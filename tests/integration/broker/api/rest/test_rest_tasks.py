@@ -74,6 +74,7 @@ def test_every_field_of_a_task_is_shown_as_it_was_given(tmp_path: Path) -> None:
                 "expires_at": "2036-01-01T00:00:00",
                 "unique_key": "k",
                 "unique_ttl": 60,
+                "result_ttl": 90.5,
                 "metadata": {"a": "b"},
             }
             shown = (await broker.http.get(f"{TASKS}/{await broker.submit(**given)}")).json()
