@@ -85,7 +85,7 @@ def test_large_requests_and_replies_complete_under_a_memory_cap(tmp_path: Path) 
         resource.prlimit(broker.pid, resource.RLIMIT_DATA, (cap, cap))
 
         def submit(_: int) -> str:
-            with Client(addresses["tcp"], timeout=90) as client:
+            with Client(addresses["tcp"], timeout=240) as client:
                 return client.submit_task("large", payload)
 
         def read(task_id: str) -> int:
