@@ -36,6 +36,7 @@ nav:
       - TCP protocol: protocol.md
       - Metrics: metrics.md
       - Limits: limits.md
+      - Sizing: sizing.md
       - Performance: performance.md
       - Comparison: comparison.md
   - Internals:
