@@ -74,6 +74,7 @@ GOLDEN = {
     61: "SUBSCRIBE",
     62: "UNSUBSCRIBE",
     63: "TOPIC_MESSAGE",
+    65: "PREFETCH",
 }
 """Append only: a released number is never reused."""
 

@@ -77,6 +77,19 @@ def test_dependent_retried_meanwhile_waits_for_the_retried_dependency(scenario: 
     assert (scenario.state(2), scenario.state(3)) == (BLOCKED, DEAD_LETTER)
 
 
+def test_dependency_that_ends_twice_resolves_both_sets_of_dependents(scenario: Scenario) -> None:
+    scenario.submit(spec(1), *[spec(n, dependencies=[1]) for n in range(2, 8)])
+    scenario.cancel(1)
+    scenario.retry(1)
+    scenario.submit(*[spec(n, dependencies=[1]) for n in range(8, 14)])
+    scenario.cancel(1)
+    assert len(scenario.machine.state.deferred) == 2
+
+    run_ticks(scenario)
+
+    assert {scenario.state(n) for n in range(2, 14)} == {DEAD_LETTER}
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_restarted_node_agrees_under_random_commands(scenario: Scenario, seed: int) -> None:
     rng = Random(seed)
