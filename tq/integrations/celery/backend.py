@@ -1,0 +1,113 @@
+"""The Celery result backend for `tq://` URLs. It keeps results in the replicated key-value store."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any
+
+from celery import states
+from celery.backends.asynchronous import AsyncBackendMixin
+from celery.backends.base import BaseKeyValueStoreBackend
+from celery.exceptions import ImproperlyConfigured
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+
+from tq import BadRequest, Outcome, PayloadTooLarge, TqError
+from tq.integrations.celery.chords import Chords
+from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
+from tq.integrations.celery.result_consumer import ResultConsumer
+
+STORE_SECONDS = 120.0
+"""Deadline for storing a result. It is long, because giving up fails a task that has already run."""
+
+
+class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc]
+    key_t = staticmethod(bytes_to_str)
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+    supports_failure_expires = True
+
+    def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
+        super().__init__(app, url=url, **kwargs)
+        try:
+            endpoint = endpoint_of(url or "")
+        except BadRequest as error:
+            raise ImproperlyConfigured(f"result_backend: {error.text}") from None
+        if app.conf.get("redis_backend_use_ssl") and not endpoint.dialing["tls"]:
+            raise ImproperlyConfigured("tq does not read redis_backend_use_ssl; add ?tls=1 to result_backend")
+        self.client = endpoint.client
+        self._failure_expires = self.prepare_expires(app.conf.get("result_failure_expires"))
+        self.result_consumer = ResultConsumer(
+            self, app, self.accept, self._pending_results, self._pending_messages
+        )
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "expires": self.expires, "url": self.url})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        url, key = split_key(self.url)
+        return str(self.url) if include_password else with_key(url, key and "**")
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return isinstance(exc, TqError) and exc.outcome is not Outcome.REJECTED
+
+    def encode_bytes(self, value: object) -> bytes:
+        data: bytes = ensure_bytes(self.encode(value))
+        return data
+
+    # Results
+
+    def get(self, key: str) -> bytes | None:
+        return self.client.kv.get(key)
+
+    def mget(self, keys: list[str]) -> list[bytes | None]:
+        found = {item.key: item.value for item in self.client.kv.items(keys, field="")}
+        return [found.get(key) for key in keys]
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._put(key, ensure_bytes(value), self.expires)
+
+    def delete(self, key: str) -> None:
+        self.client.kv.delete(key)
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **_: Any,
+    ) -> Any:
+        """Sealing a success replaces the read that Celery makes before every write to protect it."""
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = bytes_to_str(task_id)
+        ttl = self._failure_expires if state == states.FAILURE else self.expires
+        self._put(self.get_key_for_task(task_id), self.encode_bytes(meta), ttl, seal=state == states.SUCCESS)
+        return result
+
+    def _put(self, key: str, value: bytes, ttl: float | None, *, seal: bool = False) -> None:
+        try:
+            self.client.kv.put(key, value, ttl=ttl or None, seal=seal, call_timeout=STORE_SECONDS)
+        except PayloadTooLarge as error:
+            raise EncodeError(f"the result is too large: {error.text}") from None  # fails the task
+
+    # Chords
+
+    @cached_property
+    def _chords(self) -> Chords:
+        return Chords(self)
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
+        self._chords.apply(header_result_args)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._chords.set_size(group_id, chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._chords.add_member(chord_id, result.id)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.group and request.id:
+            self._chords.on_member_ended(request, state, result)

@@ -1,0 +1,204 @@
+"""The AMQP-style channel that kombu's producers and consumers use."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from amqp.protocol import queue_declare_ok_t
+from kombu.transport import base
+
+from tq import Unsupported, ids
+from tq.integrations.celery.envelope import Envelope
+from tq.integrations.celery.exchanges import Binding, is_mailbox
+from tq.integrations.celery.message import Message
+from tq.integrations.celery.revocations import record_command
+from tq.integrations.celery.submission import submit
+from tq.integrations.celery.subscriptions import TopicQueue
+
+if TYPE_CHECKING:
+    from tq.integrations.celery.consumer import QueueConsumer
+    from tq.integrations.celery.lease import Lease
+    from tq.integrations.celery.transport import Transport
+
+_NONCE = "tq_nonce"
+"""Kept in the caller's properties, which kombu passes again when it retries a publish."""
+
+
+class Channel(base.StdChannel):  # type: ignore[misc]
+    """A queue is a tq queue, unless it is temporary and bound to a mailbox, fanout or topic exchange."""
+
+    def __init__(self, transport: Transport, channel_id: int) -> None:
+        self.connection: Transport | None = transport
+        self.channel_id = channel_id
+        self._transport = transport
+        self._client = transport.endpoint.client
+        self._prefetch_count = 0
+        self._consumer: QueueConsumer | None = None
+        self._topic_queues: dict[str, TopicQueue] = {}
+        self._temporary_queues: set[str] = set()
+        self._queue_of_tag: dict[str, str] = {}
+
+    @property
+    def closed(self) -> bool:
+        return self.connection is None
+
+    def close(self) -> None:
+        """Requeue the unsettled tasks and drop the temporary queues."""
+        if self.connection is None:
+            return
+        self.connection = None
+        self._transport.channels.discard(self)
+        while self._topic_queues:
+            self._topic_queues.popitem()[1].close()
+        if self._consumer is not None:
+            self._consumer.close()
+
+    # Exchanges and queues
+
+    def exchange_declare(self, exchange: str = "", type: str = "direct", **_: Any) -> None:
+        if type not in self._transport.implements.exchange_type:
+            raise Unsupported(f"exchange {exchange!r} has type {type!r}; use direct, topic or fanout")
+        self._transport.exchange_types[exchange] = type
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        self._transport.exchanges.delete(exchange)
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
+        """Only a passive declaration counts the messages."""
+        queue = queue or f"amq.gen-{uuid.uuid4()}"
+        arguments = options.get("arguments") or {}
+        if arguments.get("x-max-priority") or arguments.get("x-queue-type") == "quorum":
+            self._transport.high_first_queues.add(queue)
+        if not passive and (options.get("auto_delete") or options.get("exclusive")):
+            self._temporary_queues.add(queue)
+        return queue_declare_ok_t(queue, self._size(queue) if passive else 0, 0)
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        exchange_type = self._transport.exchange_types.get(exchange, "direct")
+        binding = Binding(exchange, exchange_type, routing_key or "", queue)
+        if is_mailbox(exchange) or (queue in self._temporary_queues and exchange_type != "direct"):
+            if queue not in self._topic_queues:
+                self._topic_queues[queue] = TopicQueue(queue, self._client, self._transport.inbox)
+            self._topic_queues[queue].bind(binding)
+        else:
+            self._transport.exchanges.bind(binding)
+            self._transport.bindings.add(binding)
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        if queue in self._topic_queues:
+            self._topic_queues[queue].unbind(exchange, routing_key or "")
+        else:
+            self._transport.exchanges.unbind(exchange, routing_key or "", queue)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        if queue in self._topic_queues:
+            return self._topic_queues[queue].purge()
+        return sum(self._client.purge(status, queue=queue) for status in ("scheduled", "pending"))
+
+    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
+        """Purge a queue and remove the bindings that this connection declared for it."""
+        if queue in self._topic_queues:
+            self.after_reply_message_received(queue)
+        elif not (if_empty and self._size(queue)):
+            for binding in [each for each in self._transport.bindings if each.queue == queue]:
+                self.queue_unbind(queue, binding.exchange, binding.routing_key)
+                self._transport.bindings.discard(binding)
+            self.queue_purge(queue)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        self._temporary_queues.discard(queue)
+        if (topic_queue := self._topic_queues.pop(queue, None)) is not None:
+            topic_queue.close()
+
+    # Publishing
+
+    def prepare_message(
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> Envelope:
+        properties = {} if properties is None else properties
+        nonce = properties.setdefault(_NONCE, ids.to_text(ids.new_id()))
+        properties = {**properties, "priority": priority}
+        del properties[_NONCE]
+        data = body.encode() if isinstance(body, str) else bytes(body)
+        return Envelope(data, content_type, content_encoding, headers or {}, properties, nonce=nonce)
+
+    def basic_publish(self, message: Envelope, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        message.exchange, message.routing_key = exchange or "", routing_key or ""
+        if is_mailbox(message.exchange) and not routing_key:
+            record_command(self._client, message)
+        order = self._transport.endpoint.priority_order
+        for queue in self._transport.exchanges.route(message):
+            is_high_first = order == "high-first" if order else queue in self._transport.high_first_queues
+            submit(self._client, message, queue, is_high_first=is_high_first)
+
+    # Consuming
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, a_global: bool = False) -> None:
+        self._prefetch_count = prefetch_count
+        if self._consumer is not None:
+            self._consumer.set_prefetch(prefetch_count)
+
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Message], object],
+        consumer_tag: str,
+        **options: Any,
+    ) -> None:
+        self._queue_of_tag[consumer_tag] = queue
+        if queue in self._topic_queues:
+            self._topic_queues[queue].consume(lambda envelope: callback(Message(envelope, self)))
+        else:
+            # Deferred: producers need none of the worker's modules.
+            from tq.integrations.celery.consumer import Handler, QueueConsumer
+
+            if self._consumer is None:
+                transport = self._transport
+                self._consumer = QueueConsumer(
+                    self, transport.endpoint, transport.inbox, self._prefetch_count
+                )
+            self._consumer.consume(queue, Handler(callback, bool(no_ack)))
+        # kombu sets `nowait` for all of a consumer's queues but the last, so they are registered together.
+        if self._consumer is not None and not options.get("nowait"):
+            self._consumer.configure()
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        queue = self._queue_of_tag.pop(consumer_tag, "")
+        if queue in self._topic_queues:
+            self._topic_queues[queue].consume(None)
+        elif queue and self._consumer is not None:
+            self._consumer.cancel(queue)
+
+    def basic_get(self, queue: str, **_: Any) -> None:
+        raise Unsupported("tq does not support basic_get; consume the queue instead")
+
+    def basic_ack(self, delivery_tag: Lease | None, multiple: bool = False) -> None:
+        if multiple:
+            raise Unsupported("tq does not support multiple=True; acknowledge each message")
+        if delivery_tag is not None:
+            delivery_tag.acknowledge()
+
+    def basic_reject(self, delivery_tag: Lease | None, requeue: bool = False) -> None:
+        if delivery_tag is not None:
+            delivery_tag.reject(requeue=requeue)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        if self._consumer is not None:
+            self._consumer.requeue_unacknowledged()
+
+    def _size(self, queue: str) -> int:
+        if queue in self._topic_queues:
+            return len(self._topic_queues[queue])
+        return sum(each.pending for each in self._client.stats().queues if each.queue == queue)

@@ -1,0 +1,196 @@
+"""Consumes tq queues for a kombu channel."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from celery.worker import state
+from kombu.exceptions import DecodeError
+
+from tq import Cause, TqError, ids
+from tq.errors import Outcome as ErrorOutcome
+from tq.integrations.celery import envelope as envelopes
+from tq.integrations.celery import stock_worker
+from tq.integrations.celery.endpoint import Endpoint
+from tq.integrations.celery.inbox import Inbox
+from tq.integrations.celery.lease import Lease
+from tq.integrations.celery.message import Message
+from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure
+from tq.integrations.celery.requests import DELIVERING, track_requests
+from tq.integrations.celery.revocations import Revocations
+from tq.integrations.celery.session import Session
+from tq.integrations.celery.start_records import LOST, StartRecords
+from tq.integrations.celery.submission import eta_ms
+from tq.limits import CAPACITY_MAX
+from tq.messages import Delivery
+from tq.worker.result_sender import LeaseKey
+
+UNLIMITED_PREFETCH = 1_000
+"""The capacity for a prefetch count of 0."""
+REQUEUE_DELAY_MS = 1_000
+"""Delay for a task that could not be checked because the broker was unavailable."""
+EARLY_MS = 5_000
+"""A task that arrives this long before its ETA was released by an operator, so the ETA is dropped."""
+
+log = logging.getLogger("tq.celery")
+
+
+class Handler(NamedTuple):
+    callback: Callable[[Message], object]
+    no_ack: bool
+
+
+class QueueConsumer:
+    """The leases of one channel. Messages are delivered on the thread that drains the inbox."""
+
+    def __init__(self, channel: object, endpoint: Endpoint, inbox: Inbox, prefetch_count: int) -> None:
+        track_requests()
+        self._channel = channel
+        self._inbox = inbox
+        self._prefetch_count = prefetch_count
+        self._handlers: dict[str, Handler] = {}
+        self._leases: dict[LeaseKey, Lease] = {}
+        self._started_early: set[LeaseKey] = set()
+        self._started_early_max = 0
+        self._lock = threading.Lock()
+        self._is_closed = False
+        self._start_records = StartRecords(endpoint.client)
+        self._revocations = Revocations(endpoint.client)
+        self._session = Session(endpoint.dialing, stock_worker.node_name(), self)
+
+    def consume(self, queue: str, handler: Handler) -> None:
+        self._handlers[queue] = handler
+
+    def cancel(self, queue: str) -> None:
+        self._handlers.pop(queue, None)
+        self.configure()
+
+    def set_prefetch(self, count: int) -> None:
+        if count != self._prefetch_count:
+            self._prefetch_count = count
+            self.configure()
+
+    def configure(self) -> None:
+        """Tell the broker the queues and the capacity."""
+        with self._lock:
+            # An acknowledged task does not count towards Celery's prefetch, but it still holds a lease.
+            capacity = (self._prefetch_count or UNLIMITED_PREFETCH) + self._started_early_max
+            self._session.configure(tuple(sorted(self._handlers)), min(capacity, CAPACITY_MAX))
+
+    def requeue_unacknowledged(self) -> None:
+        for lease in list(self._leases.values()):
+            if lease.answer is None:
+                lease.reject(requeue=True)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._revocations.close()
+        self._session.close()
+
+    # Called by leases, on any thread
+
+    def on_early_start(self, lease: Lease) -> None:
+        self._start_records.on_start(lease.delivery)
+        self._started_early.add(lease.key)
+        if (count := len(self._started_early)) > self._started_early_max:
+            self._started_early_max = count
+            self.configure()
+
+    def settle(self, lease: Lease, outcome: Outcome, delay_ms: int = -1) -> None:
+        if self._leases.pop(lease.key, None) is None:
+            return
+        self._session.settle(lease.key, outcome, delay_ms)
+        if lease.has_start_record:
+            self._started_early.discard(lease.key)
+            self._start_records.on_end(lease.delivery, outcome)
+
+    # SessionListener
+
+    def on_delivery(self, delivery: Delivery) -> None:
+        self._inbox.post(partial(self._deliver, delivery))
+
+    def on_cancelled(self, key: LeaseKey) -> None:
+        self._inbox.post(partial(self._cancel, key))
+
+    def on_lease_lost(self, key: LeaseKey) -> None:
+        self._inbox.post(partial(self._forget, key))
+
+    def on_drain(self) -> None:
+        self._inbox.post(stock_worker.shut_down)
+
+    def on_refused(self, error: BaseException) -> None:
+        def raise_error() -> None:
+            raise error
+
+        self._inbox.post(raise_error)
+
+    # Internals
+
+    def _deliver(self, delivery: Delivery) -> None:
+        if self._is_closed:
+            return
+        lease = Lease(self, delivery)
+        self._leases[lease.key] = lease
+        handler = self._handlers.get(delivery.queue)
+        if handler is None:
+            self.settle(lease, REQUEUED)
+        elif (message := self._admit(lease)) is not None:
+            self._call(handler, message, lease)
+
+    def _admit(self, lease: Lease) -> Message | None:
+        """Return the lease's message, or settle the lease."""
+        delivery = lease.delivery
+        try:
+            envelope = envelopes.decode(delivery.payload)
+            lease.celery_id = str(envelope.headers.get("id") or "")
+            earlier = self._start_records.earlier_outcome(delivery) if delivery.attempt > 1 else None
+            if lease.celery_id and self._revocations.covers(lease.celery_id, delivery):
+                state.revoked.add(lease.celery_id)
+        except (DecodeError, TqError) as error:
+            log.error("cannot run task %s: %s", ids.to_text(delivery.task_id), error)
+            if isinstance(error, TqError) and error.outcome is not ErrorOutcome.REJECTED:
+                self.settle(lease, Outcome(Cause.RELEASED, error.text), REQUEUE_DELAY_MS)
+            else:
+                self.settle(lease, failure(error))
+            return None
+        if earlier is not None and earlier is not LOST:
+            self.settle(lease, earlier)
+            return None
+        lease.was_lost = earlier is LOST
+        if eta_ms(envelope.headers) > time.time() * 1000 + EARLY_MS:
+            envelope.headers["eta"] = None
+        return Message(envelope, self._channel, lease)
+
+    def _call(self, handler: Handler, message: Message, lease: Lease) -> None:
+        lease.is_delivering = True
+        token = DELIVERING.set(lease)
+        try:
+            if handler.no_ack:
+                lease.acknowledge()
+            handler.callback(message)
+        except Exception as error:
+            if lease.request is not None or lease.outcome or "task" not in message.headers:
+                raise
+            # Celery lets some malformed messages stop the worker, and so would the next worker.
+            log.exception("task %s is malformed", ids.to_text(lease.delivery.task_id))
+            self.settle(lease, failure(error))
+        finally:
+            DELIVERING.reset(token)
+            lease.is_delivering = False
+            lease.settle_if_due()
+
+    def _cancel(self, key: LeaseKey) -> None:
+        if (lease := self._leases.get(key)) is not None and lease.request is not None:
+            lease.is_cancelled = True
+            stock_worker.terminate(lease.request)
+
+    def _forget(self, key: LeaseKey) -> None:
+        """A running task continues, as in Celery after a lost connection. A waiting one is dropped."""
+        if (lease := self._leases.get(key)) is not None:
+            log.warning("the lease of task %s was lost; another worker may run it", ids.to_text(key[0]))
+            lease.is_stale = True

@@ -1,0 +1,55 @@
+"""Turns a `tq://` URL into connection settings and one shared client."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+from urllib.parse import quote
+
+from tq import App, BadRequest, Client
+from tq.app.app import Dialing
+from tq.integrations.broker_url import parse_broker_url
+
+ENDPOINTS_MAX = 64
+"""Distinct URLs whose clients are kept."""
+_PRIORITY_ORDERS = ("low-first", "high-first")
+
+
+class Endpoint(NamedTuple):
+    """`priority_order` is the URL's option; if it is empty, each queue's arguments decide."""
+
+    dialing: Dialing
+    client: Client
+    priority_order: str
+
+
+@lru_cache(ENDPOINTS_MAX)
+def endpoint_of(url: str) -> Endpoint:
+    """Resolve a URL without connecting. Raises BadRequest.
+
+    Celery makes a connection per pool slot and a backend per thread. They all share this client.
+    """
+    if ";" in url.rpartition("@")[2]:
+        raise BadRequest("name all nodes in one URL, as in tq://b1:6379,b2:6379, instead of using ';'")
+    parsed = parse_broker_url(url, ("priority",))
+    order = parsed.options.get("priority", "")
+    if order and order not in _PRIORITY_ORDERS:
+        raise BadRequest(f"the broker URL has priority={order!r}; write {' or '.join(_PRIORITY_ORDERS)}")
+    dialing = App(parsed.addresses, api_key=parsed.api_key, tls=parsed.tls).dialing()
+    return Endpoint(dialing, Client(**dialing, name="celery"), order)
+
+
+def is_tq_url(url: object) -> bool:
+    return isinstance(url, str) and url.startswith("tq://")
+
+
+def split_key(url: str) -> tuple[str, str]:
+    """Return the URL without its API key, and the key as it was written."""
+    scheme, _, rest = url.partition("://")
+    credentials, _, location = rest.rpartition("@")
+    return f"{scheme}://{location}", credentials.removeprefix(":")
+
+
+def with_key(url: str, key: str | None) -> str:
+    """Put an API key, or a mask for one, into a URL that has none."""
+    return url.replace("://", f"://:{quote(key, safe='*')}@", 1) if key else url

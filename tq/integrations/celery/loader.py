@@ -1,0 +1,16 @@
+"""The `tq.worker.loaders` entry point: lets `tq-worker` serve a Celery application."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+
+def load(import_target: Callable[[], object]) -> object:
+    found = import_target()
+    base = sys.modules.get("celery.app.base")
+    if base is None or not isinstance(found, base.Celery):
+        return found
+    from tq.integrations.celery.worker import CeleryApp
+
+    return CeleryApp(found)

@@ -1,0 +1,50 @@
+"""How a Celery task's ending is settled with tq."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from billiard.einfo import ExceptionWithTraceback
+from celery.exceptions import Ignore, Reject, Retry
+from celery.utils.serialization import get_pickled_exception
+
+from tq import Cause
+from tq.worker.attempt import truncate_error
+
+
+class Outcome(NamedTuple):
+    """`text` becomes the task's result if the cause is DONE, and its error otherwise."""
+
+    cause: int
+    text: str = ""
+
+
+ACKNOWLEDGED = Outcome(Cause.DONE)
+REJECTED = Outcome(Cause.FATAL, "the consumer rejected the message")
+REQUEUED = Outcome(Cause.RELEASED, "the consumer requeued the message")
+
+
+def failure(error: BaseException, traceback: str = "") -> Outcome:
+    """A dead letter, with the type and message first so that the dashboard groups like failures."""
+    text = f"{type(error).__name__}: {_text(error)}\n\n{traceback}"
+    return Outcome(Cause.FATAL, truncate_error(text.strip()))
+
+
+def outcome_of(exception_info: Any) -> Outcome:
+    """Convert the ExceptionInfo of a task that raised."""
+    error = exception_info.exception
+    error = get_pickled_exception(error.exc if isinstance(error, ExceptionWithTraceback) else error)
+    if isinstance(error, Retry):
+        return Outcome(Cause.DONE, truncate_error(_text(error)))
+    if isinstance(error, Ignore):
+        return Outcome(Cause.DONE, truncate_error(f"Ignored: {_text(error)}".removesuffix(": ")))
+    if isinstance(error, Reject) and error.requeue:
+        return REQUEUED
+    return failure(error, exception_info.traceback)
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001  the exception's __str__ may raise
+        return "(its text cannot be shown)"

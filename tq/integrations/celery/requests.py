@@ -1,0 +1,139 @@
+"""Connects leases to Celery's requests, the only place in a worker where a task's outcome is known.
+
+`task_failure` and its relatives fire in the pool's processes, so each request's pool callbacks are wrapped.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextvars import ContextVar
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import TimeLimitExceeded, WorkerLostError
+from celery import signals
+from celery.exceptions import NotRegistered
+from celery.worker import state
+
+from tq import Cause
+from tq.integrations.celery.lease import Lease
+from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure, outcome_of
+from tq.integrations.celery.start_records import LOST_TEXT
+
+DELIVERING: ContextVar[Lease | None] = ContextVar("tq_celery_delivering", default=None)
+"""The lease whose message Celery is receiving. Some signals fire before there is a request."""
+
+_WRAPPED = ("on_accepted", "on_success", "on_failure", "on_timeout", "revoked")
+_trackers: weakref.WeakValueDictionary[int, RequestTracker] = weakref.WeakValueDictionary()
+"""By the identity of the message's properties, the one object that `task_revoked` shares with the request."""
+
+
+def track_requests() -> None:
+    """Connect to Celery's signals. Idempotent."""
+    signals.task_received.connect(_on_received)
+    signals.task_revoked.connect(_on_revoked)
+    signals.task_unknown.connect(_on_unknown)
+    signals.task_rejected.connect(_on_rejected)
+
+
+class RequestTracker:
+    """Holds a lease from `task_received` until the request ends."""
+
+    def __init__(self, lease: Lease, request: Any) -> None:
+        self._lease = lease
+        self._request = lease.request = request
+        self._base = type(request)
+        _trackers[id(request.message.properties)] = self
+        for name in _WRAPPED:
+            setattr(request, name, getattr(self, name))
+
+    def revoked(self) -> bool:
+        """Celery asks this just before it starts the task, and skips the task if it is true."""
+        lease, request = self._lease, self._request
+        if lease.is_stale:
+            state.task_ready(request)
+            lease.reject(requeue=True)
+            self.finish(REQUEUED)
+        elif lease.is_cancelled:
+            # Only this attempt is revoked, so that an operator can retry the task.
+            state.revoked.add(request.id)
+            try:
+                self._base.revoked(request)
+            finally:
+                state.revoked.discard(request.id)
+        elif lease.was_lost:
+            try:
+                raise WorkerLostError(LOST_TEXT)
+            except WorkerLostError:
+                request.acknowledge()
+                self.on_failure(ExceptionInfo())
+        else:
+            return bool(self._base.revoked(request))
+        return True
+
+    def on_accepted(self, *args: Any, **kwargs: Any) -> Any:
+        if not self._request.task.acks_late:
+            self._lease.start_once()
+        return self._base.on_accepted(self._request, *args, **kwargs)
+
+    def on_success(self, result: Any, **kwargs: Any) -> Any:
+        if isinstance(result, ExceptionInfo):  # how the solo and thread pools report a BaseException
+            return self.on_failure(result)
+        has_failed, value, _ = result
+        try:
+            return self._base.on_success(self._request, result, **kwargs)
+        finally:
+            self.finish(outcome_of(value) if has_failed else Outcome(Cause.DONE, value or ""))
+
+    def on_failure(self, exception_info: Any, *args: Any, **kwargs: Any) -> Any:
+        request, outcome = self._request, outcome_of(exception_info)
+
+        def send_event(kind: str, **fields: Any) -> None:
+            # After a child dies, Celery may find a stored result or send a retry. Only the event tells.
+            if kind in ("task-succeeded", "task-retried") and outcome.cause == Cause.FATAL:
+                self._lease.record(Outcome(Cause.DONE, f"{kind} after {outcome.text.splitlines()[0]}"))
+            self._base.send_event(request, kind, **fields)
+
+        request.send_event = send_event
+        try:
+            return self._base.on_failure(request, exception_info, *args, **kwargs)
+        finally:
+            del request.send_event
+            self.finish(outcome)
+
+    def on_timeout(self, soft: bool, timeout: float) -> Any:
+        try:
+            return self._base.on_timeout(self._request, soft, timeout)
+        finally:
+            if not soft:
+                self.finish(failure(TimeLimitExceeded(timeout)))
+
+    def finish(self, outcome: Outcome) -> None:
+        for name in _WRAPPED:
+            vars(self._request).pop(name, None)  # they form a reference cycle
+        self._lease.record(outcome)
+        self._lease.release()
+
+
+def _on_received(request: Any, **_: Any) -> None:
+    lease = DELIVERING.get()
+    if lease is not None and request.message.delivery_tag is lease:
+        RequestTracker(lease, request)
+
+
+def _on_revoked(request: Any, terminated: bool, expired: bool, **_: Any) -> None:
+    outcome = Outcome(Cause.CANCELLED, "expired" if expired else "terminated" if terminated else "revoked")
+    if (tracker := _trackers.get(id(getattr(request, "properties", None)))) is not None:
+        tracker.finish(outcome)
+    elif (lease := DELIVERING.get()) is not None and lease.celery_id == request.id:
+        lease.record(outcome)
+
+
+def _on_unknown(name: str, **_: Any) -> None:
+    if (lease := DELIVERING.get()) is not None:
+        lease.record(failure(NotRegistered(name)))
+
+
+def _on_rejected(exc: BaseException | None, **_: Any) -> None:
+    if (lease := DELIVERING.get()) is not None:
+        lease.record(failure(exc or ValueError("the message is not a Celery task")))

@@ -1,0 +1,55 @@
+"""Names the Celery settings that have no effect on tq."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from celery.exceptions import ImproperlyConfigured
+from kombu.common import Broadcast
+
+IGNORED_SETTINGS = {
+    "worker_disable_prefetch": "set worker_prefetch_multiplier = 1 and task_acks_late instead",
+    "worker_eta_task_limit": "the broker holds tasks until their ETA",
+    "worker_cancel_long_running_tasks_on_connection_loss": "leases survive a reconnect",
+}
+IGNORED_BY_TQ_WORKER = {
+    "worker_concurrency": "pass --concurrency",
+    "worker_max_tasks_per_child": "it replaces children by age and growth; see also --max-tasks",
+    "worker_max_memory_per_child": "pass --max-memory",
+    "worker_state_db": "the broker stores revocations",
+    "worker_direct": "add the worker's own queue to --queues",
+}
+PRIORITY_ARGUMENTS = frozenset({"x-max-priority", "x-queue-type"})
+
+log = logging.getLogger("tq.celery")
+
+
+def check_settings(app: Any) -> None:
+    """Log a warning for each ignored setting. Raises ImproperlyConfigured for one that cannot work."""
+    conf = app.conf
+    if str(app.backend_cls or conf.result_backend).startswith("rpc"):
+        raise ImproperlyConfigured("result_backend 'rpc://' is not supported; use the tq:// URL instead")
+    for name, remedy in IGNORED_SETTINGS.items():
+        if conf.get(name):
+            log.warning("tq ignores %s: %s", name, remedy)
+    if options := sorted(conf.broker_transport_options or ()):
+        log.warning("tq ignores broker_transport_options: %s", ", ".join(options))
+    for queue in app.amqp.queues.values():
+        limits = ("expires", "message_ttl", "max_length", "max_length_bytes")
+        ignored = [name for name in limits if getattr(queue, name)]
+        ignored += sorted((queue.queue_arguments or {}).keys() - PRIORITY_ARGUMENTS)
+        if ignored:
+            log.warning("tq ignores these options of queue %r: %s", queue.name, ", ".join(ignored))
+
+
+def check_tq_worker_settings(app: Any) -> None:
+    """The same for the settings that only `celery worker` can follow."""
+    if steps := sorted(map(str, app.steps["worker"] | app.steps["consumer"])):
+        raise ImproperlyConfigured(f"tq-worker cannot run the bootstep {steps[0]}; use `celery worker`")
+    for name, remedy in IGNORED_BY_TQ_WORKER.items():
+        if app.conf.get(name):
+            log.warning("tq-worker ignores %s: %s", name, remedy)
+    for queue in app.amqp.queues.values():
+        if isinstance(queue, Broadcast):
+            log.warning("tq-worker does not serve the Broadcast queue %r; use `celery worker`", queue.alias)

@@ -1,0 +1,99 @@
+"""Celery's time limits and rate limits under `tq-worker`."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.utils.time import rate
+
+from tq import Client
+from tq.app.context import TaskContext
+
+BACKSTOP_SECONDS = 5.0
+"""tq stops a task this long after its hard limit, in case it holds the GIL and the timer cannot run."""
+POLL_SECONDS = 0.1
+"""How often a task that waits for its rate limit checks whether it must stop."""
+SLOT_SLACK_SECONDS = 5.0
+
+log = logging.getLogger("tq.celery")
+_NO_LIMITS = nullcontext()
+_warned_tasks: set[str] = set()
+
+
+def enforce_time_limits(request: Any, context: TaskContext) -> AbstractContextManager[None]:
+    """Apply the request's limits to a block. A soft limit is a signal, so it needs the main thread."""
+    hard_s, soft_s = request.time_limits
+    hard_s, soft_s = hard_s or request.task.time_limit, soft_s or request.task.soft_time_limit
+    if soft_s and threading.current_thread() is not threading.main_thread():
+        soft_s = None
+        if request.type not in _warned_tasks:
+            _warned_tasks.add(request.type)
+            log.warning("the soft time limit of %s is ignored under --kind thread", request.type)
+    return _limited(request, context, hard_s, soft_s) if hard_s or soft_s else _NO_LIMITS
+
+
+def stop_attempt(context: TaskContext) -> None:
+    """Make the worker kill the child or interrupt the thread, as for any timeout."""
+    context.extend(0.001)
+
+
+def wait_for_rate_limit(client: Client, node_name: str, task: Any, context: TaskContext) -> None:
+    """Wait for a time slot. A worker's processes share the limit by sealing one field per slot."""
+    if not (per_second := rate(task.rate_limit)):
+        return
+    key, slot = f"celery:rate:{node_name}:{task.name}", int(time.time() * per_second)
+    while True:
+        ttl_s = max((slot + 1) / per_second - time.time(), 0) + SLOT_SLACK_SECONDS
+        if client.kv.put(key, b"", field=str(slot), ttl=ttl_s, seal=True).written:
+            break
+        slot = max(slot + 1, int(time.time() * per_second))
+    while (left_s := slot / per_second - time.time()) > 0:
+        threading.Event().wait(min(left_s, POLL_SECONDS))
+        context.check_cancelled()
+
+
+@contextmanager
+def _limited(
+    request: Any, context: TaskContext, hard_s: float | None, soft_s: float | None
+) -> Iterator[None]:
+    is_running = True
+    ending = threading.Lock()
+
+    def on_signal(*_: object) -> None:
+        if is_running:
+            raise SoftTimeLimitExceeded
+
+    def on_soft_limit() -> None:
+        request.on_timeout(True, soft_s)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+    def on_hard_limit() -> None:
+        with ending:
+            if is_running:
+                request.on_timeout(False, hard_s)
+                stop_attempt(context)
+
+    timers = []
+    if soft_s:
+        signal.signal(signal.SIGUSR1, on_signal)
+        timers.append(threading.Timer(soft_s, on_soft_limit))
+    if hard_s:
+        context.extend(hard_s + BACKSTOP_SECONDS)
+        timers.append(threading.Timer(hard_s, on_hard_limit))
+    try:
+        for timer in timers:
+            timer.daemon = True
+            timer.start()
+        yield
+    finally:
+        with ending:
+            is_running = False
+        for timer in timers:
+            timer.cancel()
