@@ -40,7 +40,7 @@ COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -115,6 +115,10 @@ test-ranges: | $(BIN)/python  ## test gRPC and REST on the newest dependencies, 
 	@build/ranges/bin/pip install --quiet 'grpcio==1.63.*' 'protobuf==4.25.*' 'grpcio-reflection==1.62.*' \
 	  'grpcio-health-checking==1.62.*'
 	@build/ranges/bin/python -m pytest $(API_TESTS)/grpc -k aio
+
+test-celery: setup servers  ## run Celery's own integration suite on tq
+	@$(PIP_INSTALL) pytest-rerunfailures pytest-click cryptography </dev/null
+	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
 # Compile once, before several test processes and their brokers would each do so.
 bytecode: setup

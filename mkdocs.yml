@@ -24,6 +24,7 @@ nav:
       - Secure a broker: security.md
       - Use the dashboard: dashboard.md
       - Collect logs and traces: observability.md
+      - Run Celery applications: celery.md
       - Migrate from StackDuck: stackduck.md
       - Migrate from rustq: rustq.md
   - Reference:

@@ -11,9 +11,12 @@ from tests.static.sources import ROOT, imports_of, name_of, sources
 IMPORTERS: dict[str, tuple[str, ...]] = {
     "aio_pika": ("tq/integrations/rustq/rabbitmq/connection.py",),
     "aiormq": ("tq/integrations/rustq/",),
+    "amqp": ("tq/integrations/celery/channel.py",),
     "asgiref": ("tq/integrations/django/connections.py",),
     "asyncpg": ("tq/broker/stackduck/stores/",),
     "bcrypt": ("tq/admin/commands/keys.py", "tq/broker/auth/api_keys.py"),
+    "billiard": ("tq/integrations/celery/",),
+    "celery": ("tq/integrations/celery/",),
     "django": ("tq/integrations/django/",),
     "fastapi": ("tq/broker/api/rest/",),
     "google": ("tq/proto/", "tq/broker/api/grpc/"),
@@ -23,6 +26,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "cronsim": ("tq/app/cron.py",),
     "hiredis": ("tq/broker/stackduck/stores/redis_connection.py", "tq/integrations/rustq/redis_storage.py"),
     "httptools": ("tq/broker/api/rest/connection.py",),
+    "kombu": ("tq/integrations/celery/",),
     "msgpack": (
         "tq/protocol/",
         "tq/payloads.py",
@@ -59,7 +63,12 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "structlog": ("tq/telemetry/logs.py",),
     "typer": ("tq/admin/",),
     "uvicorn": ("tq/broker/api/rest/",),
-    "uvloop": ("tq/broker/main.py", "tq/worker/serve.py", "tq/worker/executors/event_loop.py"),
+    "uvloop": (
+        "tq/broker/main.py",
+        "tq/worker/serve.py",
+        "tq/worker/executors/event_loop.py",
+        "tq/integrations/celery/session.py",
+    ),
     "watchfiles": ("tq/worker/dev.py",),
     "websockets": ("tq/broker/api/rest/websocket.py",),
     "yaml": ("tq/config/", "tq/admin/output/printer.py"),
@@ -68,13 +77,16 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
 DISTRIBUTIONS = {
     "aio_pika": "aio-pika",
     "aiormq": "aio-pika",
+    "amqp": "celery",
     "asgiref": "django",
+    "billiard": "celery",
     "fastapi_offline": "fastapi-offline",
     "google": "protobuf",
     "grpc": "grpcio",
     "grpc_health": "grpcio-health-checking",
     "grpc_reflection": "grpcio-reflection",
     "hiredis": "redis",
+    "kombu": "celery",
     "opentelemetry": "opentelemetry-api",
     "pamqp": "aio-pika",
     "prometheus_client": "prometheus-client",
@@ -88,7 +100,7 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-EXTRAS = ("django", "otel", "rustq", "stackduck", "testing")
+EXTRAS = ("celery", "django", "otel", "rustq", "stackduck", "testing")
 """Optional dependencies that tq itself imports, when they are there."""
 
 

@@ -31,6 +31,8 @@ class AttemptResult(NamedTuple):
 
 def result_from_value(definition: Definition, value: object) -> AttemptResult:
     """Convert a return value. An unserializable or oversized one is fatal: the work must not be repeated."""
+    if definition.is_raw and isinstance(value, AttemptResult):  # from a framework adapter
+        return value
     if isinstance(value, Snooze):
         return AttemptResult(SNOOZED, delay_ms=value.delay_ms)
     try:
