@@ -8,7 +8,7 @@ const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
 
 const PROTO = path.join(__dirname, '..', '..', 'tq', 'proto', 'taskqueue.proto');
-const BEAT_MS = 5000;
+const HEARTBEAT_MS = 5000;
 const BACK_OFF_MS = 200;
 const HANDLERS = {
   reverse: (payload) => Buffer.from(payload).reverse(),
@@ -53,14 +53,14 @@ function work() {
     },
   });
   if (unsettled.length) settle(stream, unsettled);
-  const beat = setInterval(() => stream.write({ heartbeat: {} }), BEAT_MS);
+  const heartbeatTimer = setInterval(() => stream.write({ heartbeat: {} }), HEARTBEAT_MS);
   stream.on('data', ({ answers = [], deliveries = [] }) => {
     for (const answer of answers) open.delete(answer.request_id);
     if (deliveries.length) settle(stream, deliveries.map(run));
   });
   stream.on('error', () => {});  // handled by 'status', which fires however the stream ends
   stream.on('status', () => {
-    clearInterval(beat);
+    clearInterval(heartbeatTimer);
     setTimeout(work, BACK_OFF_MS);
   });
 }

@@ -247,21 +247,21 @@ class BrokerConnection:
         interval_s = self._identity.heartbeat_ms / 1000
         poll_s = interval_s if len(self._connect_options.addresses) == 1 else min(interval_s, PING_S)
         loop = asyncio.get_running_loop()
-        beat_at = loop.time() + interval_s
+        heartbeat_at = loop.time() + interval_s
         try:
             while True:
                 await asyncio.wait([self._lost], timeout=poll_s)
                 if self._lost.done():
                     return self._lost.result()
                 self._was_progressing = connection.is_progressing(self._seen)
-                if loop.time() + poll_s / 2 < beat_at:
+                if loop.time() + poll_s / 2 < heartbeat_at:
                     self._ping(connection, loop.time() + PING_ANSWER_S)
                     continue
-                beat_at = loop.time() + interval_s
-                beat = self._listener.send_heartbeat(
+                heartbeat_at = loop.time() + interval_s
+                heartbeat = self._listener.send_heartbeat(
                     connection, loop.time() + MISSED_HEARTBEATS_MAX * interval_s
                 )
-                beat.add_done_callback(lambda done: self._on_heartbeat_reply(connection, done))
+                heartbeat.add_done_callback(lambda done: self._on_heartbeat_reply(connection, done))
         finally:
             self._connection = None
 

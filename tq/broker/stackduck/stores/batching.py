@@ -121,8 +121,8 @@ class Batcher(Generic[Item, Result]):
     def _next_batch(self) -> list[tuple[Item, Callable[[Result | TqError], None]]]:
         waiting, weigh = self._waiting, self._weigh
         batch = [waiting.popleft()]
-        room = PAGE - weigh(batch[0][0])
-        while waiting and (room := room - weigh(waiting[0][0])) >= 0:
+        capacity = PAGE - weigh(batch[0][0])
+        while waiting and (capacity := capacity - weigh(waiting[0][0])) >= 0:
             batch.append(waiting.popleft())
         return batch
 

@@ -67,7 +67,7 @@ class Monitor:
             (ENDED_S, self._look_at_awaited),
             (RETRY_MS / 1000, self._listen),
         )
-        self._tasks = [context.spawn(self._repeat(seconds, chore)) for seconds, chore in jobs]
+        self._tasks = [context.spawn(self._repeat(seconds, job)) for seconds, job in jobs]
 
     async def stop(self) -> None:
         """Cancel the periodic jobs and wait for them."""
@@ -82,18 +82,18 @@ class Monitor:
             except StoreUnavailable:
                 continue
 
-    async def _repeat(self, seconds: float, chore: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(self, seconds: float, job: Callable[[], Awaitable[None]]) -> None:
         message = ""
         while not self._is_stopped:
             text = ""
             try:
-                await chore()
+                await job()
             except Exception as error:  # noqa: BLE001  one failing job must not stop the others
                 # An outage has been logged already.
                 if isinstance(error, StoreRefused) or not isinstance(error, StoreUnavailable):
                     text = f"{type(error).__name__}: {str(error)[:200]}"
             if text and text != message:
-                _log.error("chore_failed", text, chore=chore.__name__)
+                _log.error("chore_failed", text, chore=job.__name__)
             message = text
             await asyncio.sleep(seconds)
 
