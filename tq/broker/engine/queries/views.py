@@ -92,8 +92,8 @@ def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None)
 
 
 def has_past_attempts(view: TaskView) -> bool:
-    """Whether the store has finished attempts for this live task."""
-    return view.counters is not NO_COUNTERS
+    """Whether the store has finished attempts for this live task. A manual retry resets the counters."""
+    return view.counters is not NO_COUNTERS or (bool(view.attempts) and view.attempts[0].number > 1)
 
 
 class ViewReader:
