@@ -152,18 +152,14 @@ class Consumer:
             if self._buffer_timer is None:
                 self._watch_buffer()
 
-    def drop_prefetched(self) -> list[LeaseKey]:
-        """Forget the tasks that have not started, and return their leases."""
-        keys = [run.key for run in self.buffer.clear()]
-        for key in keys:
-            del self._runs[key]
-        if keys and not self._runs:
-            self._on_idle()
-        return keys
+    def drop_prefetched(self) -> None:
+        """Forget the tasks that have not started. Call before registering, which delivers them again."""
+        self._clear_buffer()
+        self._prefetch.forget_unsent()
 
     def return_prefetched(self) -> None:
         """Give the tasks that have not started back to the broker."""
-        if keys := self.drop_prefetched():
+        if keys := self._clear_buffer():
             self._prefetch.give_back(keys)
 
     def abort(self, push: Abort) -> None:
@@ -205,6 +201,14 @@ class Consumer:
     def _fill_slots(self) -> None:
         while self._free_slots > 0 and (run := self.buffer.take()) is not None:
             self._start(run)
+
+    def _clear_buffer(self) -> list[LeaseKey]:
+        keys = [run.key for run in self.buffer.clear()]
+        for key in keys:
+            del self._runs[key]
+        if keys and not self._runs:
+            self._on_idle()
+        return keys
 
     def _watch_buffer(self) -> None:
         self._buffer_timer = None

@@ -55,11 +55,21 @@ class PrefetchController:
         self._retry_s = 0.0
         self._tasks = 0
         self._run_ms = 0
+        self._unsent: list[Prefetch] = []
+        """Reports made without a connection, at most two for each lease."""
+
+    def forget_unsent(self) -> None:
+        """Call when listing the leases for a registration, which replaces all earlier reports."""
+        self._unsent.clear()
 
     def connect(self, connection: Requester) -> None:
         """Resume on a newly registered connection. Registering resets the broker's limit."""
         self._connection = connection
         self.limit = 0
+        # Tasks can be delivered, and then started or returned, before the registration's reply is handled.
+        unsent, self._unsent = self._unsent, []
+        for request in unsent:
+            self._send(request)
 
     def disconnect(self) -> None:
         self._connection = None
@@ -116,17 +126,21 @@ class PrefetchController:
         wanted = min(wanted, self._limit_max)
         if 0 < wanted < self.limit:
             wanted = (wanted + self.limit) // 2  # one slow sample must not starve the slots
-        if abs(wanted - self.limit) > CHANGE_MIN * self.limit or (wanted and now_s - self._sent_s > REFRESH_S):
+        if abs(wanted - self.limit) > CHANGE_MIN * self.limit or (
+            wanted and now_s - self._sent_s > REFRESH_S
+        ):
             self._send(Prefetch(wanted))
 
     def _send(self, request: Prefetch) -> None:
-        """Nothing is kept for resending: registering again tells the broker which tasks are running."""
+        """A failed request is not resent: registering again tells the broker which tasks are running."""
         connection = self._connection
         if connection is not None:
             self.limit, self._sent_s = request.limit, self._loop.time()
             connection.request(request).add_done_callback(
                 lambda done: self._on_reply(connection, request, done)
             )
+        elif request.started or request.returned:
+            self._unsent.append(request._replace(limit=0))
 
     def _on_reply(self, connection: Requester, request: Prefetch, done: asyncio.Future[Reply]) -> None:
         error = None if done.cancelled() else done.exception()
