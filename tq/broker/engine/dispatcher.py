@@ -13,6 +13,7 @@ from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
+from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
@@ -28,6 +29,8 @@ POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
 """Exponential backoff for checking whether a slow worker has caught up."""
 ISOLATION_SECONDS = 0.1
 """How long a worker gets no other task after a suspect one, so that its death can be attributed."""
+LAST_ISOLATION_SECONDS = 1.0
+"""The same for a task that one more crash would dead-letter. A dying process can be slow to disconnect."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
 
@@ -122,9 +125,11 @@ class TaskDispatcher:
     def _deliver(self, effect: DeliverTasks) -> None:
         session_id, tasks = effect
         if isolated := _leases_in_mode(tasks, ISOLATED):
-            self._loop.call_later(
-                ISOLATION_SECONDS, self._propose, UpdatePrefetch(session_id, None, isolated)
+            is_last = any(
+                task.lease and task.lease.mode == ISOLATED and is_near_crash_limit(task, 1) for task in tasks
             )
+            seconds = LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
+            self._loop.call_later(seconds, self._propose, UpdatePrefetch(session_id, None, isolated))
         if session_id in self._claims:
             deliveries = self._read_chunk(tasks)
             self.end_claim(session_id, *deliveries)

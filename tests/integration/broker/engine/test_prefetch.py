@@ -7,9 +7,10 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, spec, with_engine
 from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.dispatcher import LAST_ISOLATION_SECONDS
 from tq.errors import InvalidStatus, Unsupported
 from tq.messages import Cancel, GetTask, Prefetch, UpdateTask
-from tq.task import CANCELLED, PENDING
+from tq.task import CANCELLED, CRASH_LIMIT, PENDING
 
 
 async def prefetched(engine, count=1, peer=None):
@@ -59,6 +60,25 @@ def test_the_leader_ends_an_isolation_without_the_workers_help():
         other = await engine.worker(capacity=3)
 
         assert [len((await other.next()).tasks) for _ in range(3)] == [1, 1, 1]
+
+    with_engine(run)
+
+
+def test_the_last_attempt_before_the_crash_limit_is_isolated_for_longer():
+    async def run(engine):
+        await engine.submit(spec(), spec())
+        for _ in range(CRASH_LIMIT - 1):
+            worker = await engine.worker(capacity=2)
+            await worker.delivered(2)
+            engine.backend.disconnected(worker)
+            engine.clock.advance(60_000)
+            await engine.backend.catch_up()
+        loop = asyncio.get_running_loop()
+        before_s = loop.time()
+
+        await (await engine.worker(capacity=2)).delivered(2)
+
+        assert loop.time() - before_s > LAST_ISOLATION_SECONDS / 2  # a busy machine only adds to it
 
     with_engine(run)
 

@@ -4,6 +4,7 @@ import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, leased_to, revoked, spec, task_id
 from tq.broker.machine.commands import ChangeCapacity, RaiseVersion, UpdatePrefetch
+from tq.broker.machine.handlers.sessions import LAST_ATTEMPT_SUSPECTS_MAX
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED
 from tq.errors import LeaseLost
 from tq.task import CRASH_LIMIT, DEAD_LETTER, EXPIRED, NO_COUNTERS, PENDING, Cause, lease_ms
@@ -149,6 +150,22 @@ def test_only_the_task_that_kills_workers_is_dead_lettered():
 
     assert (it.state(killer), crashes) == (DEAD_LETTER, CRASH_LIMIT + 1)
     assert [it.task(number).counters for number in range(6, 10)] == [NO_COUNTERS] * 4
+
+
+@pytest.mark.parametrize(
+    ("version", "count", "is_isolated"),
+    [(2, 4, True), (1, 4, False), (2, LAST_ATTEMPT_SUSPECTS_MAX + 1, False)],
+)
+def test_the_last_attempt_is_isolated_without_prefetch_too(version, count, is_isolated):
+    it = Scenario()
+    if version > 1:
+        it.apply(RaiseVersion(version))
+    it.submit(*map(spec, range(1, count + 1)))
+    for _ in range(CRASH_LIMIT - 1):
+        assert len(leased(it.open(capacity=count))) == count
+        it.close()
+
+    assert len(leased(it.open(capacity=count))) == (1 if is_isolated else count)
 
 
 def test_an_unconfirmed_lease_that_expires_uses_no_timeout():

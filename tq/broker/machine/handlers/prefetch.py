@@ -11,6 +11,7 @@ from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
 from tq.errors import LeaseLost
 from tq.messages import Done
+from tq.task import CRASH_LIMIT
 
 
 def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | LeaseLost:
@@ -49,6 +50,11 @@ def requeue_unstarted(state: MachineState, task: LiveTask) -> None:
     state.requeue(task)
     if task.extras is not None and task.extras.expires_at_ms and not task.attempts:
         state.timers.add(task.extras.expires_at_ms, task.seq, EXPIRY, task)
+
+
+def is_near_crash_limit(task: LiveTask, within: int) -> bool:
+    """Whether this many more crashes or lost workers would dead-letter the task."""
+    return task.counters.crashes + task.counters.leases_lost + within >= CRASH_LIMIT
 
 
 def mark_suspect(task: LiveTask) -> None:

@@ -10,17 +10,26 @@ from tq.broker.machine.commands import (
     OpenSession,
 )
 from tq.broker.machine.effects import NotifyDrain
-from tq.broker.machine.handlers.prefetch import confirm_started, mark_suspect, requeue_unstarted
+from tq.broker.machine.handlers.prefetch import (
+    confirm_started,
+    is_near_crash_limit,
+    mark_suspect,
+    requeue_unstarted,
+)
 from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import PREFETCHED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, ConsumerGroup, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.ids import to_text
 from tq.messages import Done, Drained, Registered
 from tq.task import Cause
+
+LAST_ATTEMPT_SUSPECTS_MAX = 32
+"""A larger session's tasks are not isolated for their last attempt, since that would stall their queue."""
 
 
 def open_session(state: MachineState, command: OpenSession) -> Registered:
@@ -101,7 +110,8 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
     """Close a session and requeue its tasks at their original positions.
 
     A prefetched task may not have started, so it is not blamed for the loss of its worker. But one of them
-    may be the cause, so all the session's tasks are isolated from now on.
+    may be the cause, so all the session's tasks are isolated from now on. From version 2, so is any task that
+    one more loss would dead-letter.
     """
     session = state.sessions.get(command.session_id)
     if session is None:
@@ -109,9 +119,13 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
     text = _RELEASED if command.cause == Cause.RELEASED else f"worker {session.worker_id} fell silent"
     tasks = sorted((state.live_tasks[task_id] for task_id in session.held), key=_order)
     leases = [state.release(task) for task in tasks]
-    is_cause_unknown = command.cause != Cause.RELEASED and any(lease.mode for lease in leases)
+    is_lost = command.cause != Cause.RELEASED
+    is_cause_unknown = is_lost and any(lease.mode for lease in leases)
+    isolates_last_attempt = (
+        is_lost and state.version > BASE_VERSION and len(tasks) <= LAST_ATTEMPT_SUSPECTS_MAX
+    )
     for task, lease in zip(tasks, leases, strict=True):
-        if is_cause_unknown:
+        if is_cause_unknown or (isolates_last_attempt and is_near_crash_limit(task, within=2)):
             mark_suspect(task)
         if lease.mode == PREFETCHED:
             requeue_unstarted(state, task)
