@@ -104,7 +104,8 @@ class QueueConsumer:
     def settle(self, lease: Lease, outcome: Outcome, delay_ms: int = -1) -> None:
         if self._leases.pop(lease.key, None) is None:
             return
-        self._session.settle(lease.key, outcome, delay_ms)
+        backlog = len(state.reserved_requests) - len(state.active_requests)
+        self._session.settle(lease.key, outcome, delay_ms, backlog=backlog)
         if lease.has_start_record:
             self._started_early.discard(lease.key)
             self._start_records.on_end(lease.delivery, outcome)

@@ -12,6 +12,7 @@ import os
 import random
 import socket
 import sys
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
@@ -34,6 +35,8 @@ from tq.worker.settings import connect_options
 FLUSH_SECONDS = 10.0
 """How long `close` waits for the last settles. Covers an election."""
 CLOSE_SECONDS = FLUSH_SECONDS + 5
+LINGER_SECONDS = 0.02
+"""The longest that a settle waits for others."""
 CHANGE_DELAY_SECONDS = 0.1
 """kombu cancels queues one at a time. Waiting saves a registration for each."""
 
@@ -77,6 +80,8 @@ class Session:
         self._results = ResultSender(self._loop, self._rng, self._settled.set, lambda _: None)
         self._heartbeats = HeartbeatSender(self._loop, SystemClock(), lambda _: None)
         self._held: set[LeaseKey] = set()
+        self._outbox: deque[SettleItem] = deque()
+        self._is_lingering = False
         self._connection: BrokerConnection | None = None
         self._requester: Requester | None = None
         self._running: asyncio.Task[None] | None = None
@@ -89,12 +94,18 @@ class Session:
         """Take up to `capacity` tasks at a time from these queues."""
         self._call(self._configure, queues, capacity)
 
-    def settle(self, key: LeaseKey, outcome: Outcome, delay_ms: int = -1) -> None:
+    def settle(self, key: LeaseKey, outcome: Outcome, delay_ms: int = -1, *, backlog: int = 0) -> None:
+        """`backlog` is the number of tasks waiting to start. While it lasts, settles share a commit."""
         cause, text = outcome
         if cause == Cause.DONE:
-            self._call(self._settle, SettleItem(*key, result=text.encode("utf-8", "replace")))
+            self._outbox.append(SettleItem(*key, result=text.encode("utf-8", "replace")))
         else:
-            self._call(self._settle, SettleItem(*key, int(cause), error=text, delay_ms=delay_ms))
+            self._outbox.append(SettleItem(*key, int(cause), error=text, delay_ms=delay_ms))
+        if len(self._outbox) >= backlog:
+            self._call(self._flush)
+        elif not self._is_lingering:
+            self._is_lingering = True
+            self._call(self._loop.call_later, LINGER_SECONDS, self._end_linger)
 
     def close(self) -> None:
         """Send the remaining settles, then requeue what is still held."""
@@ -155,6 +166,7 @@ class Session:
         await self._closing.wait()
         if self._connection is None or self._running is None:
             return
+        self._flush()
         if self._results.count:
             self._settled.clear()
             with suppress(TimeoutError):
@@ -194,9 +206,15 @@ class Session:
         if not running.cancelled() and (error := running.exception()) is not None:
             self._listener.on_refused(error)
 
-    def _settle(self, item: SettleItem) -> None:
-        self._held.discard((item.task_id, item.token))
-        self._results.add(item)
+    def _end_linger(self) -> None:
+        self._is_lingering = False
+        self._flush()
+
+    def _flush(self) -> None:
+        while self._outbox:
+            item = self._outbox.popleft()
+            self._held.discard((item.task_id, item.token))
+            self._results.add(item)
 
 
 def _start_native_thread(target: Callable[[], None]) -> None:
