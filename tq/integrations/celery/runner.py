@@ -87,9 +87,11 @@ class Runner:
         self._runs.add(run)
         try:
             self._execute(run, request)
+        except BaseException:
+            state.task_ready(request)
+            raise
         finally:
             self._runs.discard(run)
-            state.task_ready(request)
         return _result(run.outcome or REQUEUED)
 
     def terminate(self, celery_ids: set[str], signal: str | None) -> None:

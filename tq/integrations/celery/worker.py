@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import sys
@@ -65,6 +66,9 @@ class CeleryApp(App):
         """Children are spawned, so each repeats what a forked one would inherit."""
         info = self._info
         celery.loader.init_worker()
+        trace_log = logging.getLogger("celery.app.trace")
+        if not trace_log.level and trace_log.getEffectiveLevel() == logging.INFO:
+            trace_log.setLevel(logging.WARNING)  # as in `celery worker`; it would log every result
         signals.celeryd_init.send(sender=info.hostname, instance=info, conf=celery.conf, options={})
         setup_worker_optimizations(celery, info.hostname)
         if self._is_child:

@@ -79,6 +79,12 @@ def make_app(url, queue="celery"):
         except SoftTimeLimitExceeded:
             return "caught"
 
+    @task(acks_late=True)
+    def wait_for_removal(path):
+        Path(path).write_text("started")
+        while Path(path).exists():
+            threading.Event().wait(0.01)
+
     @task()
     def crash():
         os.kill(os.getpid(), signal.SIGKILL)

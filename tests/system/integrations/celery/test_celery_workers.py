@@ -229,7 +229,7 @@ def test_events_report_a_task(shop):
 
 
 @pytest.mark.parametrize("pool", ["solo", "threads", "gevent", "tq-thread"])
-def test_other_pools_run_tasks_and_drain(site, pool):
+def test_other_pools_run_tasks_and_drain(site, pool, tmp_path):
     with make_app(site.url, pool) as app:
         revoked = app.tasks["add"].delay(1, 1)
         revoked.revoke()  # before its worker exists
@@ -239,9 +239,12 @@ def test_other_pools_run_tasks_and_drain(site, pool):
         assert shop.ended(revoked).status == "cancelled"
         assert node_of(shop)
 
+        running = shop.start_blocking("wait_for_removal", tmp_path / "flag")
         site.admin.drain_worker(site.worker_of(shop.worker).worker_id)
+        (tmp_path / "flag").unlink()
 
         assert shop.worker.wait(TIMEOUT_S) == 0
+        assert site.admin.get_task(running.id).status == "completed"
         assert site.worker_of(shop.worker) is None
 
 
@@ -277,5 +280,9 @@ def test_the_stock_worker_takes_broadcasts_new_queues_and_cancels(site, tmp_path
         with pytest.raises(TaskRevokedError):
             running.get(TIMEOUT_S)
 
+        last = shop.start_blocking("wait_for_removal", tmp_path / "flag")
         with site.start("stock", "celery", "-A", SHOP, "control", "-d", node, "shutdown") as control:
-            assert shop.worker.wait(TIMEOUT_S) == 0, control.log_tail()
+            wait_until(lambda: site.worker_of(shop.worker).capacity == 0, TIMEOUT_S, what=control.log_tail)
+        (tmp_path / "flag").unlink()
+        assert shop.worker.wait(TIMEOUT_S) == 0
+        assert site.admin.get_task(last.id).status == "completed"
