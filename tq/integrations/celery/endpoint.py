@@ -23,12 +23,16 @@ class Endpoint(NamedTuple):
     priority_order: str
 
 
-@lru_cache(ENDPOINTS_MAX)
-def endpoint_of(url: str) -> Endpoint:
-    """Resolve a URL without connecting. Raises BadRequest.
+def endpoint_of(url: str, password: str | None = None) -> Endpoint:
+    """Resolve a URL without connecting. `password` is the key if the URL has none. Raises BadRequest.
 
     Celery makes a connection per pool slot and a backend per thread. They all share this client.
     """
+    return _resolve(url if "@" in url else with_key(url, password))
+
+
+@lru_cache(ENDPOINTS_MAX)
+def _resolve(url: str) -> Endpoint:
     if ";" in url.rpartition("@")[2]:
         raise BadRequest("name all nodes in one URL, as in tq://b1:6379,b2:6379, instead of using ';'")
     parsed = parse_broker_url(url, ("priority",))

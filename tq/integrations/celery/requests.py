@@ -125,7 +125,7 @@ def _on_revoked(request: Any, terminated: bool, expired: bool, **_: Any) -> None
     outcome = Outcome(Cause.CANCELLED, "expired" if expired else "terminated" if terminated else "revoked")
     if (tracker := _trackers.get(id(getattr(request, "properties", None)))) is not None:
         tracker.finish(outcome)
-    elif (lease := DELIVERING.get()) is not None and lease.celery_id == request.id:
+    elif (lease := DELIVERING.get()) is not None and lease.celery_id in ("", request.id):
         lease.record(outcome)
 
 

@@ -29,6 +29,7 @@ from tq.integrations.celery.requests import RequestTracker, track_requests
 from tq.integrations.celery.revocations import Revocations
 from tq.integrations.celery.start_records import LOST, StartRecords
 from tq.integrations.celery.task_limits import enforce_time_limits, stop_attempt, wait_for_rate_limit
+from tq.retry import DELAY_MS_MAX
 from tq.worker.attempt import AttemptResult
 
 if TYPE_CHECKING:
@@ -84,6 +85,10 @@ class Runner:
         except Exception as error:  # noqa: BLE001  a malformed message may raise anything
             log.error("cannot run task %s: %r", run.context.task_id, error)
             return _result(failure(error))
+        # Protocol 1 has the ETA in its body, so the broker has not waited for it.
+        is_unscheduled = request.eta and "task" not in request.message.headers
+        if is_unscheduled and (left_s := request.eta.timestamp() - time.time()) > 0:
+            raise Snooze(min(left_s, DELAY_MS_MAX / 1000))
         self._runs.add(run)
         try:
             self._execute(run, request)

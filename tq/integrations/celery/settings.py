@@ -33,6 +33,8 @@ def check_settings(app: Any) -> None:
     for name, remedy in IGNORED_SETTINGS.items():
         if conf.get(name):
             log.warning("tq ignores %s: %s", name, remedy)
+    if conf.task_protocol == 1:
+        log.warning("task_protocol = 1 hides names, ids and ETAs from the tq broker; use protocol 2")
     if options := sorted(conf.broker_transport_options or ()):
         log.warning("tq ignores broker_transport_options: %s", ", ".join(options))
     for queue in app.amqp.queues.values():

@@ -41,7 +41,7 @@ class Transport(base.Transport):  # type: ignore[misc]
                 "name all nodes in one URL, as in tq://b1:6379,b2:6379, instead of a list of URLs"
             )
         url = client.hostname
-        self.endpoint = endpoint_of(url if "@" in url else with_key(url, client.password))
+        self.endpoint = endpoint_of(url, client.password)
         if client.ssl and not self.endpoint.dialing["tls"]:
             raise BadRequest("tq does not read broker_use_ssl; add ?tls=1 to the URL or set TQ_TLS_CA")
         # `celery inspect stats` reports the host name and hides only the password.

@@ -16,7 +16,7 @@ from kombu.common import Broadcast
 
 from tq import App, BadRequest
 from tq.app.definition import Kind, Registry
-from tq.integrations.celery.endpoint import endpoint_of, is_tq_url, with_key
+from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.remote_control import RemoteControl
 from tq.integrations.celery.runner import Runner
 from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
@@ -44,7 +44,7 @@ class CeleryApp(App):
         url = celery.conf.broker_read_url or celery.conf.broker_url
         if not is_tq_url(url):
             raise BadRequest("the Celery application's broker_url must be a tq:// URL")
-        dialing = endpoint_of(url if "@" in url else with_key(url, celery.conf.broker_password)).dialing
+        dialing = endpoint_of(url, celery.conf.broker_password).dialing
         super().__init__(dialing["addresses"], api_key=dialing["api_key"], tls=dialing["tls"])
         self._is_child = getattr(sys.modules["__main__"].__spec__, "name", "") == _CHILD_MODULE
         self._info = WorkerInfo(celery, _node_name(self._is_child))

@@ -28,6 +28,12 @@ def make_app(url, queue="celery"):
     def task(**options):
         return lambda function: app.task(name=function.__name__, shared=False, **options)(function)
 
+    add_quick_tasks(app, task)
+    add_blocking_tasks(app, task)
+    return app
+
+
+def add_quick_tasks(app, task):
     @task()
     def add(a, b):
         return a + b
@@ -60,6 +66,16 @@ def make_app(url, queue="celery"):
     def ignore():
         raise Ignore
 
+    @task()
+    def crash():
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    @task(rate_limit="10/s")
+    def limited():
+        return app.now().timestamp()
+
+
+def add_blocking_tasks(app, task):
     def block(path):
         """Log the start, then wait unless this is a second run."""
         with Path(path).open("a+") as runs:
@@ -84,16 +100,6 @@ def make_app(url, queue="celery"):
         Path(path).write_text("started")
         while Path(path).exists():
             threading.Event().wait(0.01)
-
-    @task()
-    def crash():
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    @task(rate_limit="10/s")
-    def limited():
-        return app.now().timestamp()
-
-    return app
 
 
 if "SHOP_URL" in os.environ:

@@ -57,7 +57,7 @@ def test_a_failure_is_a_dead_letter_that_can_be_retried(shop, tmp_path):
         result.get(TIMEOUT_S)
     task = shop.ended(result)
     assert task.status == "dead_letter"
-    assert task.error.startswith("FileNotFoundError: ") and "in read" in task.error
+    assert task.error.startswith("FileNotFoundError: [Errno 2]") and "in read" in task.error
 
     path.write_text("here")
     shop.admin.retry_task(result.id)
@@ -102,6 +102,16 @@ def test_the_broker_holds_a_task_until_its_eta_or_run_now(shop):
     shop.admin.run_now(result.id)
 
     assert result.get(TIMEOUT_S) == 2
+
+
+def test_protocol_1_keeps_its_countdown(site, shop):
+    with make_app(site.url, shop.queue) as app:
+        app.conf.task_protocol = 1
+        before_s = app.now().timestamp()
+
+        started_s = app.tasks["limited"].apply_async(countdown=0.5).get(TIMEOUT_S)
+
+    assert started_s >= before_s + 0.5
 
 
 def test_revoked_and_expired_tasks_are_cancelled(shop):
