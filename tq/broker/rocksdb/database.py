@@ -161,10 +161,11 @@ class Database:
                 except Exception as error:
                     raise self._failed(error) from error
 
-    def history_bytes(self) -> int:
-        """Estimate the size of the history families as their rows times the mean size of a flushed row.
+    def history_bytes(self, rows_max: int) -> int:
+        """Estimate the size of the history families' files, counting at most `rows_max` rows of each.
 
-        File sizes alone would count deleted rows until they are compacted.
+        File sizes alone would count deleted rows until they are compacted. RocksDB's own count of live rows
+        is no help: deleting a row that does not exist lowers it.
         """
         total = 0
         for family in (self.families[name] for name in self._history):
@@ -174,7 +175,7 @@ class Database:
             flushed_rows = int(counts.get("entries", 0)) - int(counts.get("deletions", 0))
             if flushed_rows > 0:
                 size = family.property_int_value("rocksdb.total-sst-files-size") or 0
-                total += size * (family.property_int_value("rocksdb.estimate-num-keys") or 0) // flushed_rows
+                total += size * min(rows_max, flushed_rows) // flushed_rows
         return total
 
     def batch(self) -> WriteBatch:

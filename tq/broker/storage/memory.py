@@ -89,7 +89,7 @@ class MemoryStore:
     def size_bytes(self) -> int:
         return self._size_bytes
 
-    def history_bytes(self) -> int:
+    def history_bytes(self, tasks: int) -> int:
         return sum(len(k) + len(v) for table in HISTORY_TABLES for k, v in self._visible[table].items())
 
     def close(self) -> None:

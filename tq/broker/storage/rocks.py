@@ -112,8 +112,8 @@ class RocksStore:
             "rocksdb.size-all-mem-tables"
         )
 
-    def history_bytes(self) -> int:
-        return self._database.history_bytes()
+    def history_bytes(self, tasks: int) -> int:
+        return self._database.history_bytes(tasks)
 
     def close(self) -> None:
         if self._scrubber is not None:

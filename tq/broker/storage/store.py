@@ -66,8 +66,8 @@ class Store(Protocol):
         """Approximate disk usage."""
         ...
 
-    def history_bytes(self) -> int:
-        """Estimate the disk usage of HISTORY_TABLES once the space of deleted rows is reclaimed."""
+    def history_bytes(self, tasks: int) -> int:
+        """Estimate the disk usage of HISTORY_TABLES with this many tasks, once deleted rows are reclaimed."""
         ...
 
     def close(self) -> None:

@@ -18,11 +18,15 @@ def test_deleted_rows_leave_the_estimate_at_once_and_the_disk_by_themselves(tmp_
     with closing(RocksStore.open(str(tmp_path / "store"), create=True)) as store:
         store.write([(Table.PAYLOAD, keys.seq_key(seq), rng.randbytes(ROW_BYTES)) for seq in range(ROWS)])
         store.checkpoint(str(tmp_path / "flushes"))
-        assert store.history_bytes() == pytest.approx(ROWS * ROW_BYTES, rel=0.05)
+        assert store.history_bytes(ROWS) == pytest.approx(ROWS * ROW_BYTES, rel=0.05)
+
+        # Purging short-lived tasks deletes rows that never reached a file.
+        store.write([(Table.PAYLOAD, keys.seq_key(ROWS + seq), None) for seq in range(ROWS)])
+        assert store.history_bytes(ROWS) == pytest.approx(ROWS * ROW_BYTES, rel=0.05)
 
         store.write([(Table.PAYLOAD, keys.seq_key(seq), None) for seq in range(ROWS * 3 // 4)])
-        assert store.history_bytes() == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)
+        assert store.history_bytes(ROWS // 4) == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)
         store.sync()
 
         wait_until(lambda: store.size_bytes() < ROWS * ROW_BYTES / 3)
-        assert store.history_bytes() == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)
+        assert store.history_bytes(ROWS // 4) == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)

@@ -293,7 +293,7 @@ class Purger:
             self._trim_completed(excess, 0)
 
         if self._history_bytes_max:
-            self._reads.call(self._store.history_bytes, on_size)
+            self._reads.call(partial(self._store.history_bytes, sum(self._state.totals)), on_size)
         else:
             on_size(0)
 
