@@ -29,6 +29,7 @@ from tq.messages import (
     GetHealth,
     GetTask,
     Health,
+    Ping,
     Register,
     Registered,
     Reply,
@@ -62,6 +63,8 @@ class Leader:
 
     def answer(self, request: Request) -> Reply | TqError | None:
         """None: hang up instead."""
+        if isinstance(request, Ping):
+            return Done()  # sent to a connection that has been open for a second
         self.asked.append(request)
         answers = self.script[type(request)]
         return answers.pop(0) if len(answers) > 1 else answers[0]
