@@ -23,6 +23,7 @@ SOURCES = {
     "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
     "tq/client/sync_kv.py": "tq/client/aio_kv.py",
     "tq/client/sync_topics.py": "tq/client/aio_topics.py",
+    "tq/client/sync_schedules.py": "tq/client/aio_schedules.py",
     "tq/client/transport/sync_listener.py": "tq/client/transport/aio_listener.py",
     "tq/client/transport/sync_stream.py": "tq/client/transport/aio_stream.py",
     "tq/client/transport/sync_transport.py": "tq/client/transport/aio_transport.py",
@@ -40,10 +41,13 @@ RULES = [
     (r"\b__aexit__\b", "__exit__"),
     (r"\bAsyncClient\b", "Client"),
     (r"\b__aiter__\b", "__iter__"),
-    (r"\bAsync(Iterator|KeyValue|Stream|Subscription|Topics|Watch)\b", r"\1"),
+    (r"\bAsync(Iterator|KeyValue|Schedules|Stream|Subscription|Topics|Watch)\b", r"\1"),
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
-    (r"\baio_(connection|kv|listener|pool|runner|stream|topics|transport|waits|writer)\b", r"sync_\1"),
+    (
+        r"\baio_(connection|kv|listener|pool|runner|schedules|stream|topics|transport|waits|writer)\b",
+        r"sync_\1",
+    ),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
 ]
 """(pattern, replacement), applied in order to the whole text."""
@@ -59,6 +63,7 @@ TITLES = {
     "tq/client/transport/sync_pool.py": "connection pool",
     "tq/client/sync_kv.py": "key-value store client",
     "tq/client/sync_topics.py": "topics client",
+    "tq/client/sync_schedules.py": "schedules client",
     "tq/client/transport/sync_listener.py": "listener for watches and subscriptions",
     "tq/client/transport/sync_stream.py": "watches and subscriptions",
     "tq/client/transport/sync_transport.py": "transport: all that a client owns in one process",

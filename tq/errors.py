@@ -73,6 +73,13 @@ class WorkerNotFound(TqError):
     outcome = Outcome.REJECTED
 
 
+class ScheduleNotFound(TqError):
+    """No schedule has this name."""
+
+    code = "SCHEDULE_NOT_FOUND"
+    outcome = Outcome.REJECTED
+
+
 class InvalidStatus(TqError):
     """The task's status does not allow this."""
 

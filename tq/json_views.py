@@ -27,6 +27,8 @@ from tq.messages import (
     Purged,
     Queues,
     QueueStats,
+    SchedulePage,
+    ScheduleView,
     Series,
     Stats,
     TaskPage,
@@ -251,6 +253,37 @@ def of_worker(worker: WorkerView) -> Document:
         "memory_bytes": worker.memory_bytes,
         "last_heartbeat": iso_timestamp(worker.last_heartbeat_ms),
         "connected_at": iso_timestamp(worker.connected_ms),
+    }
+
+
+def of_schedules(page: SchedulePage) -> Document:
+    schedules = [of_schedule(view) for view in page.schedules]
+    return {"schedules": schedules, "total": page.total, "next_start": page.next_start or None}
+
+
+def of_schedule(view: ScheduleView) -> Document:
+    runs = [
+        {
+            "task_id": ids.to_text(run.task_id),
+            "due_at": iso_timestamp(run.due_ms),
+            "status": STATUS_OF_STATE.get(run.state),
+        }
+        for run in view.runs
+    ]
+    return {
+        "name": view.name,
+        "task_type": view.task_type,
+        "queue": view.queue,
+        "cron": view.cron or None,
+        "tz": view.tz,
+        "every_seconds": seconds(view.every_ms) or None,
+        "overlap": view.overlap,
+        "missed": view.missed,
+        "paused": view.paused,
+        "declared": view.declared,
+        "next_run_at": iso_timestamp(view.next_run_ms),
+        "last_run_at": runs[0]["due_at"] if runs else None,
+        "runs": runs,
     }
 
 

@@ -44,6 +44,14 @@ PATH_CHARS_MAX = 4_096
 TOKEN_CHARS_MAX = 4_096
 """Length of an API key; large enough for a signed token."""
 
+SCHEDULES_MAX = 50_000
+SCHEDULE_BYTES_MAX = 8 * 1024
+"""Payload and metadata of a schedule's task, which every broker keeps in memory."""
+SCHEDULE_INTERVAL_MS_MIN = 1_000
+SCHEDULE_BACKLOG_MAX = 1_000
+"""Runs of one schedule that may wait with `missed="all"`."""
+PAGE_SCHEDULES_MAX = 100
+
 KV_ITEMS_MAX = 1_000
 """Keys in a request to the key-value store, and fields in a page or push."""
 KV_TTL_MS_MAX = 3650 * 86_400_000

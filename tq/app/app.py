@@ -48,9 +48,11 @@ from tq.parsing import Duration, duration_s
 from tq.task import TaskSpec
 
 if TYPE_CHECKING:
-    from tq.app.cron import Cron
+    from tq.app.schedules import AppSchedules
     from tq.client.aio import AsyncClient
+    from tq.client.schedule_info import Missed, Overlap
     from tq.client.sync import Client
+    from tq.timing import Cron, Interval
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -170,6 +172,8 @@ class App:
         expression: str,
         *,
         tz: str | tzinfo = "UTC",
+        overlap: Overlap = "allow",
+        missed: Missed = "once",
         name: str | None = None,
         kind: Kind = "auto",
         aliases: Sequence[str] = (),
@@ -177,12 +181,42 @@ class App:
     ) -> Decorator:
         """Register a function without arguments as a periodic task. It can also be sent.
 
-        Each due time produces one run, however many workers serve the App. See `tq.app.cron.Cron` for
-        `expression` and `tz`. `expires` counts from the due time. Other arguments are as for `task`.
+        Each due time produces one run, however many workers serve the App. See `tq.timing.Cron` for
+        `expression` and `tz`, and `ScheduleOptions` for `overlap` and `missed`. `expires` counts from the due
+        time. Other arguments are as for `task`.
         """
         from tq.app.cron import Cron  # deferred: loads time zone support
 
-        return cast("Decorator", self._decorator(name, kind, aliases, options, cron=Cron(expression, tz)))
+        timing = Cron(expression, tz)
+        return cast(
+            "Decorator", self._decorator(name, kind, aliases, options, (overlap, missed), cron=timing)
+        )
+
+    def every(
+        self,
+        interval: Duration,
+        *,
+        overlap: Overlap = "allow",
+        missed: Missed = "once",
+        name: str | None = None,
+        kind: Kind = "auto",
+        aliases: Sequence[str] = (),
+        **options: Unpack[TaskOptions],
+    ) -> Decorator:
+        """Like `cron`, with a run every `interval`, which is at least one second."""
+        from tq.timing import Interval  # deferred, as in `cron`
+
+        timing = Interval.parse(interval)
+        return cast(
+            "Decorator", self._decorator(name, kind, aliases, options, (overlap, missed), cron=timing)
+        )
+
+    @property
+    def schedules(self) -> AppSchedules:
+        """Creates, lists, pauses, triggers and deletes the broker's schedules."""
+        from tq.app.schedules import AppSchedules  # deferred, as in `cron`
+
+        return AppSchedules(self)
 
     def _decorator(
         self,
@@ -190,10 +224,15 @@ class App:
         kind: Kind,
         aliases: Sequence[str],
         options: TaskOptions,
+        policies: tuple[Overlap, Missed] = ("allow", "once"),
         *,
         is_raw: bool = False,
-        cron: Cron | None = None,
+        cron: Cron | Interval | None = None,
     ) -> Callable[[Callable[..., object]], TaskFunction[..., Any, Any]]:
+        if cron is not None:
+            from tq.schedule import check_policies  # deferred, as in `cron`
+
+            check_policies(*policies)
         defaults: dict[str, Any] = dict(options)
         retry_on, no_retry_on = defaults.pop("retry_on", None), defaults.pop("no_retry_on", None)
         check_options(defaults)
@@ -211,6 +250,7 @@ class App:
                 retry_on=retry_on,
                 no_retry_on=no_retry_on,
             )
+            definition = replace(definition, overlap=policies[0], missed=policies[1])
             self._add(definition)
             self._functions.append(function)
             return TaskFunction(self, definition)

@@ -19,8 +19,9 @@ from tq.errors import BadRequest
 from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX
 
 if TYPE_CHECKING:
-    from tq.app.cron import Cron
     from tq.app.json_arguments import JsonArguments
+    from tq.client.schedule_info import Missed, Overlap
+    from tq.timing import Cron, Interval
 
 Kind = Literal["auto", "async", "thread", "process"]
 _MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")
@@ -39,7 +40,7 @@ class Definition:
     lane: the resolved executor. A coroutine function outside the async executor gets its own event loop.
     is_raw: the function takes and returns bytes.
     aliases: earlier names, which workers also serve.
-    cron: the schedule of a periodic task.
+    cron, overlap, missed: the due times and policies of a periodic task.
     types: the application classes that its arguments and result may contain.
     is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
@@ -52,12 +53,14 @@ class Definition:
     is_raw: bool
     options: SubmitOptions
     aliases: tuple[str, ...] = ()
-    cron: Cron | None = None
+    cron: Cron | Interval | None = None
     types: ValueTypes = STANDARD_TYPES
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     no_retry_on: tuple[type[BaseException], ...] = ()
     is_fallback: bool = False
     fallback_queues: tuple[str, ...] = ()
+    overlap: Overlap = "allow"
+    missed: Missed = "once"
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -131,7 +134,7 @@ def define(
     is_raw: bool,
     options: SubmitOptions,
     aliases: tuple[str, ...] = (),
-    cron: Cron | None = None,
+    cron: Cron | Interval | None = None,
     types: ValueTypes = STANDARD_TYPES,
     retry_on: ExceptionTypes | None = None,
     no_retry_on: ExceptionTypes | None = None,

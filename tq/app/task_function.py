@@ -17,6 +17,7 @@ from tq.app.handle import ClientProvider, Handle
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.serialization import STANDARD_TYPES, pack_arguments
+from tq.app.signature import Signature
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
 from tq.clock import Clock
@@ -97,6 +98,10 @@ class Sender(Generic[P, R]):
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
         task = self._task(self._payload(args, kwargs), self._app.new_id())
         return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
+
+    def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
+        """Validate and serialize a call for `app.schedules.set`. Raises BadRequest or PayloadTooLarge."""
+        return Signature(self.options(expires=None).prepare(*args, **kwargs), self._options.expires)
 
     def send_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
         """Submit one task per tuple of positional arguments, as one batch.

@@ -275,6 +275,7 @@ def settings_of(config: BrokerConfig) -> EngineSettings:
         durability=persistence.durability,
         node_id=config.raft.node_id,
         max_cluster_version=config.broker.max_cluster_version,
+        queue_depth_threshold=config.broker.queue_depth_threshold,
         max_queue_depth=config.broker.max_queue_depth,
         max_scheduled_tasks=config.broker.max_scheduled_tasks,
         max_completed_tasks=persistence.max_completed_tasks,

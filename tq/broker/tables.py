@@ -12,7 +12,7 @@ class Table(Enum):
     __hash__ = object.__hash__
 
     META = "meta"
-    """name -> `MachineState.record` or, from version 2, the position in a set of deferred dependents"""
+    """name -> `MachineState.record` or, from version 2, a schedule or a set of deferred dependents"""
     LIVE = "live"
     """seq -> unfinished task"""
     ENDED = "ended"

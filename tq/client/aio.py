@@ -13,6 +13,7 @@ from uuid import UUID
 
 from tq import ids, messages
 from tq.client.aio_kv import AsyncKeyValue
+from tq.client.aio_schedules import AsyncSchedules
 from tq.client.aio_topics import AsyncTopics
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
@@ -106,6 +107,11 @@ class AsyncClient:
     def kv(self) -> AsyncKeyValue:
         """The replicated key-value store."""
         return AsyncKeyValue(self._pool, self._timeout_for)
+
+    @property
+    def schedules(self) -> AsyncSchedules:
+        """Cron and interval schedules."""
+        return AsyncSchedules(self.call)
 
     @property
     def topics(self) -> AsyncTopics:

@@ -20,6 +20,7 @@ from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.info import TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
 from tq.client.sync_kv import KeyValue
+from tq.client.sync_schedules import Schedules
 from tq.client.sync_topics import Topics
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
 from tq.client.tls import client_context
@@ -109,6 +110,11 @@ class Client:
     def kv(self) -> KeyValue:
         """The replicated key-value store."""
         return KeyValue(self._pool, self._timeout_for)
+
+    @property
+    def schedules(self) -> Schedules:
+        """Cron and interval schedules."""
+        return Schedules(self.call)
 
     @property
     def topics(self) -> Topics:

@@ -100,6 +100,19 @@ from tq.messages.requests import (
     UpdateTask,
     Watch,
 )
+from tq.messages.schedules import (
+    DeclareSchedules,
+    DeleteSchedule,
+    ListSchedules,
+    PauseSchedule,
+    ScheduleDeleted,
+    SchedulePage,
+    ScheduleRun,
+    ScheduleSpec,
+    ScheduleView,
+    SetSchedule,
+    TriggerSchedule,
+)
 from tq.messages.topics import Publish, Published, Subscribe, TopicMessage, Unsubscribe
 from tq.task import TaskView
 
@@ -140,6 +153,12 @@ Request: TypeAlias = (
     | Extend
     | Deregister
     | Ping
+    | SetSchedule
+    | DeclareSchedules
+    | ListSchedules
+    | PauseSchedule
+    | TriggerSchedule
+    | DeleteSchedule
     | KvPut
     | KvGet
     | KvDelete
@@ -171,6 +190,9 @@ Reply: TypeAlias = (
     | Failures
     | DeadLetters
     | Changed
+    | ScheduleView
+    | SchedulePage
+    | ScheduleDeleted
     | KvWritten
     | KvPage
     | Published
@@ -190,6 +212,8 @@ __all__ = [
     "Cluster",
     "DeadLetterGroup",
     "DeadLetters",
+    "DeclareSchedules",
+    "DeleteSchedule",
     "Deliver",
     "Delivery",
     "Deregister",
@@ -227,11 +251,13 @@ __all__ = [
     "LINEARIZABLE",
     "ListFailures",
     "ListQueues",
+    "ListSchedules",
     "ListTasks",
     "ListWorkers",
     "LOCAL",
     "Member",
     "PauseQueue",
+    "PauseSchedule",
     "Ping",
     "Publish",
     "Published",
@@ -250,8 +276,14 @@ __all__ = [
     "ResumeQueue",
     "Retry",
     "RetryMany",
+    "ScheduleDeleted",
+    "SchedulePage",
+    "ScheduleRun",
+    "ScheduleSpec",
+    "ScheduleView",
     "Series",
     "SetCapacity",
+    "SetSchedule",
     "Settle",
     "Settled",
     "SETTLED_LEASE_LOST",
@@ -266,6 +298,7 @@ __all__ = [
     "TaskRef",
     "TopicMessage",
     "TransferLeadership",
+    "TriggerSchedule",
     "TypeStats",
     "Unsubscribe",
     "UpdateTask",

@@ -75,6 +75,12 @@ class FrameType(IntEnum):
     UNSUBSCRIBE = 62
     TOPIC_MESSAGE = 63
     PREFETCH = 65
+    SET_SCHEDULE = 73
+    DECLARE_SCHEDULES = 74
+    LIST_SCHEDULES = 75
+    PAUSE_SCHEDULE = 76
+    TRIGGER_SCHEDULE = 77
+    DELETE_SCHEDULE = 78
 
 
 class Permission(StrEnum):
@@ -364,6 +370,60 @@ _TABLE = (
         permission=Permission.ADMIN,
         idempotency=Idempotency.SAFE_WRITE,  # existing ids are skipped
         route=Route.LEADER,
+    ),
+    Operation(
+        messages.SetSchedule,
+        reply=messages.ScheduleView,
+        frame=FrameType.SET_SCHEDULE,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.DeclareSchedules,
+        reply=messages.Done,
+        frame=FrameType.DECLARE_SCHEDULES,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.ListSchedules,
+        reply=messages.SchedulePage,
+        frame=FrameType.LIST_SCHEDULES,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.PauseSchedule,
+        reply=messages.ScheduleView,
+        frame=FrameType.PAUSE_SCHEDULE,
+        permission=Permission.CANCEL_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.TriggerSchedule,
+        reply=messages.TaskRef,
+        frame=FrameType.TRIGGER_SCHEDULE,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.DeleteSchedule,
+        reply=messages.ScheduleDeleted,
+        frame=FrameType.DELETE_SCHEDULE,
+        permission=Permission.CANCEL_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
     ),
     Operation(
         messages.KvPut,

@@ -14,6 +14,7 @@ from tq import ids
 from tq.app.app import App
 from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
+from tq.app.schedules import declared_spec
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
@@ -23,7 +24,7 @@ from tq.client.sync import Client
 from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
 from tq.errors import BadRequest
-from tq.messages import Claim, Claimed, Delivery, Deregister, Register, Settle, SettleItem
+from tq.messages import Claim, Claimed, DeclareSchedules, Delivery, Deregister, Register, Settle, SettleItem
 from tq.testing.memory_broker import MemoryBroker
 from tq.version import VERSION
 from tq.worker.attempt import AttemptResult
@@ -77,8 +78,14 @@ class AppUnderTest:
         return self._client
 
     def serve(self, app: App) -> None:
-        """Let `drain` run this App's tasks. Apps that send a task are registered automatically."""
-        self._apps[id(app)] = app
+        """Let `drain` run this App's tasks. Apps that send a task are registered automatically.
+
+        The schedules of its periodic tasks start now.
+        """
+        if id(app) not in self._apps:
+            self._apps[id(app)] = app
+            if specs := tuple(declared_spec(each) for each in app.definitions if each.cron):
+                self.client.call(DeclareSchedules(ids.new_id(), self.clock.now_ms(), specs))
 
     def client_of(self, app: App) -> Client:
         """Replaces `App.client`."""

@@ -1,29 +1,31 @@
-"""Submits the next run of every periodic task.
+"""Declares the worker's periodic tasks to the broker, which fires them.
 
-- Every worker submits the run, with an id derived from its type, queue and due time. The broker deduplicates
-  them, so no scheduler process is needed.
-- If no worker is up at the due time, the run stays queued until one starts. Later missed runs are skipped.
+If the broker cannot, every worker submits the next run itself, with an id derived from its type, queue and
+due time, and the broker deduplicates them. The run stays queued until a worker takes it, later missed runs
+are skipped, and `overlap` and `missed` have no effect.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-import uuid
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from tq import ids
 from tq.app.definition import Definition
-from tq.app.serialization import pack_arguments
+from tq.app.schedules import declared_spec, periodic_task
 from tq.client.task import Task
 from tq.clock import Clock
-from tq.errors import TqError
+from tq.errors import BadRequest, PayloadTooLarge, TqError, Unsupported
+from tq.messages import DeclareSchedules, ScheduleSpec
+from tq.schedule import declared_run_id
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from tq.app.cron import Cron
     from tq.client.aio import AsyncClient
+    from tq.timing import Cron, Interval
 
 log = get_logger("worker")
 
@@ -34,14 +36,12 @@ SLEEP_S_MAX = 30.0
 JITTER_S = 5.0
 """Spreads out the submissions of different workers."""
 RETRY_S = 5.0
-_NO_ARGUMENTS = pack_arguments((), {}, of="a periodic task")
-_RUNS = uuid.UUID("6f1d9a3e-6c0b-5d0e-9a53-3f5a5b1c7e42")
 
 
 class PeriodicTask:
     """`submitted_until_ms` is the due time of the last submitted run, or 0 if unknown."""
 
-    def __init__(self, definition: Definition, cron: Cron) -> None:
+    def __init__(self, definition: Definition, cron: Cron | Interval) -> None:
         self.definition = definition
         self.cron = cron
         self.submitted_until_ms = 0
@@ -67,12 +67,52 @@ class PeriodicSubmitter:
         self._checked_ms = 0
         self.errors = 0
         self._last_error_code = ""
+        self._started_ms = clock.now_ms()
+        self._specs: dict[str, ScheduleSpec] = {}
+        self._fired_by_broker: set[str] = set()
+        self._is_rejected = False
+        for entry in self._entries:
+            try:
+                self._specs[entry.definition.name] = declared_spec(entry.definition)
+            except BadRequest as error:
+                text = f"workers submit the runs of {entry.definition.name}, because a broker cannot"
+                log.warning("schedule_fallback", f"{text}: {error.text}")
 
-    async def run(self, rng: random.Random) -> None:
-        """Submit runs until cancelled."""
+    async def run(self, rng: random.Random, session_id: bytes, registered: asyncio.Event) -> None:
+        """Declare the schedules each time `registered` is set, and submit other runs, until cancelled."""
+        await registered.wait()
+        is_declared = False
         while True:
-            wait_s = await self.submit_due()
-            await asyncio.sleep(min(wait_s, SLEEP_S_MAX) + rng.uniform(0, JITTER_S))
+            if registered.is_set() or not is_declared:
+                registered.clear()
+                is_declared = await self.declare(session_id)
+            wait_s = min(
+                await self.submit_due(), SLEEP_S_MAX if is_declared or self._is_rejected else RETRY_S
+            )
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s + rng.uniform(0, min(JITTER_S, wait_s))):
+                    await registered.wait()
+
+    async def declare(self, session_id: bytes) -> bool:
+        """Return whether the broker accepted the schedules. If it rejects them, `submit_due` takes over."""
+        request = DeclareSchedules(session_id, self._started_ms, tuple(self._specs.values()))
+        try:
+            async with self._connect() as client:
+                await client.call(request, call_timeout=RETRY_S)
+        except (Unsupported, BadRequest, PayloadTooLarge) as error:
+            self._fired_by_broker = set()
+            if not self._is_rejected:
+                self._is_rejected = True
+                text = "workers submit periodic tasks themselves, without `overlap` and `missed`"
+                log.warning("schedule_fallback", f"{text}: {error.text}")
+            return False
+        except TqError as error:
+            if not self._is_rejected:
+                self._fired_by_broker = set(self._specs)  # presumably, and its policies must hold
+            self._report(error)
+            return False
+        self._fired_by_broker, self._is_rejected, self._last_error_code = set(self._specs), False, ""
+        return True
 
     async def submit_due(self) -> float:
         """Submit missing runs and return the seconds until the next call is needed."""
@@ -81,26 +121,30 @@ class PeriodicSubmitter:
             for entry in self._entries:  # the clock was set back
                 entry.submitted_until_ms = 0
         self._checked_ms = now_ms
-        missing = [(entry, due_ms) for entry in self._entries for due_ms in entry.missing(now_ms)]
+        entries = [each for each in self._entries if each.definition.name not in self._fired_by_broker]
+        if not entries:
+            return SLEEP_S_MAX
+        missing = [(entry, due_ms) for entry in entries for due_ms in entry.missing(now_ms)]
         if missing:
             try:
                 async with self._connect() as client:
                     tasks = [self._task(entry, due_ms) for entry, due_ms in missing]
                     await client.submit_tasks(tasks, call_timeout=RETRY_S)
             except TqError as error:
-                self.errors += 1
-                if error.code != self._last_error_code:
-                    self._last_error_code = error.code
-                    text = f"cannot submit periodic tasks: {error.text}"
-                    log.warning("timetable", text, code=error.code)
+                self._report(error)
                 return RETRY_S
             for entry, due_ms in missing:
                 entry.submitted_until_ms = due_ms
         self._last_error_code = ""
-        return max((min(entry.submitted_until_ms for entry in self._entries) - LEAD_MS - now_ms) / 1000, 0)
+        return max((min(entry.submitted_until_ms for entry in entries) - LEAD_MS - now_ms) / 1000, 0)
+
+    def _report(self, error: TqError) -> None:
+        self.errors += 1
+        if error.code != self._last_error_code:
+            self._last_error_code = error.code
+            log.warning("timetable", f"cannot submit periodic tasks: {error.text}", code=error.code)
 
     def _task(self, entry: PeriodicTask, due_ms: int) -> Task:
         definition = entry.definition
-        options = definition.options.at(due_ms).merged({"metadata": {"cron": str(entry.cron)}})
-        run_id = ids.to_text(uuid.uuid5(_RUNS, f"{definition.name} {options.queue} {due_ms}").bytes)
-        return options.task(definition.name, _NO_ARGUMENTS, new_id=run_id, clock=self._clock)
+        run_id = declared_run_id(definition.name, definition.options.queue, due_ms)
+        return periodic_task(definition, definition.options.at(due_ms), ids.to_text(run_id))

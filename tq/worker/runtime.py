@@ -153,6 +153,7 @@ class Worker:
         self._exit_code = EXIT_OK
         self._delivered = 0
         self._periodic: PeriodicSubmitter | None = None
+        self._registered = asyncio.Event()
         self._recycling = asyncio.Event()
 
     # Control
@@ -233,6 +234,7 @@ class Worker:
         self._results.connect(connection)
         self._heartbeats.connect(connection)
         self._prefetch.connect(connection)
+        self._registered.set()
 
     def on_disconnected(self) -> None:
         self._results.disconnect()
@@ -285,7 +287,7 @@ class Worker:
                 group.create_task(self._submit_periodic_tasks())
 
     async def _submit_periodic_tasks(self) -> None:
-        """Submit periodic tasks, each time over a connection of its own."""
+        """Declare or submit periodic tasks, each time over a connection of its own."""
         from tq.client.aio import AsyncClient  # most workers never submit
         from tq.worker.periodic import PeriodicSubmitter
 
@@ -297,7 +299,7 @@ class Worker:
             )
 
         self._periodic = PeriodicSubmitter(self._app.definitions, new_client, self._clock)
-        await self._periodic.run(self._rng)
+        await self._periodic.run(self._rng, self._identity.session_id, self._registered)
 
     def _recycle(self, reason: str) -> None:
         if not self._recycling.is_set() and not self._drain_requested.is_set():

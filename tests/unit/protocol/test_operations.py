@@ -75,6 +75,12 @@ GOLDEN = {
     62: "UNSUBSCRIBE",
     63: "TOPIC_MESSAGE",
     65: "PREFETCH",
+    73: "SET_SCHEDULE",
+    74: "DECLARE_SCHEDULES",
+    75: "LIST_SCHEDULES",
+    76: "PAUSE_SCHEDULE",
+    77: "TRIGGER_SCHEDULE",
+    78: "DELETE_SCHEDULE",
 }
 """Append only: a released number is never reused."""
 

@@ -25,6 +25,8 @@ from tq.messages import (
     Ping,
     QueueStats,
     QueueView,
+    ScheduleRun,
+    ScheduleSpec,
     SettleItem,
     Submit,
     TypeStats,
@@ -67,6 +69,8 @@ NESTED: tuple[Any, ...] = (
     DeadLetterGroup,
     KvItem,
     KvChange,
+    ScheduleSpec,
+    ScheduleRun,
 )
 CLASSES: list[Any] = [HelloReceived, Welcomed, *REQUESTS, *REPLIES, *PUSHES, *NESTED]
 

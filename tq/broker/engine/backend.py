@@ -25,6 +25,7 @@ from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
 from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
+from tq.broker.engine.schedules.service import ScheduleService
 from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
@@ -68,6 +69,7 @@ class EngineSettings(NamedTuple):
     max_cluster_version: do not raise the cluster version above this; 0 for no limit.
     settle_by_id_queue: the queue whose claimed tasks may be settled without a token; empty for none.
     max_queue_depth, max_scheduled_tasks: see `DepthLimits`; 0 for no limit.
+    queue_depth_threshold: the waiting tasks at which schedules are postponed; 0 for no limit.
     max_completed_tasks: how many completed tasks are kept; 0 for no limit.
     max_history_bytes: the size of stored tasks above which completed ones are deleted; 0 for no limit.
     """
@@ -85,6 +87,7 @@ class EngineSettings(NamedTuple):
     max_scheduled_tasks: int = 0
     max_completed_tasks: int = 0
     max_history_bytes: int = 0
+    queue_depth_threshold: int = 0
 
 
 class NativeBackend:
@@ -210,6 +213,9 @@ class NativeBackend:
             history_bytes_max=settings.max_history_bytes,
         )
         self._primitives = Primitives(loop, store, reads, self._applier.machine, self._proposer, self._now_ms)
+        self._schedules = ScheduleService(
+            loop, self._applier.machine, self._proposer, self._now_ms, self._is_full
+        )
         self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version)
 
     def handlers(self) -> HandlerTable:
@@ -222,6 +228,7 @@ class NativeBackend:
             **self._purger.handlers(),
             **self._backups.handlers(),
             **self._primitives.handlers(),
+            **self._schedules.handlers(),
             **self._health_reporter.handlers(),
         }
 
@@ -241,7 +248,7 @@ class NativeBackend:
             now_ms=self._now_ms(),
             workers=self._registry.connected_count(),
             commits=self._proposer.commits,
-        )._replace(primitives=self._primitives.measures())
+        )._replace(primitives=self._primitives.measures(), schedules=self._schedules.measures())
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         return self._applier.count_new(tasks)
@@ -277,10 +284,12 @@ class NativeBackend:
         if not is_leader:
             on_step_down(self._registry, self._dispatcher, self._waiters)
             self._primitives.on_step_down()
+            self._schedules.on_leadership_change(is_leader=False)
             return
         self._entry_clock = EntryClock(self._clock, self._state.clock_ms)
         self._stall_detector.reset()
         on_elected(self._state, self._workers, self._proposer, now_ms=self._now_ms())
+        self._schedules.on_leadership_change(is_leader=True)
         self._ticker.reschedule()
 
     def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
@@ -294,6 +303,8 @@ class NativeBackend:
             self._tick(partial(done.set_result, None))
             await done
             due_ms = self._applier.machine.next_due_ms()
+        self._schedules.sweep()
+        await self._schedules.catch_up()
         collected = Event()
         self._primitives.collect(collected.set)
         await collected.wait()
@@ -311,6 +322,7 @@ class NativeBackend:
             return
         self._is_stopped = True
         self._ticker.stop()
+        self._schedules.stop()
         for job in self._periodic_jobs:
             job.cancel()
         self._dispatcher.stop()
@@ -352,6 +364,7 @@ class NativeBackend:
         if outcome.ended and self._waiters.any():
             self._reader.notify_waiters(outcome)
         self._primitives.on_applied()
+        self._schedules.on_applied()
         notable = self._counters.record(outcome)
         self._admin.on_applied(outcome, notable)
         if (notable or outcome.attempts) and self._log.is_leader:
@@ -374,6 +387,10 @@ class NativeBackend:
             self._check_for_stall()
             self._workers.close_lost_sessions()
             self._primitives.sweep()
+            self._schedules.sweep()
+
+    def _is_full(self) -> bool:
+        return 0 < self._settings.queue_depth_threshold <= self.depth
 
     def _now_ms(self) -> int:
         return self._entry_clock.now_ms(may_jump=not self._state.totals[IN_PROGRESS])

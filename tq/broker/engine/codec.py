@@ -18,9 +18,11 @@ from tq.broker.machine.commands import (
     DeleteTasks,
     ExpireFields,
     ExtendLeases,
+    FireSchedule,
     FreeKinds,
     ImportTasks,
     OpenSession,
+    PutSchedule,
     RaiseVersion,
     ReclaimFields,
     SettleTasks,
@@ -29,6 +31,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
+from tq.broker.machine.schedules import decode_schedule_spec
 from tq.broker.machine.versions import require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
@@ -134,6 +137,10 @@ _DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
     FreeKinds: lambda fields: FreeKinds(tuple(fields[0])),
     ImportTasks: _decode_import,
     RaiseVersion: _decode_raise_version,
+    PutSchedule: lambda fields: PutSchedule(decode_schedule_spec(fields[0]), *fields[1:]),
+    FireSchedule: lambda fields: FireSchedule(
+        fields[0], fields[1], tuple(map(tuple, fields[2])), *fields[3:]
+    ),
     ExpireFields: lambda fields: ExpireFields(tuple(map(tuple, fields[0]))),
     ReclaimFields: lambda fields: ReclaimFields(fields[0], fields[1], tuple(fields[2]), fields[3]),
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from tq.messages import SettleItem
+from tq.messages import ScheduleSpec, SettleItem
 from tq.task import EndedTask, TaskSpec
 
 
@@ -153,6 +153,52 @@ class FreeKinds(NamedTuple):
     numbers: tuple[int, ...]
 
 
+class PutSchedule(NamedTuple):
+    """Create, replace or revive a schedule. Reply: Done or BadRequest."""
+
+    spec: ScheduleSpec
+    is_declared: bool
+
+
+class FireSchedule(NamedTuple):
+    """Submit runs and move the cursor, unless the schedule has changed since `revision`. Reply: Changed.
+
+    runs: (due time, task id, expiry time or 0), oldest first.
+    """
+
+    name: str
+    revision: int
+    runs: tuple[tuple[int, bytes, int], ...]
+    cursor_ms: int
+
+
+class SetSchedulePause(NamedTuple):
+    """Reply: Done or ScheduleNotFound."""
+
+    name: str
+    paused: bool
+
+
+class RunSchedule(NamedTuple):
+    """Submit one run now. Reply: TaskRef, ScheduleNotFound or BadRequest."""
+
+    name: str
+    task_id: bytes
+
+
+class RetireSchedule(NamedTuple):
+    """Hide and stop a declared schedule until it is declared again. Reply: Done."""
+
+    name: str
+
+
+class RemoveSchedule(NamedTuple):
+    """Delete a schedule if it has this revision; 0 matches any. Reply: ScheduleDeleted."""
+
+    name: str
+    revision: int = 0
+
+
 class PutField(NamedTuple):
     """Write a field of the key-value store; see `KvPut`. Reply: KvWritten."""
 
@@ -205,6 +251,12 @@ Command: TypeAlias = (
     | ChangeTask
     | UpdatePrefetch
     | FreeKinds
+    | PutSchedule
+    | FireSchedule
+    | SetSchedulePause
+    | RunSchedule
+    | RetireSchedule
+    | RemoveSchedule
     | PutField
     | DeleteField
     | ExpireFields
@@ -234,9 +286,17 @@ COMMAND_CODES: dict[type[Command], int] = {
     DeleteField: 24,
     ExpireFields: 25,
     ReclaimFields: 26,
+    PutSchedule: 35,
+    FireSchedule: 36,
+    SetSchedulePause: 37,
+    RunSchedule: 38,
+    RetireSchedule: 39,
+    RemoveSchedule: 40,
 }
 """Each command's code in the log. Codes are never reused."""
 
+SCHEDULES_VERSION = 2
+"""The cluster version that adds schedules."""
 KV_VERSION = 2
 """The cluster version that adds the key-value store and topics."""
 
@@ -244,6 +304,12 @@ GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     ChangeTask: (2, "UpdateTask"),
     UpdatePrefetch: (2, "Prefetch"),
     FreeKinds: (2, "freeing queue and task type names"),
+    PutSchedule: (SCHEDULES_VERSION, "a schedule"),
+    FireSchedule: (SCHEDULES_VERSION, "a schedule"),
+    SetSchedulePause: (SCHEDULES_VERSION, "a schedule"),
+    RunSchedule: (SCHEDULES_VERSION, "a schedule"),
+    RetireSchedule: (SCHEDULES_VERSION, "a schedule"),
+    RemoveSchedule: (SCHEDULES_VERSION, "a schedule"),
     PutField: (KV_VERSION, "the key-value store"),
     DeleteField: (KV_VERSION, "the key-value store"),
     ExpireFields: (KV_VERSION, "the key-value store"),

@@ -21,6 +21,7 @@ from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
 from tq.broker.machine.scheduler import assign_tasks
+from tq.broker.machine.schedules import SCHEDULE_PREFIX, ScheduleTable
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.wait_reason import wait_reason
 from tq.broker.tables import Table
@@ -49,7 +50,8 @@ class Machine:
     def __init__(self, stored: StoredRows) -> None:
         self.state = MachineState(stored)
         self.kv = KeyValueStore(stored)
-        self._handlers = _HANDLERS | self.kv.handlers()
+        self.schedules = ScheduleTable()
+        self._handlers = _HANDLERS | self.kv.handlers() | self.schedules.handlers()
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         """Apply one entry. A rejected command yields an error reply and never raises.
@@ -103,7 +105,10 @@ class Machine:
 
         Raises Unsupported if the data has a newer cluster version than this release supports.
         """
-        restore_row(self.state, table, key, record)
+        if table is Table.META and str(key).startswith(SCHEDULE_PREFIX):
+            self.schedules.restore(record)
+        else:
+            restore_row(self.state, table, key, record)
 
     def finish_restore(self) -> None:
         """Rebuild the derived indexes once all rows are loaded."""
@@ -111,7 +116,7 @@ class Machine:
 
     def digest(self) -> str:
         """A hash of the state in memory; equal on nodes that applied the same entries."""
-        return digest(self.state)
+        return digest(self.state) + self.schedules.digest()
 
     def check(self) -> None:
         """Assert every invariant. This scans the whole state and is meant for tests."""

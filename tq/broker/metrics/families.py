@@ -63,6 +63,10 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         "Time from a log entry's proposal to its commit.",
         measures.commits,
     )
+    if (schedules := measures.schedules) is not None:
+        yield _gauges("tq_schedules", "Schedules by state.", "state", schedules.counts)
+        yield _counter("tq_schedule_runs", "Runs that this node submitted as leader.", schedules.submitted)
+        yield _counter("tq_schedule_skips", "Due times left out for an earlier run.", schedules.skipped)
     if measures.primitives is not None:
         yield from _of_primitives(measures.primitives)
 

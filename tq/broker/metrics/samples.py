@@ -58,6 +58,14 @@ class Labels:
         return name
 
 
+class ScheduleSamples(NamedTuple):
+    """Schedules by state, and the due times that this node has handled. Names are never labels."""
+
+    counts: dict[str, int]
+    submitted: int
+    skipped: int
+
+
 class PrimitiveSamples(NamedTuple):
     """Metrics of the key-value store and of topics. Keys and topic names are never labels."""
 
@@ -90,6 +98,7 @@ class BackendSamples(NamedTuple):
     commits: Histogram
     cluster_version: int = 0
     primitives: PrimitiveSamples | None = None
+    schedules: ScheduleSamples | None = None
 
 
 class LogSamples(NamedTuple):

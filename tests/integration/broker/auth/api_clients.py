@@ -38,6 +38,8 @@ from tq.messages import (
     Cancel,
     CancelMany,
     Claim,
+    DeclareSchedules,
+    DeleteSchedule,
     Deregister,
     DrainWorker,
     Extend,
@@ -57,9 +59,11 @@ from tq.messages import (
     KvWatch,
     ListFailures,
     ListQueues,
+    ListSchedules,
     ListTasks,
     ListWorkers,
     PauseQueue,
+    PauseSchedule,
     Ping,
     Prefetch,
     Publish,
@@ -71,15 +75,19 @@ from tq.messages import (
     Retry,
     RetryMany,
     SetCapacity,
+    SetSchedule,
     Settle,
     Submit,
     Subscribe,
     TransferLeadership,
+    TriggerSchedule,
     Unsubscribe,
     UpdateTask,
     Watch,
 )
+from tq.proto import schedules_pb2
 from tq.proto import taskqueue_pb2 as pb
+from tq.proto.schedules_pb2_grpc import SchedulesStub
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.protocol.events import CloseReceived, Welcomed
 
@@ -197,6 +205,11 @@ CALLS: dict[RequestType, tuple[str, str, object]] = {
     RetryMany: ("POST", "/tasks/bulk/retry", {"task_ids": [TASK]}),
     ForgetMany: ("POST", "/tasks/bulk/delete", {"task_ids": [TASK]}),
     DrainWorker: ("POST", "/workers/w/drain", None),
+    SetSchedule: ("PUT", "/schedules/s", {"task": {"task_type": "t"}, "cron": "@daily"}),
+    ListSchedules: ("GET", "/schedules", None),
+    PauseSchedule: ("POST", "/schedules/s/pause", None),
+    TriggerSchedule: ("POST", "/schedules/s/trigger", None),
+    DeleteSchedule: ("DELETE", "/schedules/s", None),
     ListWorkers: ("GET", "/workers", None),
     GetCluster: ("GET", "/cluster", None),
     GetHealth: ("GET", "/health", None),
@@ -256,6 +269,7 @@ class GrpcClient:
     def __init__(self, address: tuple[str, int], channel: grpc.aio.Channel) -> None:
         self.address = address
         self._stub: Any = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
+        self._schedules = SchedulesStub(channel)
 
     async def send(self, request_type: RequestType, token: str | None) -> str:
         metadata = () if token is None else (("authorization", f"Bearer {token}"),)
@@ -263,7 +277,9 @@ class GrpcClient:
             if request_type in WORK_PARTS:
                 return await self._work(request_type, metadata)
             method, message = UNARY[request_type]
-            await getattr(self._stub, method)(message, metadata=metadata)
+            await getattr(self._schedules if "Schedule" in method else self._stub, method)(
+                message, metadata=metadata
+            )
         except grpc.aio.AioRpcError as error:
             found: dict[Any, Any] = dict(error.trailing_metadata() or ())
             return str(found["tq-code"])
@@ -286,6 +302,11 @@ UNARY: dict[RequestType, tuple[str, object]] = {
     UpdateTask: ("UpdateTask", pb.UpdateTaskRequest(task_id=TASK, run_now=True)),
     Cancel: ("CancelTask", pb.CancelTaskRequest(task_id=TASK)),
     ListTasks: ("ListTasks", pb.ListTasksRequest()),
+    SetSchedule: ("SetSchedule", schedules_pb2.SetScheduleRequest(name="s", task={"task_type": "t"})),
+    ListSchedules: ("ListSchedules", schedules_pb2.ListSchedulesRequest()),
+    PauseSchedule: ("PauseSchedule", schedules_pb2.ScheduleName(name="s")),
+    TriggerSchedule: ("TriggerSchedule", schedules_pb2.TriggerScheduleRequest(name="s")),
+    DeleteSchedule: ("DeleteSchedule", schedules_pb2.ScheduleName(name="s")),
     GetStats: ("GetStats", pb.GetStatsRequest()),
 }
 WORK_PARTS: dict[RequestType, dict[str, Any]] = {
@@ -313,7 +334,9 @@ async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
         await server.close(0)
 
 
-TCP_ONLY = frozenset({KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe})
+TCP_ONLY = frozenset(
+    {KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe, DeclareSchedules}
+)
 
 APIS = {
     "tcp": Api(open_tcp, frozenset()),

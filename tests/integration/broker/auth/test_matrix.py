@@ -25,6 +25,8 @@ from tq.messages import (
     Cancel,
     CancelMany,
     Claim,
+    DeclareSchedules,
+    DeleteSchedule,
     Deregister,
     DrainWorker,
     Extend,
@@ -44,9 +46,11 @@ from tq.messages import (
     KvWatch,
     ListFailures,
     ListQueues,
+    ListSchedules,
     ListTasks,
     ListWorkers,
     PauseQueue,
+    PauseSchedule,
     Ping,
     Prefetch,
     Publish,
@@ -58,10 +62,12 @@ from tq.messages import (
     Retry,
     RetryMany,
     SetCapacity,
+    SetSchedule,
     Settle,
     Submit,
     Subscribe,
     TransferLeadership,
+    TriggerSchedule,
     Unsubscribe,
     UpdateTask,
     Watch,
@@ -70,7 +76,9 @@ from tq.messages import (
 REQUEST_TYPES: frozenset[RequestType] = frozenset(get_args(Request))
 
 RULES: dict[str, frozenset[RequestType]] = {
-    "submit_tasks": frozenset({Submit, UpdateTask, Retry, RetryMany}),
+    "submit_tasks": frozenset(
+        {Submit, UpdateTask, Retry, RetryMany, SetSchedule, DeclareSchedules, TriggerSchedule}
+    ),
     "read_tasks": frozenset(
         {
             GetTask,
@@ -81,11 +89,12 @@ RULES: dict[str, frozenset[RequestType]] = {
             GetCluster,
             GetSeries,
             ListQueues,
+            ListSchedules,
             ListFailures,
             GroupDeadLetters,
         }
     ),
-    "cancel_tasks": frozenset({Cancel, CancelMany}),
+    "cancel_tasks": frozenset({Cancel, CancelMany, PauseSchedule, DeleteSchedule}),
     "work_tasks": frozenset({Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}),
     "read_kv": frozenset({KvGet, KvWatch, KvUnwatch}),
     "write_kv": frozenset({KvPut, KvDelete}),

@@ -18,6 +18,7 @@ from tq.messages import (
     Cancel,
     GetTask,
     KvPut,
+    ListSchedules,
     ListTasks,
     ListWorkers,
     PauseQueue,
@@ -328,7 +329,7 @@ def test_what_has_no_place_in_the_stores_is_unsupported(servers: Servers, change
                 await broker.ask(PauseQueue("stackduck"))
             with pytest.raises(Unsupported, match="UpdateTask"):
                 await broker.ask(UpdateTask(spec.task_id, 200))
-            for request in (KvPut("k", "", b""), Subscribe(("t",))):
+            for request in (KvPut("k", "", b""), Subscribe(("t",)), ListSchedules()):
                 with pytest.raises(Unsupported, match=type(request).__name__):
                     await broker.ask(request)
             assert not broker.backend.capabilities.dependencies

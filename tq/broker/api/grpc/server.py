@@ -21,6 +21,7 @@ from tq.broker.api.grpc.reflection import Reflection
 from tq.broker.api.grpc.runtime.aio import AioRuntime
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.grpc.runtime.interfaces import Runtime
+from tq.broker.api.grpc.schedule_service import Schedules
 from tq.broker.api.grpc.task_service import TaskQueue, Updates
 from tq.broker.api.grpc.work_stream import Work
 from tq.broker.api.timeouts import Sweeper
@@ -95,6 +96,7 @@ class GrpcServer:
         task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls, feed), Work(calls))
         services = {
             SERVICE: {name: each for part in task_queue for name, each in part.handlers().items()},
+            Schedules.name: Schedules(calls, new_id=new_id).handlers(),
             **{addition.name: addition.handlers() for addition in self._additions},
         }
         self._names = ("", *services)

@@ -62,7 +62,13 @@ def test_reflection_lists_every_service_and_describes_ours() -> None:
 
             names = {service.name for service in listed.list_services_response.service}
             reflection = "grpc.reflection.v1alpha.ServerReflection"
-            assert names == {TASK_QUEUE, STACKDUCK, "grpc.health.v1.Health", reflection}
+            assert names == {
+                TASK_QUEUE,
+                "taskqueue.v1.Schedules",
+                STACKDUCK,
+                "grpc.health.v1.Health",
+                reflection,
+            }
             files = described.file_descriptor_response.file_descriptor_proto
             assert pb.DESCRIPTOR.serialized_pb in files
 

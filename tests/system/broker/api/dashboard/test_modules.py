@@ -17,7 +17,10 @@ import tq.broker.api
 from tests.system.broker.api.dashboard.site import Site, Tab
 
 FILE_LINES_MAX = 800
-OTHERS = {f"/{name}.js" for name in ("overview", "tasks", "task", "workers", "queues", "dlq", "cluster")}
+OTHERS = {
+    f"/{name}.js"
+    for name in ("overview", "tasks", "task", "workers", "queues", "schedules", "dlq", "cluster")
+}
 DASHBOARD = Path(tq.broker.api.__file__).parent / "dashboard"
 VALUES: list[Any] = [
     [[], {}],

@@ -10,7 +10,7 @@ from playwright.sync_api import Browser
 from tests.system.broker.api.dashboard.site import WORKER, Site, Tab, eventually
 from tq import Task
 
-PAGES = ("overview", "tasks", "workers", "queues", "dlq", "cluster")
+PAGES = ("overview", "tasks", "workers", "queues", "schedules", "dlq", "cluster")
 
 
 def test_every_page_is_reached_by_its_link_and_by_its_address(tab: Tab) -> None:

@@ -116,6 +116,18 @@ export const pause = (queue, reason) =>
 /** @param {string} queue */
 export const resume = (queue) => call('POST', `${API}/queues/${part(queue)}/resume`, { body: {} });
 
+/**
+ * A page of schedules, from the name `start`.
+ * @param {string|null} start
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./types.js').ScheduleList>}
+ */
+export const schedules = (start, signal) => call('GET', `${API}/schedules`, { query: { start }, signal });
+
+/** @param {string} name @param {'pause'|'resume'|'trigger'} action */
+export const changeSchedule = (name, action) =>
+  call('POST', `${API}/schedules/${part(name)}/${action}`, { body: {} });
+
 /** @param {string} sessionId */
 export const drain = (sessionId) => call('POST', `${API}/workers/${part(sessionId)}/drain`, { body: {} });
 

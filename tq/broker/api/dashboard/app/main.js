@@ -30,6 +30,7 @@ const PAGES = /** @type {[RegExp, PageLoader][]} */ ([
   [/^\/tasks\/([^/]+)$/, async () => (await import('../pages/task.js')).task],
   [/^\/workers$/, async () => (await import('../pages/workers.js')).workers],
   [/^\/queues$/, async () => (await import('../pages/queues.js')).queues],
+  [/^\/schedules$/, async () => (await import('../pages/schedules.js')).schedules],
   [/^\/dlq$/, async () => (await import('../pages/dlq.js')).dlq],
   [/^\/cluster$/, async () => (await import('../pages/cluster.js')).cluster],
 ]);

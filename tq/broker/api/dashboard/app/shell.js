@@ -15,6 +15,7 @@ const LINKS = /** @type {const} */ ([
   ['/tasks', 'tasks', 'Tasks'],
   ['/workers', 'workers', 'Workers'],
   ['/queues', 'queues', 'Queues'],
+  ['/schedules', 'schedules', 'Schedules'],
   ['/dlq', 'dlq', 'Dead letters'],
   ['/cluster', 'cluster', 'Cluster'],
 ]);

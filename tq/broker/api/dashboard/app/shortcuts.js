@@ -9,6 +9,7 @@ export const SHORTCUTS = /** @type {[string, string][]} */ ([
   ['g t', 'Tasks'],
   ['g w', 'Workers'],
   ['g q', 'Queues'],
+  ['g s', 'Schedules'],
   ['g d', 'Dead letters'],
   ['g c', 'Cluster'],
   ['j', 'Next row'],
@@ -26,6 +27,7 @@ const PAGES = /** @type {Record<string, string>} */ ({
   t: '/tasks',
   w: '/workers',
   q: '/queues',
+  s: '/schedules',
   d: '/dlq',
   c: '/cluster',
 });

@@ -287,4 +287,19 @@
  * @property {(view: View, state: S) => () => void} [open] called on mount; returns a cleanup function
  */
 
+/**
+ * @typedef {object} Schedule
+ * @property {string} name
+ * @property {string} task_type
+ * @property {string|null} cron
+ * @property {string} tz
+ * @property {number|null} every_seconds
+ * @property {boolean} paused
+ * @property {string|null} next_run_at
+ * @property {string|null} last_run_at
+ * @property {{task_id: string, due_at: string, status: string|null}[]} runs
+ */
+
+/** @typedef {{schedules: Schedule[], total: number, next_start: string|null}} ScheduleList */
+
 export {};

@@ -1,0 +1,117 @@
+"""`app.schedules`, and the schedules that `@app.cron` and `@app.every` declare."""
+
+from __future__ import annotations
+
+import builtins
+from dataclasses import replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Unpack
+
+from tq.app.cron import Cron
+from tq.app.definition import TRIAL_ID, Definition
+from tq.app.serialization import pack_arguments
+from tq.app.signature import Signature
+from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
+from tq.clock import SystemClock
+from tq.errors import BadRequest
+from tq.messages import ScheduleSpec
+
+if TYPE_CHECKING:
+    from tq.app.app import App
+    from tq.app.handle import Handle
+    from tq.app.options import SubmitOptions
+    from tq.client.task import Task
+
+
+class AppSchedules:
+    """Manages the broker's schedules. Each method has an async form that starts with `a`."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+
+    def set(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+        """Create or replace a schedule that sends `call`, built with `f.s(...)`. See `ScheduleOptions`."""
+        options = _with_defaults(call, options)
+        return self._app.client.schedules.set(name, call.call.task, **options)
+
+    async def aset(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+        options = _with_defaults(call, options)
+        return await self._app.async_client.schedules.set(name, call.call.task, **options)
+
+    def get(self, name: str) -> ScheduleInfo:
+        """Raises ScheduleNotFound, as do `pause`, `resume` and `trigger`."""
+        return self._app.client.schedules.get(name)
+
+    async def aget(self, name: str) -> ScheduleInfo:
+        return await self._app.async_client.schedules.get(name)
+
+    def list(self) -> builtins.list[ScheduleInfo]:
+        """Return all schedules of the broker, ordered by name."""
+        return self._app.client.schedules.list()
+
+    async def alist(self) -> builtins.list[ScheduleInfo]:
+        return await self._app.async_client.schedules.list()
+
+    def pause(self, name: str) -> ScheduleInfo:
+        return self._app.client.schedules.pause(name)
+
+    async def apause(self, name: str) -> ScheduleInfo:
+        return await self._app.async_client.schedules.pause(name)
+
+    def resume(self, name: str) -> ScheduleInfo:
+        return self._app.client.schedules.resume(name)
+
+    async def aresume(self, name: str) -> ScheduleInfo:
+        return await self._app.async_client.schedules.resume(name)
+
+    def trigger(self, name: str) -> Handle[Any]:
+        """Submit one run now, even if the schedule is paused."""
+        return self._app.handle(self._app.client.schedules.trigger(name))
+
+    async def atrigger(self, name: str) -> Handle[Any]:
+        return self._app.handle(await self._app.async_client.schedules.trigger(name))
+
+    def delete(self, name: str) -> bool:
+        """Return whether the schedule existed. Its runs stay."""
+        return self._app.client.schedules.delete(name)
+
+    async def adelete(self, name: str) -> bool:
+        return await self._app.async_client.schedules.delete(name)
+
+
+def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) -> Task:
+    """Build a run of a periodic task."""
+    timing = definition.cron
+    options = options.merged({"metadata": {"cron" if isinstance(timing, Cron) else "every": str(timing)}})
+    payload = pack_arguments((), {}, of="a periodic task")
+    return options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
+
+
+def declared_spec(definition: Definition) -> ScheduleSpec:
+    """Return a periodic task's schedule.
+
+    Raises BadRequest if a broker cannot fire it, as with a `tzinfo` that has no IANA name.
+    """
+    timing = definition.cron
+    assert timing is not None, "the task is periodic"
+    options: ScheduleOptions = {"overlap": definition.overlap, "missed": definition.missed}
+    if isinstance(timing, Cron):
+        options |= {"cron": timing.expression, "tz": timing.tz}
+    else:
+        options["every"] = timing.every_ms / 1000
+    task = periodic_task(definition, replace(definition.options, expires=None), TRIAL_ID)
+    return schedule_spec(definition.name, task, **_with_expiry(definition.options.expires, options))
+
+
+def _with_defaults(call: Signature[Any], options: ScheduleOptions) -> ScheduleOptions:
+    if not isinstance(call, Signature):
+        raise BadRequest(f"a schedule needs a call such as send_report.s(42), not {call!r:.80}")
+    if isinstance(expression := options.get("cron"), str):
+        Cron(expression, options.get("tz", "UTC"))  # warns about likely mistakes
+    return _with_expiry(call.expires, options)
+
+
+def _with_expiry(expires: Any, options: ScheduleOptions) -> ScheduleOptions:
+    if isinstance(expires, datetime):
+        raise BadRequest('expires: a schedule needs a duration from each due time, such as "1h"')
+    return {"expires": expires, **options}

@@ -1,0 +1,1 @@
+"""The leader's side of schedules: requests, declarations by workers, and firing."""

@@ -1,0 +1,172 @@
+"""Handles the requests about schedules, and connects their components to the engine's life cycle."""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from heapq import nsmallest
+
+from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.schedules.declarations import Declarations
+from tq.broker.engine.schedules.firing import RETRY_MS, ScheduleTimers
+from tq.broker.engine.schedules.planning import next_due_ms
+from tq.broker.machine.commands import (
+    SCHEDULES_VERSION,
+    PutSchedule,
+    RemoveSchedule,
+    RunSchedule,
+    SetSchedulePause,
+)
+from tq.broker.machine.machine import Machine
+from tq.broker.machine.schedules import Schedule, declared_in_code, not_found
+from tq.broker.metrics.samples import ScheduleSamples
+from tq.errors import BadRequest, PayloadTooLarge, QueueFull, TqError
+from tq.messages import (
+    DeclareSchedules,
+    DeleteSchedule,
+    ListSchedules,
+    PauseSchedule,
+    Reply,
+    Request,
+    SchedulePage,
+    ScheduleRun,
+    ScheduleView,
+    SetSchedule,
+    TriggerSchedule,
+)
+from tq.schedule import check_schedule
+
+
+class ScheduleService:
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        machine: Machine,
+        proposer: Proposer,
+        now_ms: Callable[[], int],
+        is_full: Callable[[], bool],
+    ) -> None:
+        """is_full: whether the broker has no capacity for new tasks."""
+        self._state = machine.state
+        self._table = machine.schedules
+        self._proposer = proposer
+        self._is_full = is_full
+        self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, is_full)
+        self._declarations = Declarations(machine, proposer, now_ms)
+        self._handlers: HandlerTable = {
+            SetSchedule: self._set,
+            DeclareSchedules: self._declare,
+            ListSchedules: self._list,
+            PauseSchedule: self._pause,
+            TriggerSchedule: self._trigger,
+            DeleteSchedule: self._delete,
+        }
+        self.sweep = self._declarations.sweep
+        self.catch_up = self._timers.catch_up
+        self.stop = self._timers.stop
+
+    def handlers(self) -> HandlerTable:
+        return dict.fromkeys(self._handlers, self._handle)
+
+    def on_leadership_change(self, is_leader: bool) -> None:
+        self._declarations.clear()
+        self._timers.set_active(is_leader)
+
+    def on_applied(self) -> None:
+        """Call after every entry."""
+        if changed := self._table.changed:
+            self._timers.add(changed)
+            changed.clear()
+
+    def measures(self) -> ScheduleSamples:
+        counts = Counter(
+            "retired" if each.retired_ms else "paused" if each.is_paused else "active"
+            for each in self._table.records.values()
+        )
+        return ScheduleSamples(
+            {state: counts[state] for state in ("active", "paused", "retired")},
+            self._timers.submitted,
+            self._timers.skipped,
+        )
+
+    def _handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+        if error := self._proposer.check_version(SCHEDULES_VERSION, type(request).__name__):
+            answer(error)
+        else:
+            self._handlers[type(request)](peer, request, answer)
+
+    def _set(self, peer: Peer, request: SetSchedule, answer: ReplyCallback) -> None:
+        try:
+            spec = check_schedule(request.schedule)
+        except (BadRequest, PayloadTooLarge) as error:
+            answer(error)
+        else:
+            command = PutSchedule(spec, is_declared=False)
+            self._proposer.add(command, partial(self._show, spec.name, answer), size=len(spec.task.payload))
+
+    def _declare(self, peer: Peer, request: DeclareSchedules, answer: ReplyCallback) -> None:
+        try:
+            specs = tuple(map(check_schedule, request.schedules))
+        except (BadRequest, PayloadTooLarge) as error:
+            answer(error)
+        else:
+            self._declarations.declare(request._replace(schedules=specs), answer)
+
+    def _pause(self, peer: Peer, request: PauseSchedule, answer: ReplyCallback) -> None:
+        self._proposer.add(SetSchedulePause(*request), partial(self._show, request.name, answer))
+
+    def _trigger(self, peer: Peer, request: TriggerSchedule, answer: ReplyCallback) -> None:
+        if self._is_full() and not self._task_state(request.task_id):
+            text = "too many tasks are waiting; add workers or raise broker.queue_depth_threshold"
+            answer(QueueFull(text, retry_after_ms=RETRY_MS))
+        else:
+            self._proposer.add(RunSchedule(*request), answer, new=1)
+
+    def _delete(self, peer: Peer, request: DeleteSchedule, answer: ReplyCallback) -> None:
+        if self._declarations.is_declared(request.name):
+            answer(declared_in_code(request.name))
+        else:
+            self._proposer.add(RemoveSchedule(request.name), answer)
+
+    def _list(self, peer: Peer, request: ListSchedules, answer: ReplyCallback) -> None:
+        records = self._table.records
+        visible = [name for name, each in records.items() if not each.retired_ms]
+        names = nsmallest(request.limit + 1, (name for name in visible if name >= request.start))
+        next_start = names.pop() if len(names) > request.limit else ""
+        answer(SchedulePage(tuple(self._view(records[name]) for name in names), len(visible), next_start))
+
+    def _show(self, name: str, answer: ReplyCallback, reply: Reply | TqError) -> None:
+        if isinstance(reply, TqError):
+            answer(reply)
+        else:
+            schedule = self._table.find(name)
+            answer(not_found(name) if schedule is None else self._view(schedule))
+
+    def _view(self, schedule: Schedule) -> ScheduleView:
+        spec, next_run_ms = schedule.spec, 0
+        if not schedule.is_paused:
+            with suppress(BadRequest):  # the timers log it
+                next_run_ms = next_due_ms(schedule)
+        return ScheduleView(
+            name=spec.name,
+            task_type=spec.task.task_type,
+            queue=spec.task.queue,
+            cron=spec.cron,
+            tz=spec.tz,
+            every_ms=spec.every_ms,
+            overlap=spec.overlap,
+            missed=spec.missed,
+            paused=schedule.is_paused,
+            declared=schedule.is_declared,
+            next_run_ms=next_run_ms,
+            runs=tuple(ScheduleRun(run, due_ms, self._task_state(run)) for due_ms, run in schedule.runs),
+        )
+
+    def _task_state(self, task_id: bytes) -> int:
+        task = self._state.live_tasks.get(task_id) or self._state.archive.get(task_id)
+        return 0 if task is None else task.state

@@ -1,0 +1,192 @@
+"""The schedules and their commands.
+
+The machine evaluates no cron expression, because time zone data differs between nodes. The leader names the
+due times in `FireSchedule`, which applies only to the revision that it was computed from. A due time is thus
+handled once, whichever leader proposes it and however often.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any, NamedTuple, cast
+
+from tq.broker.machine.commands import (
+    FireSchedule,
+    PutSchedule,
+    RemoveSchedule,
+    RetireSchedule,
+    RunSchedule,
+    SetSchedulePause,
+    SubmitTasks,
+)
+from tq.broker.machine.handlers.submit import exists, submit_tasks
+from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.tables import Table
+from tq.errors import BadRequest, ScheduleNotFound
+from tq.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX
+from tq.messages import Changed, Done, ScheduleDeleted, ScheduleSpec, TaskRef
+from tq.protocol.schemas import schema_of
+from tq.task import PENDING, TaskSpec
+
+SCHEDULE_PREFIX = "schedule/"
+"""Prefix of the META keys of schedules. They sort after the row that holds the version."""
+RECENT_RUNS = 5
+
+
+class Schedule(NamedTuple):
+    """A schedule's row.
+
+    cursor_ms: due times up to this one have been handled. An interval counts from it.
+    revision: the log index of the last change.
+    retired_ms: since when no worker declares it, or 0. It is then invisible and does not fire.
+    runs: (due time, task id) of the latest runs, newest first.
+    backlog: how many runs in a row were submitted before a worker took the latest.
+    """
+
+    spec: ScheduleSpec
+    is_declared: bool
+    cursor_ms: int
+    revision: int = 0
+    is_paused: bool = False
+    retired_ms: int = 0
+    runs: tuple[tuple[int, bytes], ...] = ()
+    backlog: int = 0
+
+
+def decode_schedule_spec(row: object) -> ScheduleSpec:
+    return cast(ScheduleSpec, schema_of(ScheduleSpec).read(row))
+
+
+def not_found(name: str) -> ScheduleNotFound:
+    return ScheduleNotFound(f"no schedule is named {name!r}")
+
+
+def declared_in_code(name: str) -> BadRequest:
+    return BadRequest(f"schedule {name!r} is declared in code; change or remove its decorator, or pause it")
+
+
+class ScheduleTable:
+    """All schedules by name. `changed` collects the names that changed, until the engine clears it."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, Schedule] = {}
+        self.changed: dict[str, None] = {}
+
+    def handlers(self) -> CommandHandlers:
+        return {
+            PutSchedule: self._put,
+            FireSchedule: self._fire,
+            SetSchedulePause: self._set_pause,
+            RunSchedule: self._run,
+            RetireSchedule: self._retire,
+            RemoveSchedule: self._remove,
+        }
+
+    def find(self, name: str) -> Schedule | None:
+        """Return the schedule unless it is retired."""
+        found = self.records.get(name)
+        return None if found is None or found.retired_ms else found
+
+    def restore(self, row: Any) -> None:
+        found = Schedule(decode_schedule_spec(row[0]), *row[1:])
+        self.records[found.spec.name] = found._replace(runs=tuple(map(tuple, found.runs)))
+
+    def digest(self) -> str:
+        """A hash of all schedules, or an empty string if there are none."""
+        rows = sorted(self.records.items())
+        return blake2b(repr(rows).encode(), digest_size=16).hexdigest() if rows else ""
+
+    def _put(self, state: MachineState, command: PutSchedule) -> Done | BadRequest:
+        spec, is_declared = command
+        if spec.name not in self.records and len(self.records) >= SCHEDULES_MAX:
+            return BadRequest(f"there are {SCHEDULES_MAX:,} schedules, which is the limit; delete some")
+        old = self.records.get(spec.name) if is_declared else self.find(spec.name)
+        if old is None:
+            old = Schedule(spec, is_declared, state.clock_ms)
+        elif old.is_declared and not is_declared:
+            return declared_in_code(spec.name)
+        elif (old.spec.cron, old.spec.tz, old.spec.every_ms) != (spec.cron, spec.tz, spec.every_ms):
+            old = old._replace(cursor_ms=state.clock_ms)
+        self._save(state, old._replace(spec=spec, is_declared=is_declared, retired_ms=0))
+        return Done()
+
+    def _fire(self, state: MachineState, command: FireSchedule) -> Changed:
+        schedule = self.records.get(command.name)
+        if schedule is None or schedule.revision != command.revision:
+            return Changed(0, 0, 0)
+        submitted = 0
+        for due_ms, task_id, expires_at_ms in command.runs:
+            task = schedule.spec.task._replace(
+                task_id=task_id, schedule_at_ms=due_ms, expires_at_ms=expires_at_ms
+            )
+            if _admits_run(state, schedule) and isinstance(run := _submit(state, task), TaskRef):
+                schedule = _with_run(state, schedule, due_ms, run.task_id)
+                submitted += 1
+        self._save(state, schedule._replace(cursor_ms=command.cursor_ms))
+        return Changed(submitted, len(command.runs) - submitted, 0)
+
+    def _set_pause(self, state: MachineState, command: SetSchedulePause) -> Done | ScheduleNotFound:
+        schedule = self.find(command.name)
+        if schedule is None:
+            return not_found(command.name)
+        if schedule.is_paused != command.paused:
+            self._save(state, schedule._replace(is_paused=command.paused, cursor_ms=state.clock_ms))
+        return Done()
+
+    def _run(self, state: MachineState, command: RunSchedule) -> TaskRef | BadRequest | ScheduleNotFound:
+        schedule = self.find(command.name)
+        if schedule is None:
+            return not_found(command.name)
+        spec, is_resend = schedule.spec, exists(state, command.task_id)
+        expires_at_ms = spec.expires_ms and state.clock_ms + spec.expires_ms
+        run = _submit(state, spec.task._replace(task_id=command.task_id, expires_at_ms=expires_at_ms))
+        if isinstance(run, TaskRef) and not is_resend:
+            self._save(state, _with_run(state, schedule, state.clock_ms, run.task_id))
+        return run
+
+    def _retire(self, state: MachineState, command: RetireSchedule) -> Done:
+        schedule = self.find(command.name)
+        if schedule is not None and schedule.is_declared:
+            self._save(state, schedule._replace(retired_ms=state.clock_ms))
+        return Done()
+
+    def _remove(self, state: MachineState, command: RemoveSchedule) -> ScheduleDeleted:
+        schedule = self.records.get(command.name)
+        if schedule is None or command.revision not in (0, schedule.revision):
+            return ScheduleDeleted(existed=False)
+        del self.records[command.name]
+        self.changed[command.name] = None
+        state.write(Table.META, SCHEDULE_PREFIX + command.name, None)
+        return ScheduleDeleted(existed=not schedule.retired_ms)
+
+    def _save(self, state: MachineState, schedule: Schedule) -> None:
+        name = schedule.spec.name
+        self.records[name] = schedule = schedule._replace(revision=state.index)
+        self.changed[name] = None
+        state.write(Table.META, SCHEDULE_PREFIX + name, schedule)
+
+
+def _backlog(state: MachineState, schedule: Schedule) -> int:
+    """Return 0 unless the latest run still waits for its first attempt."""
+    task = state.live_tasks.get(schedule.runs[0][1]) if schedule.runs else None
+    return schedule.backlog if task is not None and task.state == PENDING and not task.attempts else 0
+
+
+def _admits_run(state: MachineState, schedule: Schedule) -> bool:
+    spec = schedule.spec
+    if spec.overlap == "skip" and any(task_id in state.live_tasks for _, task_id in schedule.runs):
+        return False
+    return _backlog(state, schedule) < (1 if spec.missed == "once" else SCHEDULE_BACKLOG_MAX)
+
+
+def _with_run(state: MachineState, schedule: Schedule, due_ms: int, task_id: bytes) -> Schedule:
+    runs = ((due_ms, task_id), *schedule.runs[: RECENT_RUNS - 1])
+    return schedule._replace(runs=runs, backlog=_backlog(state, schedule) + 1)
+
+
+def _submit(state: MachineState, task: TaskSpec) -> TaskRef | BadRequest:
+    """A run that a worker has already submitted, or whose unique key is held, is the existing task."""
+    reply = submit_tasks(state, SubmitTasks((task,)))
+    if isinstance(reply, BadRequest):
+        return reply
+    return TaskRef(reply.existing[0].task_id if reply.existing else task.task_id, reply.states[0])

@@ -1,0 +1,63 @@
+"""The rules of schedules that clients, workers and the broker share: validation and the ids of runs."""
+
+from __future__ import annotations
+
+import uuid
+from functools import lru_cache
+
+from tq.errors import BadRequest, PayloadTooLarge
+from tq.limits import SCHEDULE_BYTES_MAX
+from tq.messages.schedules import MISSED_POLICIES, OVERLAP_POLICIES, TEMPLATE_ID, ScheduleSpec
+from tq.timing import Cron, Interval
+
+PARSED_CRONS_MAX = 4_096
+
+_DECLARED_RUNS = uuid.UUID("6f1d9a3e-6c0b-5d0e-9a53-3f5a5b1c7e42")
+_NAMED_RUNS = uuid.uuid5(_DECLARED_RUNS, "schedules")
+_parse_cron = lru_cache(maxsize=PARSED_CRONS_MAX)(Cron)
+
+
+def timing_of(spec: ScheduleSpec, anchor_ms: int = 0) -> Cron | Interval:
+    """Return the due times; an interval counts from `anchor_ms`. Raises BadRequest."""
+    return _parse_cron(spec.cron, spec.tz) if spec.cron else Interval(spec.every_ms, anchor_ms)
+
+
+def check_policies(overlap: str, missed: str) -> None:
+    for option, value, allowed in (
+        ("overlap", overlap, OVERLAP_POLICIES),
+        ("missed", missed, MISSED_POLICIES),
+    ):
+        if value not in allowed:
+            raise BadRequest(
+                f'{option}: {value!r:.40} is not one of {", ".join(allowed)}; for example, {option}="skip"'
+            )
+
+
+def check_schedule(spec: ScheduleSpec) -> ScheduleSpec:
+    """Return the schedule without its task's id. Raises BadRequest or PayloadTooLarge."""
+    if bool(spec.cron) == bool(spec.every_ms):
+        raise BadRequest("a schedule needs either cron, such as '0 3 * * *', or an interval, such as '30s'")
+    if spec.every_ms and spec.tz != "UTC":
+        raise BadRequest("tz: an interval has no time zone; for a local time, use a cron such as '0 3 * * *'")
+    timing_of(spec)
+    check_policies(spec.overlap, spec.missed)
+    task = spec.task
+    if task.schedule_at_ms or task.delay_ms or task.expires_at_ms or task.dependencies:
+        raise BadRequest("a schedule's task cannot have a delay, a start or expiry time, or dependencies")
+    size = len(task.payload) + sum(len((key + value).encode()) for key, value in task.metadata.items())
+    if size > SCHEDULE_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the schedule's payload and metadata have {size} bytes, and {SCHEDULE_BYTES_MAX} is the limit;"
+            " pass a reference to the data"
+        )
+    return spec._replace(task=task._replace(task_id=TEMPLATE_ID))
+
+
+def declared_run_id(task_type: str, queue: str, due_ms: int) -> bytes:
+    """The id of a decorated function's run. Workers that submit runs themselves derive the same one."""
+    return uuid.uuid5(_DECLARED_RUNS, f"{task_type} {queue} {due_ms}").bytes
+
+
+def named_run_id(name: str, due_ms: int) -> bytes:
+    """The id of a run of a schedule that was created at run time."""
+    return uuid.uuid5(_NAMED_RUNS, f"{name} {due_ms}").bytes
