@@ -10,6 +10,7 @@ from socket import socket
 
 from tests.integration.worker.harness import run, until
 from tq.app.app import App
+from tq.broker.engine.backend import EngineSettings
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
@@ -57,7 +58,11 @@ def due(task: TaskInfo) -> datetime:
     return task.schedule_at
 
 
-def test_worker_submits_the_next_run_and_runs_it_when_due() -> None:
+def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypatch) -> None:
+    monkeypatch.setattr(
+        "tq.testing.memory_broker.EngineSettings", lambda: EngineSettings(max_cluster_version=1)
+    )
+
     async def scenario() -> None:
         shop = Shop()
         with MemoryBroker() as broker:
