@@ -15,6 +15,7 @@ from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.messages import ScheduleSpec
+from tq.timing import Interval
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -82,7 +83,7 @@ class AppSchedules:
 def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) -> Task:
     """Build a run of a periodic task."""
     timing = definition.cron
-    options = options.merged({"metadata": {"cron" if isinstance(timing, Cron) else "every": str(timing)}})
+    options = options.merged({"metadata": {"every" if isinstance(timing, Interval) else "cron": str(timing)}})
     payload = pack_arguments((), {}, of="a periodic task")
     return options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
 
@@ -95,10 +96,10 @@ def declared_spec(definition: Definition) -> ScheduleSpec:
     timing = definition.cron
     assert timing is not None, "the task is periodic"
     options: ScheduleOptions = {"overlap": definition.overlap, "missed": definition.missed}
-    if isinstance(timing, Cron):
-        options |= {"cron": timing.expression, "tz": timing.tz}
-    else:
+    if isinstance(timing, Interval):
         options["every"] = timing.every_ms / 1000
+    else:
+        options |= {"cron": timing.expression, "tz": timing.tz}
     task = periodic_task(definition, replace(definition.options, expires=None), TRIAL_ID)
     return schedule_spec(definition.name, task, **_with_expiry(definition.options.expires, options))
 

@@ -42,6 +42,7 @@ def tq_app(tq_broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator
     under_test = AppUnderTest(tq_broker)
     monkeypatch.setattr(App, "client", property(under_test.client_of))
     monkeypatch.setattr(App, "async_client", property(under_test.async_client_of))
+    monkeypatch.setattr(App, "schedules", property(under_test.schedules_of))
     # The setter ignores the clock that App.__init__ assigns.
     monkeypatch.setattr(
         App, "clock", property(lambda _: tq_broker.clock, lambda _, clock: None), raising=False

@@ -14,7 +14,7 @@ from tq import ids
 from tq.app.app import App
 from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
-from tq.app.schedules import declared_spec
+from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
@@ -57,6 +57,7 @@ class AppUnderTest:
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
         self._apps: dict[int, App] = {}
+        self._declared: set[Definition] = set()
         self._client: Client | None = None
         self._async_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
 
@@ -78,23 +79,33 @@ class AppUnderTest:
         return self._client
 
     def serve(self, app: App) -> None:
-        """Let `drain` run this App's tasks. Apps that send a task are registered automatically.
+        """Let `drain` run this App's tasks, and start the schedules of its periodic tasks.
 
-        The schedules of its periodic tasks start now.
+        Apps that send a task are registered automatically, but their schedules are not started.
         """
-        if id(app) not in self._apps:
-            self._apps[id(app)] = app
-            if specs := tuple(declared_spec(each) for each in app.definitions if each.cron):
-                self.client.call(DeclareSchedules(ids.new_id(), self.clock.now_ms(), specs))
+        self._apps[id(app)] = app
+        specs = []
+        for definition in app.definitions:
+            if definition.cron is not None and definition not in self._declared:
+                self._declared.add(definition)
+                with suppress(BadRequest):  # only a worker can submit its runs
+                    specs.append(declared_spec(definition))
+        if specs:
+            self.client.call(DeclareSchedules(ids.new_id(), self.clock.now_ms(), tuple(specs)))
+
+    def schedules_of(self, app: App) -> AppSchedules:
+        """Replaces `App.schedules`."""
+        self.serve(app)
+        return AppSchedules(app)
 
     def client_of(self, app: App) -> Client:
         """Replaces `App.client`."""
-        self.serve(app)
+        self._apps[id(app)] = app
         return self.client
 
     def async_client_of(self, app: App) -> AsyncClient:
         """Replaces `App.async_client`, with one client per event loop."""
-        self.serve(app)
+        self._apps[id(app)] = app
         loop = asyncio.get_running_loop()
         if loop not in self._async_clients:
             self._async_clients[loop] = AsyncClient(self.address)

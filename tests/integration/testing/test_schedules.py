@@ -63,6 +63,16 @@ def test_schedule_is_set_paused_triggered_and_deleted(tq_app):
             method("r")
 
 
+def test_sending_a_task_does_not_start_the_apps_schedules(tq_app):
+    served = periodic_app("cron", "@hourly")
+    served.client.ping()
+    tq_app.advance("2h")
+    assert tq_app.drain() == []
+    assert [each.name for each in served.schedules.list()] == ["sweep"]
+    tq_app.advance("1h")
+    assert len(tq_app.drain()) == 1
+
+
 def test_async_methods_and_paging(tq_app):
     async def scenario():
         names = [f"r{number:03}" for number in range(101)]

@@ -89,7 +89,7 @@ class ScheduleTable:
 
     def restore(self, row: Any) -> None:
         found = Schedule(decode_schedule_spec(row[0]), *row[1:])
-        self.records[found.spec.name] = found._replace(runs=tuple(map(tuple, found.runs)))
+        self.records[found.spec.name] = found._replace(runs=tuple((run[0], run[1]) for run in found.runs))
 
     def digest(self) -> str:
         """A hash of all schedules, or an empty string if there are none."""
