@@ -35,6 +35,8 @@ from tq.messages import (
     Workers,
     WorkerView,
 )
+from tq.messages.flow import LimitKey, LimitOverride, Limits
+from tq.parsing import format_rate
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import STATUS_OF_STATE, Attempt, Cause, TaskView
 
@@ -162,6 +164,31 @@ def of_queue(queue: QueueStats) -> Document:
         "unserved": list(queue.unserved),
         "in_per_minute": _known(queue.in_per_minute),
         "out_per_minute": _known(queue.out_per_minute),
+    }
+
+
+def of_limits(limits: Limits) -> Document:
+    return {
+        "keys": [
+            {"role": key.role, "name": key.name, "key": key.key}
+            | _of_size(key)
+            | {"running": key.running, "waiting": key.waiting, "holding": key.is_holding}
+            for key in limits.keys
+        ],
+        "overrides": [of_override(override) for override in limits.overrides],
+        "total_keys": limits.total_keys,
+    }
+
+
+def of_override(override: LimitOverride) -> Document:
+    return {"scope": override.scope, "name": override.name} | _of_size(override)
+
+
+def _of_size(limit: LimitKey | LimitOverride) -> Document:
+    return {
+        "concurrency": limit.concurrency or None,
+        "rate": format_rate(limit.rate_count, limit.rate_period_ms) if limit.rate_count else None,
+        "burst": limit.rate_burst if limit.rate_count else None,
     }
 
 

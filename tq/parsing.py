@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from numbers import Real
 from typing import NamedTuple, TypeAlias
@@ -19,8 +20,10 @@ from tq.task import (
     COMPLETED,
     DEAD_LETTER,
     IN_PROGRESS,
+    LIMIT_SIZE_MAX,
     PENDING,
     PRIORITY_MAX,
+    RATE_PERIOD_MS_MAX,
     STATE_OF_STATUS,
     Priority,
     State,
@@ -128,6 +131,45 @@ def _pieces_ms(text: str) -> float:
         total += float(piece[1]) * _UNIT_MS[piece[2]]
         at = piece.end()
     return total
+
+
+_RATE = re.compile(r"([0-9]{1,9})\s*/\s*([0-9.]*)\s*([a-z].*)")
+
+
+def parse_rate(value: str, name: str = "rate") -> tuple[int, int]:
+    """Parse "10/s", "100/m" or "5/10s" to (count, period in milliseconds)."""
+    found = _RATE.fullmatch(value.strip().lower()) if isinstance(value, str) else None
+    if found is not None:
+        with suppress(BadRequest):
+            count, period_ms = int(found[1]), duration_ms((found[2] or "1") + found[3], name)
+            if 1 <= count <= LIMIT_SIZE_MAX and 1 <= period_ms <= RATE_PERIOD_MS_MAX:
+                return count, period_ms
+    raise BadRequest(
+        f"{name} is {value!r:.80}; a rate is 1 to {LIMIT_SIZE_MAX} starts per period of up to 30 days,"
+        ' such as "10/s", "100/m", "1000/h" or "5/10s"'
+    )
+
+
+def format_rate(count: int, period_ms: int) -> str:
+    """The inverse of `parse_rate`."""
+    unit = next(unit for unit in ("d", "h", "m", "s", "ms") if period_ms % _UNIT_MS[unit] == 0)
+    units = period_ms // _UNIT_MS[unit]
+    return f"{count}/{'' if units == 1 else units}{unit}"
+
+
+def parse_queue_weights(items: Sequence[str], name: str = "queue_weights") -> tuple[tuple[str, int], ...]:
+    """Parse items such as "high=5" to (queue, weight)."""
+    weights: dict[str, int] = {}
+    for item in items:
+        queue, _, weight = (part.strip() for part in item.rpartition("="))
+        is_valid = re.fullmatch("[0-9]{1,9}", weight) and 1 <= int(weight) <= LIMIT_SIZE_MAX
+        if not queue or queue in weights or not is_valid:
+            raise BadRequest(
+                f"{name} has {item!r:.80}; give each queue once with a weight from 1 to {LIMIT_SIZE_MAX},"
+                " such as high=5,default=1"
+            )
+        weights[queue] = int(weight)
+    return tuple(weights.items())
 
 
 def parse_priority(value: int | str, name: str = "priority") -> int:

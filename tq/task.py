@@ -31,11 +31,17 @@ ERROR_CHARS_MAX = 16 * 1024
 CRASH_LIMIT = 3
 """A task is dead-lettered after crashing this many workers."""
 ATTEMPTS_SHOWN_MAX = 100
+LIMIT_SIZE_MAX = 1_000_000
+"""The largest concurrency, rate count, burst and queue weight."""
+RATE_PERIOD_MS_MAX = 30 * 24 * 3600 * 1000
 
 Name: TypeAlias = Annotated[str, Bounds(1, NAME_CHARS_MAX)]
 NameOrEmpty: TypeAlias = Annotated[str, Bounds(0, NAME_CHARS_MAX)]
 PriorityValue: TypeAlias = Annotated[int, Bounds(0, PRIORITY_MAX)]
 TimeoutMs: TypeAlias = Annotated[int, Bounds(1, TIMEOUT_MS_MAX)]
+LimitSize: TypeAlias = Annotated[int, Bounds(0, LIMIT_SIZE_MAX)]
+RatePeriodMs: TypeAlias = Annotated[int, Bounds(1, RATE_PERIOD_MS_MAX)]
+RateBurst: TypeAlias = Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
 ErrorText: TypeAlias = Annotated[str, Bounds(0, ERROR_CHARS_MAX, multiline=True, truncate=True)]
 
 
@@ -88,9 +94,9 @@ STATE_OF_STATUS: dict[str, int] = {word: state for state, word in STATUS_OF_STAT
 }
 
 LEGAL_TRANSITIONS: dict[int, frozenset[int]] = {
-    SCHEDULED: frozenset({PENDING, BLOCKED, CANCELLED, EXPIRED, DEAD_LETTER}),
+    SCHEDULED: frozenset({SCHEDULED, PENDING, BLOCKED, CANCELLED, EXPIRED, DEAD_LETTER}),
     BLOCKED: frozenset({PENDING, SCHEDULED, CANCELLED, EXPIRED, DEAD_LETTER}),
-    PENDING: frozenset({IN_PROGRESS, CANCELLED, EXPIRED}),
+    PENDING: frozenset({IN_PROGRESS, SCHEDULED, CANCELLED, EXPIRED}),
     IN_PROGRESS: frozenset({PENDING, SCHEDULED, RETRYING, COMPLETED, DEAD_LETTER, CANCELLED}),
     RETRYING: frozenset({PENDING, CANCELLED, EXPIRED}),
     COMPLETED: frozenset(),
@@ -98,12 +104,40 @@ LEGAL_TRANSITIONS: dict[int, frozenset[int]] = {
     CANCELLED: frozenset({PENDING}),
     EXPIRED: frozenset(),
 }
-"""Allowed successors of each state. Only a manual retry leaves a final state."""
+"""Allowed successors of each state. Only a manual retry leaves a final state.
+
+A debounced send postpones a scheduled or pending task.
+"""
 
 
 def lease_ms(timeout_ms: int) -> int:
     """Return the lease duration for an attempt with this timeout."""
     return timeout_ms + timeout_ms // SLACK_DIVISOR + LEASE_SLACK_MS
+
+
+class FlowSpec(NamedTuple):
+    """A task's flow control, with its keys evaluated. Encoded as an array in field order.
+
+    concurrency, rate_count, debounce_ms: 0 turns the feature off.
+    concurrency_name, rate_name: shares the limit between task types; empty means the task type.
+    is_ordered: keep the concurrency key between attempts. Needs a concurrency of 1.
+    fair_key: keys of one queue and priority take turns; empty for none.
+    debounce_max_wait_ms: the longest postponement after the first send; 0 for no limit.
+    """
+
+    concurrency: LimitSize = 0
+    concurrency_key: NameOrEmpty = ""
+    concurrency_name: NameOrEmpty = ""
+    is_ordered: bool = False
+    rate_count: LimitSize = 0
+    rate_period_ms: RatePeriodMs = 1_000
+    rate_burst: RateBurst = 1
+    rate_key: NameOrEmpty = ""
+    rate_name: NameOrEmpty = ""
+    fair_key: NameOrEmpty = ""
+    debounce_ms: DelayMs = 0
+    debounce_key: NameOrEmpty = ""
+    debounce_max_wait_ms: DelayMs = 0
 
 
 class TaskSpec(NamedTuple):
@@ -138,6 +172,7 @@ class TaskSpec(NamedTuple):
     unique_ttl_ms: DelayMs = 0
     metadata: dict[str, str] = {}  # noqa: RUF012  never mutated; sharing it saves an allocation per task
     result_ttl_ms: Annotated[DelayMs, Since(2)] = 0
+    flow: Annotated[FlowSpec | None, Since(2)] = None
 
     @property
     def retry_policy(self) -> RetryPolicy:

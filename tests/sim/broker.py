@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from tests.sim.consensus import Consensus, Environment
+from tests.sim.flow import LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.applier import Applier
 from tq.broker.engine.dispatcher import TaskDispatcher
@@ -34,7 +35,7 @@ GRACE_MS = 2_000
 PERIODIC_JOB_SECONDS = 0.25
 RAISE_INDEX = 60
 """The cluster version is raised from this index on, so that runs cover both versions."""
-KV_RAISE_INDEX = 10
+EARLY_RAISE_INDEX = 10
 """Earlier, so that short runs reach the key-value store too."""
 CHECK_ENTRIES = 400
 """Entries between checks of the machine's invariants."""
@@ -62,6 +63,7 @@ class Broker:
     def _begin_on(self, store: Store) -> None:
         around = self._around
         self.store = store
+        self._limits = LimitChecker()
         self._applier = Applier(
             store,
             around.disk_thread,
@@ -168,10 +170,11 @@ class Broker:
         if not self._may_take(answer):
             return
         size = sum(len(spec.payload) for spec in tasks)
+        options = self._around.options
         self._proposer.add(SubmitTasks(tasks), answer, tasks=len(tasks), size=size)
         if self.machine.state.version == SUPPORTED_VERSION:
             self._proposer.add(ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0), ignore_reply)
-        elif self._applied >= (KV_RAISE_INDEX if self._around.options.kv_rate else RAISE_INDEX):
+        elif self._applied >= (EARLY_RAISE_INDEX if options.kv_rate or options.has_flow else RAISE_INDEX):
             self._proposer.add(RaiseVersion(SUPPORTED_VERSION), ignore_reply)
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
@@ -223,6 +226,8 @@ class Broker:
         self._applied = index
         for head in outcome.ended:
             self.ended[head.task_id] += 1
+        if self.machine.state.flow.keys:
+            self._limits.check(self.machine.state)
         if index % CHECK_ENTRIES == 0:
             self.machine.check()
         return outcome

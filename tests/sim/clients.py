@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from tests.sim.flow import FLOWS
 from tests.sim.history import FAILED, OK, UNKNOWN, History, Submitted
 from tests.sim.node import SimNode
 from tests.sim.world import World
@@ -28,13 +29,16 @@ PAYLOAD_BYTES = (0, 120)
 class Clients:
     """Submits arrive at a fixed mean rate, independently of replies."""
 
-    def __init__(self, world: World, nodes: Sequence[SimNode], history: History, rate: float) -> None:
+    def __init__(
+        self, world: World, nodes: Sequence[SimNode], history: History, rate: float, *, has_flow: bool = False
+    ) -> None:
         self._world = world
         self._nodes = nodes
         self._history = history
         self._rate = rate
         self._rng = world.stream("clients")
         self._made = 0
+        self._has_flow = has_flow
         self.is_stopped = False
 
     def start(self) -> None:
@@ -59,7 +63,12 @@ class Clients:
         task_id = self._made.to_bytes(16, "big")
         payload = b"x" * self._rng.randint(*PAYLOAD_BYTES)
         delay_ms = self._rng.choice((0, 0, 0, 0, 0, 500))
-        return TaskSpec(task_id, TASK_TYPE, payload, priority=self._rng.choice((10, 150)), delay_ms=delay_ms)
+        spec = TaskSpec(task_id, TASK_TYPE, payload, priority=self._rng.choice((10, 150)), delay_ms=delay_ms)
+        if self._has_flow and any(
+            node.broker and node.broker.machine.state.version > 1 for node in self._nodes
+        ):
+            return spec._replace(flow=self._rng.choice(FLOWS))
+        return spec
 
     def _send(self, specs: tuple[TaskSpec, ...]) -> None:
         node = self._choose()

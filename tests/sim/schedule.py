@@ -84,7 +84,7 @@ class Options(NamedTuple):
 
     is_pipelined: the library sends an append per entry. batch_bytes: per append. compact_entries: between
     snapshots. is_late: replaced sockets stay readable. is_torn: a power loss can tear a write.
-    kv_rate: key-value writes and published messages per second.
+    kv_rate: key-value writes and published messages per second. has_flow: tasks use flow control.
     """
 
     nodes: int = 3
@@ -98,6 +98,7 @@ class Options(NamedTuple):
     is_late: bool = False
     is_torn: bool = True
     kv_rate: float = 0.0
+    has_flow: bool = False
 
 
 class Schedule(NamedTuple):
@@ -108,6 +109,10 @@ class Schedule(NamedTuple):
     def keep(self, positions: Collection[int]) -> Schedule:
         """The same run with these of its faults only."""
         return self._replace(faults=tuple(f for i, f in enumerate(self.faults) if i in positions))
+
+    def with_flow(self) -> Schedule:
+        """Give tasks limits and fairness keys. Opt-in, like `with_kv`."""
+        return self._replace(options=self.options._replace(has_flow=True))
 
     def with_kv(self) -> Schedule:
         """Add key-value and topic traffic. It is opt-in, so that pinned seeds keep their timing."""

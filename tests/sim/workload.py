@@ -25,7 +25,7 @@ class Workload:
         self._world = world
         self._nodes = nodes
         self.history = History()
-        self.clients = Clients(world, nodes, self.history, options.rate)
+        self.clients = Clients(world, nodes, self.history, options.rate, has_flow=options.has_flow)
         self._readers = Readers(world, nodes, self.history, invariants)
         self.kv = (
             KvClients(world, nodes, self.history, invariants, options.kv_rate) if options.kv_rate else None

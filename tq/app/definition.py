@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
 from tq.app.hints import warn_once
+from tq.app.key_templates import key_templates
 from tq.app.options import ExceptionTypes, SubmitOptions
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments
 from tq.app.value_types import ValueTypes, signature_of, underlying
@@ -157,6 +158,7 @@ def define(
     # Build a trial task so that invalid options fail at decoration time, before the first send.
     try:
         options.task(name, b"", new_id=TRIAL_ID, clock=SystemClock())
+        key_templates(name, function, options)
     except BadRequest as error:
         raise BadRequest(f"task {name!r}: {error.text}") from error
     return Definition(

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from tq.app.hints import CELERY_OPTIONS, warn_once
 from tq.client.durations import Duration, Timestamp, duration_ms, from_epoch_ms
+from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike
 from tq.client.task import PriorityLike, RetryLike, Task
 from tq.clock import Clock
 from tq.errors import BadRequest
@@ -78,6 +79,11 @@ class OptionChanges(TypedDict, total=False):
     metadata: Mapping[str, str] | None
     task_id: str | UUID | None
     result_ttl: Duration | None
+    concurrency: ConcurrencyLike | None
+    rate: RateLike | None
+    fair_by: str
+    debounce: DebounceLike | None
+    unique: str | None
 
 
 ExceptionTypes: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
@@ -94,6 +100,11 @@ class TaskDefaults(TypedDict, total=False):
     unique_ttl: Duration | None
     expires: Duration | None
     result_ttl: Duration | None
+    concurrency: ConcurrencyLike | None
+    rate: RateLike | None
+    fair_by: str
+    debounce: DebounceLike | None
+    unique: str | None
 
 
 class TaskOptions(TaskDefaults, total=False):
@@ -115,6 +126,8 @@ class SubmitOptions:
     dependencies: ids or handles of tasks that must complete first.
     task_id: a UUID string. Sending the same id again returns the existing task.
     result_ttl: how long the task and its result are kept after it completes.
+    concurrency, rate, fair_by, debounce: flow control. Keys are format strings over the parameters.
+    unique: like `unique_key`, but a format string, and separate for each task type.
     """
 
     delay: Duration | None = None
@@ -131,6 +144,11 @@ class SubmitOptions:
     metadata: Mapping[str, str] | None = None
     task_id: str | UUID | None = None
     result_ttl: Duration | None = None
+    concurrency: ConcurrencyLike | None = None
+    rate: RateLike | None = None
+    fair_by: str = ""
+    debounce: DebounceLike | None = None
+    unique: str | None = None
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
@@ -138,7 +156,7 @@ class SubmitOptions:
         changed = replace(self, **changes)
         if isinstance(changed.dependencies, Iterator):  # the first send would exhaust it
             changed = replace(changed, dependencies=tuple(changed.dependencies))
-        if changes.get("unique_ttl") is not None and not changed.unique_key:
+        if changes.get("unique_ttl") is not None and not changed.unique_key and changed.unique is None:
             raise BadRequest("unique_ttl requires a unique_key")
         return changed
 
@@ -147,7 +165,11 @@ class SubmitOptions:
         return replace(self, schedule_at=from_epoch_ms(due_ms), expires=_expiry(self.expires, due_ms))
 
     def task(self, task_type: str, payload: bytes, *, new_id: str, clock: Clock) -> Task:
-        """Build the client's Task, using `new_id` unless `task_id` is set. Raises BadRequest."""
+        """Build the client's Task, using `new_id` unless `task_id` is set. Raises BadRequest.
+
+        Keys depend on the arguments, so `KeyTemplates.apply` adds them. The task type stands in for `unique`.
+        """
+        unique_key = self.unique_key or ("" if self.unique is None else task_type)
         if isinstance(self.dependencies, str) or not isinstance(self.dependencies, Iterable):
             raise BadRequest(
                 f"dependencies must be a list of task ids or handles, not {self.dependencies!r:.80}"
@@ -165,8 +187,8 @@ class SubmitOptions:
             retry=self.retry,
             dependencies=[_id_text(each) for each in self.dependencies],
             expires_at=_expiry(self.expires, clock.now_ms()),
-            unique_key=self.unique_key,
-            unique_ttl=self.unique_ttl if self.unique_key else None,
+            unique_key=unique_key,
+            unique_ttl=self.unique_ttl if unique_key else None,
             metadata=self.metadata or {},
             result_ttl=self.result_ttl,
         )

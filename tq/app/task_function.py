@@ -15,6 +15,7 @@ from tq.app.context import DIRECT_CALL
 from tq.app.definition import TRIAL_ID, Definition
 from tq.app.handle import ClientProvider, Handle
 from tq.app.hints import missing_attribute, warn_once
+from tq.app.key_templates import key_templates
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.serialization import STANDARD_TYPES, pack_arguments
 from tq.app.signature import Signature
@@ -64,6 +65,7 @@ class Sender(Generic[P, R]):
         self._definition = definition
         self._options = options
         self._constant_fields: tuple[Any, ...] | None = None
+        self._keys = key_templates(definition.name, definition.function, options)
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
@@ -76,7 +78,7 @@ class Sender(Generic[P, R]):
         PayloadTooLarge, QueueFull, BrokerUnavailable (not submitted) or OutcomeUnknown (possibly submitted;
         resend with the same `task_id`).
         """
-        (task_id,) = self._app.submit_specs(self._specs([self._payload(args, kwargs)]))
+        (task_id,) = self._app.submit_specs(self._one(args, kwargs))
         return self._handle(task_id)
 
     delay = send
@@ -84,7 +86,7 @@ class Sender(Generic[P, R]):
 
     async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
-        (task_id,) = await self._app.asubmit_specs(self._specs([self._payload(args, kwargs)]))
+        (task_id,) = await self._app.asubmit_specs(self._one(args, kwargs))
         return self._handle(task_id)
 
     def send_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -97,6 +99,8 @@ class Sender(Generic[P, R]):
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
         task = self._task(self._payload(args, kwargs), self._app.new_id())
+        if self._keys is not None:
+            task = Task.from_spec(self._keys.apply(task.spec_with(b""), args, kwargs))
         return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
 
     def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
@@ -114,14 +118,22 @@ class Sender(Generic[P, R]):
         """`send_many` for async code."""
         return list(map(self._handle, await self._app.asubmit_specs(self._batch(calls))))
 
+    def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
+        specs = self._specs([self._payload(args, kwargs)])
+        return specs if self._keys is None else [self._keys.apply(specs[0], args, kwargs)]
+
     def _batch(self, calls: Iterable[tuple[object, ...]]) -> list[TaskSpec]:
-        payloads = [self._payload(args if type(args) is tuple else _positional(args), {}) for args in calls]
+        calls = [args if type(args) is tuple else _positional(args) for args in calls]
+        payloads = [self._payload(args, {}) for args in calls]
         if self._options.unique_key and len(payloads) > 1:
             warn_once(
                 f"{self._definition.name}: the calls of send_many share one unique_key, so only the first is "
                 "sent; use app.submit_many with .options(unique_key=...).prepare(...) for each"
             )
-        return self._specs(payloads)
+        specs = self._specs(payloads)
+        if self._keys is None:
+            return specs
+        return [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
 
     def _payload(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
         definition = self._definition

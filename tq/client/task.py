@@ -8,6 +8,7 @@ from uuid import UUID
 
 from tq import ids
 from tq.client.durations import Duration, Timestamp, duration_ms, to_epoch_ms
+from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, flow_spec
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.parsing import parse_priority
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
@@ -23,6 +24,7 @@ from tq.task import (
     RETRIES_MAX,
     TIMEOUT_MS_MAX,
     UNIQUE_KEY_CHARS_MAX,
+    FlowSpec,
     Priority,
     TaskSpec,
 )
@@ -69,6 +71,10 @@ class Task:
         unique_ttl: Duration | None = None,
         metadata: Mapping[str, str] = _NO_METADATA,
         result_ttl: Duration | None = None,
+        concurrency: ConcurrencyLike | None = None,
+        rate: RateLike | None = None,
+        fair_by: str = "",
+        debounce: DebounceLike | None = None,
     ) -> None:
         """As `AsyncClient.submit_task`. Raises BadRequest naming the field, PayloadTooLarge."""
         self._spec = task_spec(
@@ -88,7 +94,15 @@ class Task:
             unique_ttl=unique_ttl,
             metadata=metadata,
             result_ttl=result_ttl,
+            flow=flow_spec(concurrency, rate, fair_by, debounce),
         )
+
+    @classmethod
+    def from_spec(cls, spec: TaskSpec) -> Task:
+        """Wrap a TaskSpec that is already valid."""
+        task = cls.__new__(cls)
+        task._spec = spec
+        return task
 
     @property
     def task_id(self) -> str | None:
@@ -141,6 +155,7 @@ def task_spec(
     unique_ttl: Duration | None,
     metadata: Mapping[str, str],
     result_ttl: Duration | None = None,
+    flow: FlowSpec | None = None,
 ) -> TaskSpec:
     """Validate the arguments and build a TaskSpec. Raises BadRequest or PayloadTooLarge."""
     _check_name(task_type, "task_type")
@@ -176,6 +191,7 @@ def task_spec(
         0 if unique_ttl is None else _bounded_ms(unique_ttl, "unique_ttl", 1, DELAY_MS_MAX),
         _metadata(metadata) if metadata else {},
         0 if result_ttl is None else _bounded_ms(result_ttl, "result_ttl", 1, DELAY_MS_MAX),
+        flow,
     )
 
 

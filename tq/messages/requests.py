@@ -10,6 +10,7 @@ from tq.messages.replies import LeaseRef
 from tq.retry import DELAY_MS_MAX
 from tq.task import (
     EXPIRED,
+    LIMIT_SIZE_MAX,
     RETRIES_MAX,
     Cause,
     ErrorText,
@@ -197,6 +198,11 @@ class Backup(NamedTuple):
 # ---------------------------------------------------------------- requests of workers
 
 
+_Weight: TypeAlias = Annotated[
+    tuple[Name, Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]], Columns("queue", "weight")
+]
+
+
 class Register(NamedTuple):
     """Open or resume a worker session. Deliver pushes follow.
 
@@ -205,6 +211,7 @@ class Register(NamedTuple):
     holds: running or unsettled leases. The session's other leases are redelivered.
     heartbeat_ms: heartbeat interval. After two are missed, the session's tasks are requeued.
     any_type: serve every task type in the queues, not only `task_types`.
+    queue_weights: share the session between its queues by weight. A queue that is not listed has weight 1.
     """
 
     session_id: Uuid
@@ -218,6 +225,7 @@ class Register(NamedTuple):
     pid: int = 0
     version: str = ""
     any_type: Annotated[bool, Since(2)] = False
+    queue_weights: Annotated[tuple[_Weight, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(2)] = ()
 
 
 class Heartbeat(NamedTuple):

@@ -43,7 +43,7 @@ CONSISTENCY_LOCAL: Consistency
 CONSISTENCY_LINEARIZABLE: Consistency
 
 class TaskSpec(_message.Message):
-    __slots__ = ("task_id", "task_type", "queue", "payload", "priority", "schedule_at", "delay_seconds", "timeout_seconds", "max_retries", "retry", "dependencies", "expires_at", "unique_key", "unique_ttl_seconds", "metadata", "result_ttl_seconds")
+    __slots__ = ("task_id", "task_type", "queue", "payload", "priority", "schedule_at", "delay_seconds", "timeout_seconds", "max_retries", "retry", "dependencies", "expires_at", "unique_key", "unique_ttl_seconds", "metadata", "result_ttl_seconds", "concurrency", "rate", "fair_key", "debounce")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +67,10 @@ class TaskSpec(_message.Message):
     UNIQUE_TTL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     RESULT_TTL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    FAIR_KEY_FIELD_NUMBER: _ClassVar[int]
+    DEBOUNCE_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     task_type: str
     queue: str
@@ -83,7 +87,101 @@ class TaskSpec(_message.Message):
     unique_ttl_seconds: float
     metadata: _containers.ScalarMap[str, str]
     result_ttl_seconds: float
-    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., delay_seconds: _Optional[float] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., unique_key: _Optional[str] = ..., unique_ttl_seconds: _Optional[float] = ..., metadata: _Optional[_Mapping[str, str]] = ..., result_ttl_seconds: _Optional[float] = ...) -> None: ...
+    concurrency: ConcurrencyLimit
+    rate: RateLimit
+    fair_key: str
+    debounce: Debounce
+    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., delay_seconds: _Optional[float] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., unique_key: _Optional[str] = ..., unique_ttl_seconds: _Optional[float] = ..., metadata: _Optional[_Mapping[str, str]] = ..., result_ttl_seconds: _Optional[float] = ..., concurrency: _Optional[_Union[ConcurrencyLimit, _Mapping]] = ..., rate: _Optional[_Union[RateLimit, _Mapping]] = ..., fair_key: _Optional[str] = ..., debounce: _Optional[_Union[Debounce, _Mapping]] = ...) -> None: ...
+
+class ConcurrencyLimit(_message.Message):
+    __slots__ = ("limit", "key", "name", "ordered")
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
+    limit: int
+    key: str
+    name: str
+    ordered: bool
+    def __init__(self, limit: _Optional[int] = ..., key: _Optional[str] = ..., name: _Optional[str] = ..., ordered: _Optional[bool] = ...) -> None: ...
+
+class RateLimit(_message.Message):
+    __slots__ = ("limit", "key", "name", "burst")
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    limit: str
+    key: str
+    name: str
+    burst: int
+    def __init__(self, limit: _Optional[str] = ..., key: _Optional[str] = ..., name: _Optional[str] = ..., burst: _Optional[int] = ...) -> None: ...
+
+class Debounce(_message.Message):
+    __slots__ = ("period_seconds", "key", "max_wait_seconds")
+    PERIOD_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    MAX_WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    period_seconds: float
+    key: str
+    max_wait_seconds: float
+    def __init__(self, period_seconds: _Optional[float] = ..., key: _Optional[str] = ..., max_wait_seconds: _Optional[float] = ...) -> None: ...
+
+class ListLimitsRequest(_message.Message):
+    __slots__ = ("limit",)
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    limit: int
+    def __init__(self, limit: _Optional[int] = ...) -> None: ...
+
+class ListLimitsResponse(_message.Message):
+    __slots__ = ("keys", "overrides", "total_keys")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    OVERRIDES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_KEYS_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedCompositeFieldContainer[LimitKey]
+    overrides: _containers.RepeatedCompositeFieldContainer[LimitOverride]
+    total_keys: int
+    def __init__(self, keys: _Optional[_Iterable[_Union[LimitKey, _Mapping]]] = ..., overrides: _Optional[_Iterable[_Union[LimitOverride, _Mapping]]] = ..., total_keys: _Optional[int] = ...) -> None: ...
+
+class LimitKey(_message.Message):
+    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    HOLDING_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    name: str
+    key: str
+    concurrency: int
+    rate: str
+    burst: int
+    running: int
+    waiting: int
+    holding: bool
+    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ...) -> None: ...
+
+class LimitOverride(_message.Message):
+    __slots__ = ("scope", "name", "concurrency", "rate", "burst")
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    scope: str
+    name: str
+    concurrency: int
+    rate: str
+    burst: int
+    def __init__(self, scope: _Optional[str] = ..., name: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ...) -> None: ...
+
+class SetLimitResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class RetryPolicy(_message.Message):
     __slots__ = ("strategy", "base_seconds", "factor", "cap_seconds", "jitter", "delays_seconds")

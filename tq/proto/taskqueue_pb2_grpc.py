@@ -61,6 +61,16 @@ class TaskQueueStub:
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.GetStatsRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_taskqueue__pb2.Stats.FromString,
                 _registered_method=True)
+        self.ListLimits = channel.unary_unary(
+                '/taskqueue.v1.TaskQueue/ListLimits',
+                request_serializer=tq_dot_proto_dot_taskqueue__pb2.ListLimitsRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_taskqueue__pb2.ListLimitsResponse.FromString,
+                _registered_method=True)
+        self.SetLimit = channel.unary_unary(
+                '/taskqueue.v1.TaskQueue/SetLimit',
+                request_serializer=tq_dot_proto_dot_taskqueue__pb2.LimitOverride.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_taskqueue__pb2.SetLimitResponse.FromString,
+                _registered_method=True)
         self.StreamTaskUpdates = channel.unary_stream(
                 '/taskqueue.v1.TaskQueue/StreamTaskUpdates',
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.StreamTaskUpdatesRequest.SerializeToString,
@@ -125,6 +135,20 @@ class TaskQueueServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListLimits(self, request, context):
+        """The flow-control keys with the most waiting tasks, and every override.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetLimit(self, request, context):
+        """Sets or replaces an override. With no concurrency and no rate, clears it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StreamTaskUpdates(self, request, context):
         """Streams a task's current state and each change until it finishes. Rapid changes are coalesced.
         """
@@ -176,6 +200,16 @@ def add_TaskQueueServicer_to_server(servicer, server):
                     servicer.GetStats,
                     request_deserializer=tq_dot_proto_dot_taskqueue__pb2.GetStatsRequest.FromString,
                     response_serializer=tq_dot_proto_dot_taskqueue__pb2.Stats.SerializeToString,
+            ),
+            'ListLimits': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLimits,
+                    request_deserializer=tq_dot_proto_dot_taskqueue__pb2.ListLimitsRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_taskqueue__pb2.ListLimitsResponse.SerializeToString,
+            ),
+            'SetLimit': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetLimit,
+                    request_deserializer=tq_dot_proto_dot_taskqueue__pb2.LimitOverride.FromString,
+                    response_serializer=tq_dot_proto_dot_taskqueue__pb2.SetLimitResponse.SerializeToString,
             ),
             'StreamTaskUpdates': grpc.unary_stream_rpc_method_handler(
                     servicer.StreamTaskUpdates,
@@ -377,6 +411,60 @@ class TaskQueue:
             '/taskqueue.v1.TaskQueue/GetStats',
             tq_dot_proto_dot_taskqueue__pb2.GetStatsRequest.SerializeToString,
             tq_dot_proto_dot_taskqueue__pb2.Stats.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListLimits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.TaskQueue/ListLimits',
+            tq_dot_proto_dot_taskqueue__pb2.ListLimitsRequest.SerializeToString,
+            tq_dot_proto_dot_taskqueue__pb2.ListLimitsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetLimit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.TaskQueue/SetLimit',
+            tq_dot_proto_dot_taskqueue__pb2.LimitOverride.SerializeToString,
+            tq_dot_proto_dot_taskqueue__pb2.SetLimitResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -18,7 +18,7 @@ from tq.messages import Push, Reply
 from tq.protocol.fields import Blob, Field, FieldError, Flag, Id, Int, Line, ListOf, Metadata, Nullable, Text
 from tq.protocol.records import Constrained, Record
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, RetryPolicy
-from tq.task import TaskSpec
+from tq.task import FlowSpec, TaskSpec
 
 _Marker = TypeVar("_Marker")
 
@@ -38,6 +38,11 @@ def _check_no_delay(task: TaskSpec) -> None:
         raise FieldError("and delay_ms are both given; use only one").within(".schedule_at_ms")
 
 
+def _check_ordered(flow: FlowSpec) -> None:
+    if flow.concurrency != 1:
+        raise FieldError(f"needs a concurrency of 1, not {flow.concurrency}").within(".is_ordered")
+
+
 def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
     count = sum([len(task.dependencies) for task in tasks])
     if count > limits.BATCH_DEPENDENCIES_MAX:
@@ -45,6 +50,7 @@ def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
 
 
 _ROW_RULES: dict[type, dict[str, Callable[[Any], None]]] = {
+    FlowSpec: {"is_ordered": _check_ordered},
     RetryPolicy: {"strategy": _check_custom_delays},
     TaskSpec: {"schedule_at_ms": _check_no_delay, "unique_ttl_ms": _check_unique_key},
 }

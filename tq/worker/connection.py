@@ -60,6 +60,7 @@ class WorkerIdentity(NamedTuple):
     pid: int
     version: str
     any_type: bool = False
+    queue_weights: tuple[tuple[str, int], ...] = ()
 
 
 class ConnectOptions(NamedTuple):
@@ -207,6 +208,7 @@ class BrokerConnection:
                         pid=identity.pid,
                         version=identity.version,
                         any_type=identity.any_type,
+                        queue_weights=identity.queue_weights,
                     )
                 )
         except TimeoutError as error:

@@ -101,10 +101,14 @@ def failed_dependency_reason(task_id: bytes, end: int) -> str:
 def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, lease: Lease | None) -> None:
     old = task.state
     state.transition(task, end)
-    if old == PENDING:
+    if old == PENDING and task.seq in task.policy.kind.keyed:
+        state.flow.dequeue(task)
+    elif old == PENDING:
         task.policy.kind.discard(task, task.policy.priority)
     elif old in (SCHEDULED, RETRYING):
         state.timers.mark_stale()
+    if task.extras is not None and task.extras.flow is not None:
+        state.flow.remove(task)
     del state.live_tasks[task.task_id]
     state.ended.append(task)
     state.changed_counts[task.policy.kind.number] = task.policy.kind

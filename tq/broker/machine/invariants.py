@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.flow.invariants import check_flow
+from tq.broker.machine.flow.selection import has_work
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
@@ -24,6 +26,7 @@ def check_invariants(state: MachineState) -> None:
     _check_dependents(state)
     _check_timers(state)
     _check_unique(state)
+    check_flow(state)
 
 
 def _check_counts(state: MachineState) -> None:
@@ -83,7 +86,7 @@ def _check_ready(kind: ReadyQueue) -> None:
         assert stale <= kind.stale, "stale entries are counted"
         ready += waiting
     assert len({id(task) for task in ready}) == len(ready), "a task is queued once"
-    assert len(ready) == kind.counts[PENDING], "every pending task is in a bucket"
+    assert len(ready) + len(kind.keyed) == kind.counts[PENDING], "every pending task is queued"
     assert bin(kind.mask).count("1") == len(kind.buckets), "mask and buckets agree"
     assert kind.requeued.keys() <= kind.buckets.keys(), "every requeue heap has a bucket"
     if ready:
@@ -126,6 +129,7 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
         assert best.rank() == min(kind.rank() for kind in group.ready.values()), (
             "a group takes the best it sees"
         )
+    if has_work(state.flow, group):
         assert not group.free | group.prefetching or group.is_awake, (
             "a ready task waits beside a free slot that could run it"
         )

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from tq.task import PENDING
 
 if TYPE_CHECKING:
+    from tq.broker.machine.flow.tree import Leaf
     from tq.broker.machine.records import LiveTask
 
 STALE_MIN = 1_000
@@ -36,6 +37,8 @@ class Consumers(Protocol):
 
     def mark_empty(self, kind: ReadyQueue) -> None: ...
 
+    def wake(self) -> None: ...
+
 
 class ReadyQueue:
     """The ready tasks and task counts of one kind.
@@ -44,12 +47,14 @@ class ReadyQueue:
     groups: the consumer groups that serve this kind.
     buckets: priority -> deque, one per set bit of `mask`.
     requeued: priority -> heap of (order, task).
+    keyed: seq -> leaf, for the pending tasks that use flow control. They are not in the buckets.
     """
 
     __slots__ = (
         "buckets",
         "counts",
         "groups",
+        "keyed",
         "mask",
         "number",
         "paused",
@@ -67,6 +72,7 @@ class ReadyQueue:
         self.counts = [0] * 10
         self.buckets: dict[int, deque[LiveTask]] = {}
         self.requeued: dict[int, list[tuple[int, LiveTask]]] = {}
+        self.keyed: dict[int, Leaf] = {}
         self.mask = 0
         self.stale = 0
         self.groups: list[Consumers] = []
@@ -117,13 +123,19 @@ class ReadyQueue:
         bucket = self.buckets[priority]
         if self.requeued or bucket[0] is task:
             self._clean(priority)
-        if self.stale > STALE_MIN and self.stale > self.counts[PENDING]:
+        if self.stale > STALE_MIN and self.stale > self.counts[PENDING] - len(self.keyed):
             self._rebuild()
 
     def set_paused(self, paused: bool) -> None:
         self.paused = paused
         if self.mask:
             self._notify_empty() if paused else self._notify_ready()
+        if self.keyed:
+            self.wake_groups()
+
+    def wake_groups(self) -> None:
+        for group in self.groups:
+            group.wake()
 
     def rank(self) -> int:
         """Return the sort key of the next task. Among kinds, the lowest goes first."""

@@ -6,12 +6,14 @@ optional `TaskExtras`. Payloads, results and attempt histories are only in the s
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.retry import DEFAULT_RETRY, RetryPolicy
-from tq.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters
+from tq.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters, FlowSpec
 
 if TYPE_CHECKING:
+    from tq.broker.machine.flow.keys import Key
     from tq.broker.machine.ready_queue import ReadyQueue
 
 
@@ -53,13 +55,16 @@ class TaskExtras:
     missing: the number of incomplete dependencies; recomputed on restore.
     has_metadata: whether delivery must read a metadata row from the store.
     is_suspect: it may have killed a worker; see "Prefetch" in `DESIGN.md`.
+    keys: those that `flow` names, while the task is live; recomputed on restore.
     """
 
     __slots__ = (
         "dependencies",
         "expires_at_ms",
+        "flow",
         "has_metadata",
         "is_suspect",
+        "keys",
         "missing",
         "result_ttl_ms",
         "schedule_at_ms",
@@ -75,6 +80,7 @@ class TaskExtras:
         has_metadata: bool = False,
         result_ttl_ms: int = 0,
         is_suspect: bool = False,
+        flow: Sequence[Any] | None = None,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -83,11 +89,15 @@ class TaskExtras:
         self.has_metadata = has_metadata
         self.result_ttl_ms = result_ttl_ms
         self.is_suspect = is_suspect
+        self.flow = flow if flow is None or isinstance(flow, FlowSpec) else FlowSpec(*flow)
+        self.keys: tuple[Key, ...] = ()
         self.missing = 0
 
     def record(self) -> ExtrasRecord:
         row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
         added = (self.result_ttl_ms, self.is_suspect)
+        if self.flow is not None:
+            return (*row, *added, self.flow)
         return row + added if any(added) else row
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any
 
+from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
 from tq.broker.machine.handlers.sessions import get_or_create_group
 from tq.broker.machine.handlers.submit import link_dependencies
 from tq.broker.machine.records import ISOLATED, Lease, LiveTask, decode_retry_policy, extras_from_record
@@ -42,6 +43,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         _restore_task(state, key, record)
     elif table is Table.META and key.startswith(DEFERRED_PREFIX):
         state.add_deferred(DeferredDependents(*record))
+    elif table is Table.META and key.startswith(FLOW_PREFIXES):
+        restore_flow_row(state, key, record)
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
@@ -103,7 +106,12 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     group = get_or_create_group(state, tuple(queues), tuple(task_types))
     session = state.sessions[session_id] = Session(session_id, group)
     session.worker_id, session.capacity, session.credit = worker_id, capacity, credit
-    session.revoked = dict.fromkeys((task_id, token) for task_id, token in revoked)
+    session.revoked = dict.fromkeys(map(tuple, revoked), ())
+    if len(record) > 12:
+        holds, weights, balances, session.shared_turn = record[12:16]
+        for lease, held in zip(list(session.revoked), holds, strict=True):
+            session.revoked[lease] = tuple(map(tuple, held))
+        session.weights, session.balances = dict(weights), dict(balances)
     # Older rows have no draining flag.
     session.is_draining = len(record) > 10 and record[10]
     session.prefetch = record[11] if len(record) > 11 else 0
@@ -132,8 +140,9 @@ def rebuild_indexes(state: MachineState) -> None:
         _relink(state, task)
     # Rows arrive in seq order, which is nearly ready order, so this sort is almost linear.
     pending.sort(key=_order)
+    rebuild_keys(state)
     for task in pending:
-        task.policy.kind.append(task, task.policy.priority)
+        state.enqueue(task)
         state.tiers[task.policy.tier] += 1
     for key, held in state.unique.items():
         if held.task_id not in state.live_tasks:
@@ -184,6 +193,9 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())
+    yield from sorted(state.flow.overrides.items())
+    for key_id in sorted(state.flow.keys):
+        yield key_id, state.flow.keys[key_id].record()
 
 
 def _seq(task: LiveTask) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
+from tq.broker.machine.flow.selection import choose, find_candidates, has_work, record_choice, task_of
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
@@ -21,8 +22,16 @@ def assign_tasks(state: MachineState) -> None:
     leased: dict[bytes, list[LiveTask]] = {}
     if state.undelivered:
         _deliver_again(state, leased)
+    flow = state.flow
+    if flow.timers:
+        flow.run_timers()
     if state.woken:
-        _serve_all(state, leased)
+        overdue_max = _serve_all(state, leased, TICK_TASKS_MAX)
+        # An expired task may have owned an ordered key, for which a group that was already served waits.
+        if flow.keys and overdue_max < TICK_TASKS_MAX:
+            _serve_all(state, leased, overdue_max)
+    if flow.changed:
+        flow.write_rows()
     for session_id, tasks in leased.items():
         state.effects.append(DeliverTasks(session_id, tuple(tasks)))
 
@@ -36,20 +45,23 @@ def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> 
             leased[session_id] = sorted(tasks, key=_redelivery_order)
 
 
-def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
-    free = [group for group in state.woken if group.ready and group.free]
-    prefetching = [group for group in state.woken if group.ready and group.prefetching]
+def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]], overdue_max: int) -> int:
+    """Serve the woken groups, and return what is left of `overdue_max`."""
+    flow = state.flow
+    free = [group for group in state.woken if group.free and has_work(flow, group)]
+    prefetching = [group for group in state.woken if group.prefetching and has_work(flow, group)]
     for group in state.woken:
         group.is_awake = False
     state.woken.clear()
-    overdue_max = TICK_TASKS_MAX
     for groups, mode in ((free, STARTED), (prefetching, PREFETCHED)):
         if len(groups) > 1:
             groups.sort(key=_key)
             turn = _spread(state.index, len(groups))
             groups = groups[turn:] + groups[:turn]
         for group in groups:
-            overdue_max -= _serve(state, group, leased, overdue_max, mode)
+            is_plain = not (flow.ready or flow.caps or group.weighted)
+            overdue_max -= (_serve if is_plain else _serve_keyed)(state, group, leased, overdue_max, mode)
+    return overdue_max
 
 
 def _serve(
@@ -84,19 +96,52 @@ def _serve(
             break
         session = group.next_of(positions, position)
         position = session.position
-        _lease(state, task, session, ISOLATED if is_suspect else mode)
-        if session.session_id in leased:
-            leased[session.session_id].append(task)
-        else:
-            leased[session.session_id] = [task]
-        if not session.can_lease():
-            group.free &= ~(1 << position)
-            if session.prefetch and not session.can_prefetch():
-                group.prefetching &= ~(1 << position)
+        _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
     return overdue
 
 
-def _lease(state: MachineState, task: LiveTask, session: Session, mode: int) -> None:
+def _serve_keyed(
+    state: MachineState,
+    group: ConsumerGroup,
+    leased: dict[bytes, list[LiveTask]],
+    overdue_max: int,
+    mode: int,
+) -> int:
+    """Like `_serve`, with flow control. The session is chosen first, because its weights choose the task."""
+    flow, overdue = state.flow, 0
+    position = _spread(state.index, group.occupied.bit_length()) - 1
+    while positions := group.prefetching if mode else group.free:
+        session = group.next_of(positions, position)
+        candidates = find_candidates(flow, group, of_every_kind=bool(session.weights))
+        if not candidates:
+            break
+        chosen = choose(session, candidates)
+        task = task_of(chosen)
+        if task.extras is not None and _is_overdue(state, task):
+            if overdue == overdue_max:
+                group.wake()
+                break
+            overdue += 1
+            finish_task(state, task, EXPIRED, reason=expired_reason())
+            continue
+        is_suspect = task.extras is not None and task.extras.is_suspect
+        if mode == PREFETCHED and (is_suspect or any(key.size.rate_count for key in flow.keys_of(task))):
+            # A rate counts the lease as the start, so the task waits for a free slot like a suspect.
+            group.wake()
+            break
+        if len(candidates) > 1:
+            record_choice(state, session, chosen, candidates)
+        if chosen[2] is None:
+            chosen[1].pop()
+        flow.start(task)
+        position = session.position
+        _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
+    return overdue
+
+
+def _lease(
+    state: MachineState, task: LiveTask, session: Session, mode: int, leased: dict[bytes, list[LiveTask]]
+) -> None:
     now_ms = state.clock_ms
     deadline_ms = now_ms + lease_ms(task.policy.timeout_ms)
     task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms, mode)
@@ -111,6 +156,14 @@ def _lease(state: MachineState, task: LiveTask, session: Session, mode: int) -> 
     session.held[task.task_id] = state.index
     if task.extras is not None and task.extras.expires_at_ms:
         state.timers.mark_stale()
+    if session.session_id in leased:
+        leased[session.session_id].append(task)
+    else:
+        leased[session.session_id] = [task]
+    if not session.can_lease():
+        session.group.free &= ~(1 << session.position)
+        if session.prefetch and not session.can_prefetch():
+            session.group.prefetching &= ~(1 << session.position)
 
 
 def _is_overdue(state: MachineState, task: LiveTask) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush, heapreplace
 
+from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, Lease
 
@@ -24,6 +25,7 @@ class ConsumerGroup:
     occupied, free, prefetching: bit masks of the positions that have a session, that can start a task, and
     that can take a prefetched one.
     slots: the members' total capacity.
+    weighted: how many members have queue weights.
     ready: the non-empty, unpaused kinds.
     ranks: a heap of (rank, kind number) with a lower bound for each ready kind, corrected lazily.
     """
@@ -40,6 +42,7 @@ class ConsumerGroup:
         "occupied",
         "prefetching",
         "task_types",
+        "weighted",
         "woken",
     )
 
@@ -55,6 +58,7 @@ class ConsumerGroup:
         self.free = 0
         self.prefetching = 0
         self.slots = 0
+        self.weighted = 0
         self.ready: dict[int, ReadyQueue] = {}
         self.ranks: list[tuple[int, int]] = []
         self.woken = woken
@@ -73,6 +77,7 @@ class ConsumerGroup:
         self.members[position] = session
         self.occupied |= 1 << position
         self.slots += session.slots
+        self.weighted += bool(session.weights)
 
     def leave(self, session: Session) -> None:
         bit = 1 << session.position
@@ -81,6 +86,7 @@ class ConsumerGroup:
         self.free &= ~bit
         self.prefetching &= ~bit
         self.slots -= session.slots
+        self.weighted -= bool(session.weights)
 
     def next_of(self, positions: int, after: int) -> Session:
         """Return the session at the next of these positions, wrapping around. The mask must not be 0."""
@@ -131,7 +137,10 @@ class Session:
 
     position: its number within its group.
     held: task id -> token, for its leases.
-    revoked: (task id, token) of cancelled or timed-out attempts. Each uses a slot until settled.
+    revoked: (task id, token) of cancelled or timed-out attempts -> the keys that they hold. Each uses a slot
+    until settled.
+    weights, balances: by queue, for smooth weighted round robin. Empty unless the worker sets weights.
+    shared_turn: when it last chose a task without a fairness key over one with a key.
     credit: leases beyond the capacity, requested by a claim.
     prefetch: how many prefetched leases it may hold beyond the capacity.
     is_isolating: it holds an isolated lease, and gets no other until that one is confirmed or ends.
@@ -139,6 +148,9 @@ class Session:
     """
 
     __slots__ = (
+        "balances",
+        "shared_turn",
+        "weights",
         "capacity",
         "credit",
         "group",
@@ -172,7 +184,10 @@ class Session:
         self.pid = 0
         self.version = ""
         self.held: dict[bytes, int] = {}
-        self.revoked: dict[tuple[bytes, int], None] = {}
+        self.revoked: dict[tuple[bytes, int], tuple[KeyId, ...]] = {}
+        self.weights: dict[str, int] = {}
+        self.balances: dict[str, int] = {}
+        self.shared_turn = 0
         self.is_draining = False
 
     @property
@@ -211,6 +226,10 @@ class Session:
         self.capacity = capacity
         self.group.slots += self.slots
 
+    def set_weights(self, weights: dict[str, int]) -> None:
+        self.group.weighted += bool(weights) - bool(self.weights)
+        self.weights, self.balances = weights, {}
+
     def drain(self) -> None:
         self.group.slots -= self.slots
         self.is_draining = True
@@ -229,4 +248,7 @@ class Session:
             tuple(self.revoked),
             self.is_draining,
         )
+        if self.weights or self.shared_turn or any(self.revoked.values()):
+            weights, balances = sorted(self.weights.items()), sorted(self.balances.items())
+            return (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
         return (*row, self.prefetch) if self.prefetch else row

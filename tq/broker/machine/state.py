@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
+from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, Session
@@ -148,6 +149,7 @@ class MachineState:
         self.woken: list[ConsumerGroup] = []
         self.deferred: deque[DeferredDependents] = deque()
         self.deferred_by_dependency: dict[bytes, list[DeferredDependents]] = {}
+        self.flow = FlowControl(self)
         self.timers = TimerHeap()
         self.deadlines = LeaseDeadlines()
         self.meter: dict[int, MinuteCounts] = {}
@@ -236,7 +238,10 @@ class MachineState:
         self.touched[task.seq] = task
         if state == PENDING:
             self.tiers[policy.tier] += 1
-            policy.kind.append(task, policy.priority)
+            if task.extras is None or task.extras.flow is None:
+                policy.kind.append(task, policy.priority)
+            else:
+                self.flow.enqueue(task)
 
     def transition(self, task: LiveTask, state: int) -> None:
         """Change a task's state. The caller updates the ready queue."""
@@ -258,12 +263,22 @@ class MachineState:
         task.due_ms = 0
         task.order = self.next_sequence()
         self.transition(task, PENDING)
-        task.policy.kind.append(task, task.policy.priority)
+        self.enqueue(task)
+
+    def enqueue(self, task: LiveTask) -> None:
+        """Queue a pending task whose order is the highest so far."""
+        if task.extras is None or task.extras.flow is None:
+            task.policy.kind.append(task, task.policy.priority)
+        else:
+            self.flow.enqueue(task)
 
     def requeue(self, task: LiveTask) -> None:
         """Make a task whose lease was released pending again, at its original position."""
         self.transition(task, PENDING)
-        task.policy.kind.requeue(task, task.policy.priority)
+        if task.extras is None or task.extras.flow is None:
+            task.policy.kind.requeue(task, task.policy.priority)
+        else:
+            self.flow.enqueue(task)
 
     def wait_until(self, task: LiveTask, state: int, due_ms: int) -> None:
         """Park a task as SCHEDULED or RETRYING."""
@@ -277,10 +292,15 @@ class MachineState:
         kind = old.kind
         new = self.intern_policy(kind, priority, old.timeout_ms, old.max_retries, old.retry)
         if task.state == PENDING:
-            task = self._dequeue(task)
-            task.policy = new
             self.tiers[old.tier] -= 1
             self.tiers[new.tier] += 1
+        if task.seq in kind.keyed:
+            self.flow.dequeue(task)
+            task.policy = new
+            self.flow.enqueue(task)
+        elif task.state == PENDING:
+            task = self._dequeue(task)
+            task.policy = new
             kind.requeue(task, priority)
         else:
             task.policy = new
@@ -322,17 +342,26 @@ class MachineState:
         del session.held[task.task_id]
         if session.is_isolating:
             session.end_isolation(lease)
+        if self.flow.keys:
+            self.flow.release(task)
         return lease
 
     def revoke(self, task: LiveTask, reason: str) -> Lease:
         """Remove a lease and notify the worker. The slot stays in use until the worker settles."""
         lease = self.release(task)
         session = self.sessions[lease.session_id]
-        session.revoked[task.task_id, lease.token] = None
+        session.revoked[task.task_id, lease.token] = self.flow.hold(task)
         session.update_availability()
         self.changed_sessions[lease.session_id] = session
         self.effects.append(RevokeLease(lease.session_id, task.task_id, lease.token, reason))
         return lease
+
+    def end_revoked(self, session: Session, lease: tuple[bytes, int]) -> None:
+        """Free the slot and the keys of a revoked lease, if the session has it."""
+        held = session.revoked.pop(lease, None)
+        if held is not None:
+            self.flow.free(held)
+            self.changed_sessions[session.session_id] = session
 
     def find_ended(self, task_id: bytes) -> EndedRecord | None:
         """Look up a task that finished in this entry or an earlier one."""

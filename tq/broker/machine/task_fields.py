@@ -8,6 +8,7 @@ from tq.task import TaskSpec
 
 GATED_TASK_FIELDS: dict[str, tuple[int, str]] = {
     "result_ttl_ms": (2, "result_ttl"),
+    "flow": (2, "flow control"),
 }
 """Field -> the cluster version it needs, and the option's name for errors."""
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.records import PREFETCHED, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.ids import to_text
+from tq.parsing import format_rate
 from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -15,7 +17,7 @@ DEPENDENCIES_SHOWN_MAX = 3
 
 
 def wait_reason(state: MachineState, task: LiveTask) -> str:
-    """Return the explanation. All pending tasks of one kind have the same one."""
+    """Return the explanation. All pending tasks of one kind that use no flow control have the same one."""
     if task.state == PENDING:
         return _why_pending(state, task)
     if task.state == SCHEDULED:
@@ -38,6 +40,9 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
     pause = state.pauses.get(kind.queue)
     if pause is not None:
         return f"queue {kind.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
+    for key in state.flow.keys_of(task):
+        if key.is_full or key.is_throttled or key.owner not in (b"", task.task_id):
+            return _why_held(key)
     workers = sum(len(group.members) for group in kind.groups)
     if not workers:
         return f"no connected worker serves type {kind.task_type!r} on queue {kind.queue!r}"
@@ -49,6 +54,18 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
         f" of {_pluralize(workers, 'worker')} that can run it;"
         f" pending: {_pluralize(kind.counts[PENDING], 'task')} of this type"
     )
+
+
+def _why_held(key: Key) -> str:
+    role, name, text = key.id
+    limit = f"the override of {role} {name!r}" if key.is_cap else f"{role} limit {name!r}"
+    held = f"held by {limit}" + (f", key {text!r}" if text else "")
+    if key.is_full:
+        return f"{held}: {key.running} of {key.size.concurrency} running; it may start when one finishes"
+    if key.owner:
+        return f"{held}: the key is ordered; it may start when task {to_text(key.owner)} finishes"
+    rate = format_rate(key.size.rate_count, key.size.rate_period_ms)
+    return f"{held}: {rate}; the next task may start at {_format_time(key.due_ms)}"
 
 
 def _why_blocked(state: MachineState, task: LiveTask) -> str:

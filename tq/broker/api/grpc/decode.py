@@ -35,6 +35,7 @@ from tq.messages import (
     SettleItem,
     Submit,
 )
+from tq.parsing import parse_rate
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request, check_tasks
 from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
@@ -45,6 +46,7 @@ from tq.task import (
     DEFAULT_TIMEOUT_MS,
     DEPENDENCIES_MAX,
     TIMEOUT_MS_MAX,
+    FlowSpec,
     TaskSpec,
 )
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
@@ -71,6 +73,9 @@ def bounded(items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
     if len(items) > limit:
         raise BadRequest(f"{field}: {len(items)} items; 0 to {limit}")
     return items
+
+
+_NO_FLOW = FlowSpec()
 
 
 class FieldErrors:
@@ -229,7 +234,36 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problem
         unique_ttl_ms,
         _metadata_of(task, place),
         result_ttl_ms,
+        _flow_of(task, place, problems),
     )
+
+
+def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec | None:
+    flow = FlowSpec(fair_key=task.fair_key) if task.fair_key else _NO_FLOW
+    if task.HasField("concurrency"):
+        given = task.concurrency
+        if not given.limit:
+            problems.add(place + "concurrency.limit", "is 0; it must be at least 1")
+        flow = FlowSpec(given.limit, given.key, given.name, given.ordered, *flow[4:])
+    if task.HasField("rate"):
+        try:
+            count, period_ms = parse_rate(task.rate.limit, "it")
+            flow = flow._replace(rate_count=count, rate_period_ms=period_ms, rate_burst=task.rate.burst or 1)
+        except BadRequest as error:
+            problems.add(place + "rate.limit", error.text)
+        flow = flow._replace(rate_key=task.rate.key, rate_name=task.rate.name)
+    if task.HasField("debounce"):
+        debounce, place = task.debounce, place + "debounce."
+        flow = flow._replace(
+            debounce_ms=problems.ms(
+                debounce.period_seconds, place + "period_seconds", DELAY_MS_MAX, low_ms=1
+            ),
+            debounce_key=debounce.key,
+            debounce_max_wait_ms=problems.ms(
+                debounce.max_wait_seconds, place + "max_wait_seconds", DELAY_MS_MAX
+            ),
+        )
+    return None if flow is _NO_FLOW else flow
 
 
 def _metadata_of(task: pb.TaskSpec, place: str) -> dict[str, str]:

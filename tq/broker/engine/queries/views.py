@@ -37,7 +37,7 @@ class PageViews:
         """kind number -> reason"""
 
     def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
-        if task.state != PENDING:
+        if task.state != PENDING or task.seq in task.policy.kind.keyed:
             return live_view(self._machine, task, progress)
         kind = task.policy.kind.number
         reason = self._why_pending.get(kind)

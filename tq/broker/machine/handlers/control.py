@@ -126,6 +126,8 @@ def _resubmit(
     earlier = state.touched.get(record.seq)
     task.indexed_class = earlier.indexed_class if earlier is not None else 0
     _unarchive(state, task_id, record)
+    if extras is not None and extras.flow is not None:
+        state.flow.add(task, is_new=False)
     state.add_task(task)
     task.updated_ms = state.clock_ms
     return TaskRef(task_id, task.state)

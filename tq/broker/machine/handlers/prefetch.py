@@ -26,7 +26,7 @@ def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | Leas
             state.release(task)
             requeue_unstarted(state, task)
         else:
-            session.revoked.pop((task_id, token), None)
+            state.end_revoked(session, (task_id, token))
     if command.limit is not None:
         session.prefetch = command.limit
     session.update_availability()

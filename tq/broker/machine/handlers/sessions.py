@@ -9,7 +9,7 @@ from tq.broker.machine.commands import (
     DrainSessions,
     OpenSession,
 )
-from tq.broker.machine.effects import NotifyDrain
+from tq.broker.machine.effects import NotifyDrain, RevokeLease
 from tq.broker.machine.handlers.prefetch import (
     confirm_started,
     is_near_crash_limit,
@@ -40,11 +40,11 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     """
     session = _session_of(state, command)
     held, listed = session.held, frozenset(command.holds)
-    lost = tuple((task_id, token) for task_id, token in command.holds if held.get(task_id) != token)
+    _review_revoked(state, session, listed)
+    lost = tuple(one for one in command.holds if held.get(one[0]) != one[1] and one not in session.revoked)
     missed = [task_id for task_id, token in held.items() if (task_id, token) not in listed]
     if missed:
         state.undelivered[session.session_id] = missed
-    session.revoked = {}
     session.credit = session.prefetch = 0
     confirm_started(state, session, command.holds)
     session.update_availability()
@@ -52,6 +52,18 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     if session.is_draining:
         state.effects.append(NotifyDrain(session.session_id))
     return Registered(lost, 0)
+
+
+def _review_revoked(state: MachineState, session: Session, listed: frozenset[tuple[bytes, int]]) -> None:
+    """End revoked leases, except those that are listed and count against a limit.
+
+    Those are revoked again instead of reported as lost, because a worker need not settle a lost lease.
+    """
+    for lease, keys in list(session.revoked.items()):
+        if keys and lease in listed:
+            state.effects.append(RevokeLease(session.session_id, *lease, "cancelled"))
+        else:
+            state.end_revoked(session, lease)
 
 
 def _session_of(state: MachineState, command: OpenSession) -> Session:
@@ -131,6 +143,8 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
             requeue_unstarted(state, task)
         else:
             resolve_attempt(state, task, lease, cause=command.cause, error=text)
+    for revoked in list(session.revoked):
+        state.end_revoked(session, revoked)
     del state.sessions[command.session_id]
     _leave(state, session)
     state.changed_sessions.pop(command.session_id, None)

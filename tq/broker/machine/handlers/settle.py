@@ -36,10 +36,7 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
             codes.append(SETTLED_OK)
             continue
         codes.append(SETTLED_LEASE_LOST)
-        if (item[0], item[1]) in session.revoked:
-            # The lease was revoked earlier; settling it frees the slot.
-            del session.revoked[item[0], item[1]]
-            state.changed_sessions[session.session_id] = session
+        state.end_revoked(session, (item[0], item[1]))
     session.update_availability()
     return Settled(bytes(codes))
 
@@ -64,6 +61,8 @@ def resolve_attempt(
     """
     record_attempt(state, task, lease, cause=cause, error=error)
     task.counters = increment_counter(task.counters, cause)
+    if task.extras is not None and task.extras.flow is not None:
+        state.flow.keep_order(task)
     if cause in (ERROR, TIMEOUT):
         _retry_or_dead_letter(state, task, lease, error, delay)
     elif cause in (CRASH, LEASE_LOST):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
+from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
 from tq.broker.machine.handlers.settle import error_summary
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras
 from tq.broker.machine.state import KIND_NUMBER_MAX, KINDS_MAX, CommandHandlers, MachineState, UniqueKeyOwner
@@ -48,10 +49,13 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
         found = None
         if task_id in live or task_id in known or task_id in ended_now or spec.unique_key:
             found = _existing(state, spec, position)
+        flow = spec.flow
+        if flow is not None and flow.debounce_ms and found is None and (task := collapse(state, spec, flow)):
+            found = Existing(position, task.task_id, task.created_ms), task.state
         if found is not None:
             existing.append(found[0])
             states.append(found[1])
-            # Deduplicated by unique key: redirect its dependents in this batch to the existing task.
+            # Deduplicated by key: redirect its dependents in this batch to the existing task.
             if found[0].task_id != spec.task_id:
                 aliases[spec.task_id] = found[0].task_id
             continue
@@ -151,6 +155,7 @@ def _add(state: MachineState, spec: TaskSpec) -> int:
         unique_ttl_ms,
         metadata,
         result_ttl_ms,
+        flow,
     ) = spec
     kind = state.kinds.get((queue, task_type)) or state.new_kind(queue, task_type)
     policy = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
@@ -158,10 +163,14 @@ def _add(state: MachineState, spec: TaskSpec) -> int:
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
     extras = None
-    if due_ms or dependencies or expires_at_ms or unique_key or metadata or result_ttl_ms:
+    if due_ms or dependencies or expires_at_ms or unique_key or metadata or result_ttl_ms or flow:
+        if flow is not None and flow.debounce_ms:
+            due_ms = max(due_ms, debounced_due_ms(flow, now_ms, now_ms))
         # Deleting a task frees its unique key, so it is kept at least as long as the key.
         result_ttl_ms = result_ttl_ms and max(result_ttl_ms, unique_ttl_ms)
-        extras = TaskExtras(dependencies, expires_at_ms, unique_key, due_ms, bool(metadata), result_ttl_ms)
+        extras = TaskExtras(
+            dependencies, expires_at_ms, unique_key, due_ms, bool(metadata), result_ttl_ms, False, flow
+        )
     task = LiveTask(task_id, seq, policy, PENDING, now_ms, extras)
     if extras is None:
         state.add_task(task)
@@ -187,6 +196,8 @@ def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, 
     elif extras.schedule_at_ms > state.clock_ms:
         task.state = SCHEDULED
         task.due_ms = extras.schedule_at_ms
+    if extras.flow is not None:
+        state.flow.add(task, is_new=True)
     state.add_task(task)
     if task.state == SCHEDULED:
         state.timers.add(task.due_ms, task.seq, DUE, task)

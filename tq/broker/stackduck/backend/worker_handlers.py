@@ -60,6 +60,8 @@ class WorkerHandlers:
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         if request.any_type:
             answer(Unsupported("the StackDuck backend cannot serve a worker that takes any task type"))
+        elif request.queue_weights:
+            answer(Unsupported("the StackDuck backend does not support queue weights"))
         else:
             self._context.spawn(self._register(peer, request, answer))
 

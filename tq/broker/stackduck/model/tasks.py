@@ -102,6 +102,8 @@ def _check_supported(spec: TaskSpec) -> None:
         option = "unique_key"
     elif spec.expires_at_ms:
         option = "expires_at"
+    elif spec.flow is not None:
+        option = "flow control"
     elif spec.result_ttl_ms:
         option = "result_ttl"
     elif spec.timeout_ms not in (DEFAULT_TIMEOUT_MS, LEASE_MS):

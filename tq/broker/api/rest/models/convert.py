@@ -9,6 +9,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from tq.broker.api.rest.bodies import M, parse_body
+from tq.broker.api.rest.models.flow import flow_of
 from tq.broker.api.rest.models.precheck import precheck_body
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX, NewTask, NewTasks, RetryPolicyBody
 from tq.errors import BadRequest
@@ -121,6 +122,7 @@ def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpe
         task.unique_ttl,
         task.metadata,
         task.result_ttl,
+        flow_of(task.concurrency, task.rate, task.fair_key, task.debounce),
     )
 
 

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from pydantic_core import from_json
 
 from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, validation_error
+from tq.broker.api.rest.models.flow import ConcurrencyBody, DebounceBody, RateBody
 from tq.broker.api.rest.models.requests import (
     BATCH_TASKS_MAX,
     METADATA_MAX,
@@ -64,6 +65,9 @@ def _errors(model: type[BaseModel], found: Any, place: tuple[str | int, ...]) ->
             yield from _errors(NewTask, task, (*place, "tasks", number))
     elif model is NewTask:
         yield from _errors(RetryPolicyBody, found.get("retry"), (*place, "retry"))
+        yield from _errors(ConcurrencyBody, found.get("concurrency"), (*place, "concurrency"))
+        yield from _errors(RateBody, found.get("rate"), (*place, "rate"))
+        yield from _errors(DebounceBody, found.get("debounce"), (*place, "debounce"))
         if isinstance(metadata := found.get("metadata"), dict):
             for name, value in metadata.items():
                 if not isinstance(value, str):

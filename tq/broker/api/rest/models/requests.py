@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, TypeAlias, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, FailFast, Field
 
+from tq.broker.api.rest.models.flow import ConcurrencyBody, DebounceBody, RateBody
 from tq.broker.api.rest.models.types import (
     NO_ID,
     OR_NULL,
@@ -191,6 +192,10 @@ class NewTask(StrictBody):
         OR_NULL,
         Field(description="Seconds to keep the task after it completes; 0 for the broker's retention."),
     ] = 0
+    concurrency: ConcurrencyBody | None = None
+    rate: RateBody | None = None
+    fair_key: Annotated[NameOrEmpty, OR_NULL, Field(description="Keys of one priority take turns.")] = ""
+    debounce: DebounceBody | None = None
 
 
 class NewTasks(StrictBody):

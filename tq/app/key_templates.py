@@ -1,0 +1,116 @@
+"""Key templates: format strings over a task's parameters, evaluated for each call."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from string import Formatter
+
+from tq.app.options import SubmitOptions
+from tq.app.value_types import signature_of
+from tq.client.flow import fit_key, flow_spec
+from tq.errors import BadRequest
+from tq.task import FlowSpec, TaskSpec
+
+_KEY_FIELDS = ("concurrency_key", "rate_key", "fair_key", "debounce_key")
+_DEFAULT_REPR = re.compile(r" object at 0x[0-9a-fA-F]+>")
+
+
+class KeyTemplates:
+    """The flow control and `unique` of one set of options."""
+
+    def __init__(self, name: str, signature: inspect.Signature, options: SubmitOptions) -> None:
+        """Raises BadRequest if a template is malformed or names something that is not a parameter."""
+        self._name = name
+        self._signature = signature
+        self._unique = None if options.unique_key else options.unique
+        self._flow = flow_spec(
+            options.concurrency, options.rate, options.fair_by, options.debounce, key_of=str
+        )
+        self._templates = {field: text for field in _KEY_FIELDS if (text := getattr(self._flow, field, ""))}
+        for field, template in self._templates.items():
+            self._check("fair_by" if field == "fair_key" else field.replace("_", " "), template)
+        if options.unique is not None:
+            self._check("unique", options.unique)
+        self._positional = [
+            one.name for one in signature.parameters.values() if one.kind <= one.POSITIONAL_OR_KEYWORD
+        ]
+
+    def apply(self, spec: TaskSpec, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskSpec:
+        """Add the evaluated keys of a valid call. An explicit `unique_key` wins. Raises BadRequest."""
+        values = self._arguments(args, kwargs)
+        flow: FlowSpec | None = self._flow
+        if flow is not None and self._templates:
+            keys = {field: fit_key(self._format(text, values)) for field, text in self._templates.items()}
+            flow = flow._replace(**keys)  # type: ignore[arg-type]  # all are string fields
+        if self._unique is None:
+            return spec._replace(flow=flow)
+        return spec._replace(
+            flow=flow, unique_key=fit_key(f"{self._name}({self._format(self._unique, values)})")
+        )
+
+    def _arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Mapping[str, object]:
+        # Binding is slow, and not needed if every parameter is given by position.
+        if not kwargs and len(args) == len(self._positional) == len(self._signature.parameters):
+            return dict(zip(self._positional, args, strict=True))
+        bound = self._signature.bind_partial(*args, **kwargs)
+        bound.apply_defaults()
+        return {**kwargs, **bound.arguments}
+
+    def _format(self, template: str, values: Mapping[str, object]) -> str:
+        try:
+            key = template.format_map(values)
+        except (LookupError, AttributeError, TypeError, ValueError) as error:
+            raise BadRequest(
+                f"{self._name}: the key {template!r} does not fit this call: {error!r}"
+            ) from None
+        if _DEFAULT_REPR.search(key) and not any(
+            isinstance(one, str) and _DEFAULT_REPR.search(one) for one in values.values()
+        ):
+            raise BadRequest(
+                f"{self._name}: the key {template!r} gives {key!r:.80}, which differs for equal objects;"
+                ' name an attribute, as in "{order.id}"'
+            )
+        return key
+
+    def _check(self, option: str, template: object) -> None:
+        parameters = self._signature.parameters
+        example = f'"{{{next(iter(parameters))}}}"' if parameters else '"all"'
+        if not isinstance(template, str):
+            raise BadRequest(f"{option} is {template!r:.80}; it must be a format string such as {example}")
+        try:
+            names = list(_field_names(template))
+        except ValueError as error:
+            raise BadRequest(f"{option} is {template!r:.80}: {error}; write it like {example}") from None
+        takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+        for name in names:
+            if name not in parameters and not (takes_any and name.isidentifier()):
+                raise BadRequest(
+                    f"{option} is {template!r:.80}, but {{{name}}} is not one of the parameters"
+                    f" ({', '.join(parameters)}); write it like {example}"
+                )
+        if template in parameters:
+            raise BadRequest(f'{option} is {template!r}, the same key for every call; write "{{{template}}}"')
+
+
+def _field_names(template: str) -> Iterator[str]:
+    """Yield the parameter of each replacement field. Raises ValueError for a malformed template."""
+    for _, field, format_spec, conversion in Formatter().parse(template):
+        if conversion not in (None, "r", "s", "a"):
+            raise ValueError(f"unknown conversion !{conversion}")
+        if field is not None:
+            yield re.split(r"[.\[]", field)[0]
+            yield from _field_names(format_spec or "")
+
+
+def key_templates(name: str, function: Callable[..., object], options: SubmitOptions) -> KeyTemplates | None:
+    """Return None if the options use neither flow control nor `unique`. Raises BadRequest."""
+    given = options.concurrency, options.rate, options.debounce, options.unique, options.fair_by or None
+    if all(one is None for one in given):
+        return None
+    signature = signature_of(function, follow_wrapped=False)
+    # A decorator that forwards (*args, **kwargs) hides the names of the parameters.
+    if all(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in signature.parameters.values()):
+        signature = signature_of(function)
+    return KeyTemplates(name, signature, options)

@@ -1,0 +1,125 @@
+"""The flow-control fields of a submitted task, and the bodies of the limits endpoints."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self, TypeAlias
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+
+from tq.broker.api.rest.models.types import OR_NULL, NameOrEmpty, Timeout
+from tq.errors import BadRequest
+from tq.parsing import parse_rate
+from tq.task import LIMIT_SIZE_MAX, FlowSpec
+
+
+def _check_rate(text: str) -> str:
+    try:
+        parse_rate(text, "it")
+    except BadRequest as error:
+        raise ValueError(error.text) from None
+    return text
+
+
+Scope: TypeAlias = Literal["queue", "type", "limit"]
+Size: TypeAlias = Annotated[int, Field(ge=1, le=LIMIT_SIZE_MAX)]
+RateText: TypeAlias = Annotated[
+    str, AfterValidator(_check_rate), Field(description="Starts per period.", examples=["100/m"])
+]
+_Key: TypeAlias = Annotated[NameOrEmpty, OR_NULL, Field(description="Each key is counted separately.")]
+_Name: TypeAlias = Annotated[NameOrEmpty, OR_NULL, Field(description="Shares the limit between task types.")]
+
+
+class _Body(BaseModel):
+    model_config = ConfigDict(strict=True, extra="forbid")
+
+
+class ConcurrencyBody(_Body):
+    """At most `limit` tasks per key run at once. `ordered` keeps the key between attempts."""
+
+    limit: Size
+    key: _Key = ""
+    name: _Name = ""
+    ordered: Annotated[bool, OR_NULL] = False
+
+    @model_validator(mode="after")
+    def _check_ordered(self) -> Self:
+        if self.ordered and self.limit != 1:
+            raise ValueError("an ordered key needs a limit of 1")
+        return self
+
+
+class RateBody(_Body):
+    """Limits the starts per key. `burst` tasks may start together after a pause."""
+
+    limit: RateText
+    key: _Key = ""
+    name: _Name = ""
+    burst: Annotated[Size, OR_NULL] = 1
+
+
+class DebounceBody(_Body):
+    """Collapses the submits for a key into one task with the latest payload."""
+
+    period_seconds: Timeout
+    key: _Key = ""
+    max_wait_seconds: Timeout | None = None
+
+
+class OverrideBody(_Body):
+    """Set `concurrency`, `rate` or both."""
+
+    concurrency: Size | None = None
+    rate: RateText | None = None
+    burst: Annotated[Size, OR_NULL] = 1
+
+
+class OverrideShown(BaseModel):
+    scope: Scope
+    name: str
+    concurrency: int | None
+    rate: str | None
+    burst: int | None
+
+
+class KeyShown(BaseModel):
+    role: Literal["concurrency", "rate", "fairness", "queue", "type"]
+    name: str
+    key: str
+    concurrency: int | None
+    rate: str | None
+    burst: int | None
+    running: int
+    waiting: int
+    holding: bool
+
+
+class LimitList(BaseModel):
+    keys: list[KeyShown]
+    overrides: list[OverrideShown]
+    total_keys: int
+
+
+def flow_of(
+    concurrency: ConcurrencyBody | None, rate: RateBody | None, fair_key: str, debounce: DebounceBody | None
+) -> FlowSpec | None:
+    if concurrency is None and rate is None and not fair_key and debounce is None:
+        return None
+    flow = FlowSpec(fair_key=fair_key)
+    if concurrency is not None:
+        flow = FlowSpec(concurrency.limit, concurrency.key, concurrency.name, concurrency.ordered, *flow[4:])
+    if rate is not None:
+        count, period_ms = parse_rate(rate.limit)
+        flow = flow._replace(
+            rate_count=count,
+            rate_period_ms=period_ms,
+            rate_burst=rate.burst,
+            rate_key=rate.key,
+            rate_name=rate.name,
+        )
+    if debounce is not None:
+        flow = flow._replace(
+            debounce_ms=debounce.period_seconds,
+            debounce_key=debounce.key,
+            debounce_max_wait_ms=debounce.max_wait_seconds or 0,
+        )
+    return flow

@@ -1,0 +1,294 @@
+"""Keeps the keys and the keyed queues in step with the life cycle of tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from heapq import heapify, heappop, heappush
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from tq.broker.machine.commands import TICK_TASKS_MAX
+from tq.broker.machine.flow import tree
+from tq.broker.machine.flow.keys import (
+    FAIRNESS,
+    LIMIT,
+    OVERRIDE_PREFIX,
+    QUEUE,
+    TYPE,
+    Key,
+    KeyId,
+    Size,
+    declared_keys,
+    effective_size,
+    row_name,
+)
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import LiveTask, TaskExtras
+from tq.broker.tables import Table
+from tq.task import IN_PROGRESS, FlowSpec
+
+if TYPE_CHECKING:
+    from tq.broker.machine.state import MachineState
+
+TIMERS_SPARE = 1_000
+"""Slack in the timer heap, beyond two entries per key, before it is rebuilt."""
+_task_count = attrgetter("tasks")
+
+
+class FlowControl:
+    """keys: those in use, caps included.
+    caps: by (scope, name).
+    roots: by (kind number, whether its tasks have fairness keys). ready: those with an eligible task.
+    debounced: (kind number, debounce key) -> the id of the task that collects the sends.
+    changed: keys whose rows this entry must write.
+    collapsed: sends collapsed by this process, for metrics.
+    """
+
+    def __init__(self, state: MachineState) -> None:
+        self._state = state
+        self.keys: dict[KeyId, Key] = {}
+        self.caps: dict[tuple[str, str], Key] = {}
+        self.overrides: dict[tuple[str, str], Size] = {}
+        self.roots: dict[tuple[int, bool], tree.Root] = {}
+        self.ready: dict[tree.Root, None] = {}
+        self.debounced: dict[tuple[int, str], bytes] = {}
+        self.timers: list[tuple[int, KeyId]] = []
+        self.changed: dict[KeyId, None] = {}
+        self.collapsed = 0
+
+    # ------------------------------------------------------------ tasks
+
+    def add(self, task: LiveTask, *, is_new: bool) -> None:
+        """Count a task that became live. A new task sets the sizes of its keys; a retried one does not."""
+        extras, flow = flow_of(task)
+        kind = task.policy.kind
+        keys = []
+        for key_id, declared in declared_keys(flow, kind.queue, kind.task_type):
+            key = self.keys.get(key_id)
+            is_first = key is None
+            if key is None:
+                key = self.keys[key_id] = Key(key_id)
+            key.tasks += 1
+            if (is_new or is_first) and key.declared != declared:
+                key.declared = declared
+                self._resize(key)
+            elif key.due_ms:
+                self._update(key)
+            keys.append(key)
+        extras.keys = tuple(keys)
+        if flow.debounce_ms:
+            self.debounced[kind.number, flow.debounce_key] = task.task_id
+
+    def enqueue(self, task: LiveTask) -> None:
+        """Queue a pending task. Keys with more tasks go nearer the root, so that each has few nodes."""
+        extras, flow = flow_of(task)
+        kind, keys = task.policy.kind, extras.keys
+        name = kind.number, bool(flow.fair_key)
+        root = self.roots.get(name)
+        if root is None:
+            root = self.roots[name] = tree.Root(kind, name[1], self.ready)
+        for key in keys:
+            key.waiting += 1
+        # An owner bypasses its key, which is closed to all other tasks.
+        is_owner = flow.is_ordered and keys[0].owner == task.task_id
+        path: Sequence[Key] = keys[1:] if is_owner else keys
+        if len(path) > 1:
+            path = sorted(path, key=_task_count, reverse=True)
+        leaf = kind.keyed[task.seq] = tree.attach(root, path, task)
+        tree.set_visible(leaf, not (is_owner and keys[0].is_full))
+
+    def dequeue(self, task: LiveTask) -> None:
+        extras, flow = flow_of(task)
+        kind = task.policy.kind
+        for key in extras.keys:
+            key.waiting -= 1
+        tree.detach(kind.keyed.pop(task.seq))
+        name = kind.number, bool(flow.fair_key)
+        if not self.roots[name].children:
+            del self.roots[name]
+
+    def start(self, task: LiveTask) -> None:
+        """Charge the keys and caps of a task that is about to be leased, and dequeue it if it is keyed."""
+        state = self._state
+        for key in self.keys_of(task):
+            key.running += 1
+            if key.size.rate_count:
+                key.count_start(task.updated_ms, state.clock_ms)
+                self.changed[key.id] = None
+            elif key.id[0] == FAIRNESS and key.waiting > 1:
+                key.turn = state.next_sequence()
+                self.changed[key.id] = None
+                for node in key.nodes.values():
+                    tree.refresh(node)
+            self._update(key)
+        if task.extras is not None and task.extras.flow is not None:
+            self.dequeue(task)
+            self._end_debounce(task)
+
+    def release(self, task: LiveTask) -> None:
+        """Free the places of a lease."""
+        for key in self.keys_of(task):
+            key.running -= 1
+            self._update(key)
+
+    def keep_order(self, task: LiveTask) -> None:
+        """Reserve an ordered task's key for its next attempt."""
+        extras, flow = flow_of(task)
+        if flow.is_ordered and not (key := extras.keys[0]).owner:
+            key.owner = task.task_id
+            self.changed[key.id] = None
+            self._update(key)
+
+    def remove(self, task: LiveTask) -> None:
+        """Forget a finished task."""
+        extras, _ = flow_of(task)
+        self._end_debounce(task)
+        for key in extras.keys:
+            key.tasks -= 1
+            if key.owner == task.task_id:
+                key.owner = b""
+                self.changed[key.id] = None
+            elif key.tasks:
+                continue
+            self._update(key)
+        extras.keys = ()
+
+    def _end_debounce(self, task: LiveTask) -> None:
+        """Later sends create a new task, even if this one is requeued or retried."""
+        extras, flow = flow_of(task)
+        if flow.debounce_ms:
+            del self.debounced[task.policy.kind.number, flow.debounce_key]
+            extras.flow = flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+
+    def keys_of(self, task: LiveTask) -> tuple[Key, ...]:
+        """Return the task's own keys, then the caps that apply to it."""
+        keys = () if task.extras is None else task.extras.keys
+        return (*keys, *self.caps_of(task.policy.kind)) if self.caps else keys
+
+    def caps_of(self, kind: ReadyQueue) -> list[Key]:
+        found = self.caps.get((QUEUE, kind.queue)), self.caps.get((TYPE, kind.task_type))
+        return [cap for cap in found if cap is not None]
+
+    # ------------------------------------------------------------ revoked leases
+
+    def hold(self, task: LiveTask) -> tuple[KeyId, ...]:
+        """Keep the places of a revoked lease, whose handler may still run. Returns what to `free` later."""
+        keys = [key for key in self.keys_of(task) if key.size.concurrency or key.is_cap]
+        for key in keys:
+            key.running += 1
+            self._update(key)
+        return tuple(key.id for key in keys)
+
+    def free(self, key_ids: Iterable[KeyId]) -> None:
+        for key_id in key_ids:
+            # A cap may have been cleared since.
+            if (key := self.keys.get(key_id)) is not None:
+                key.running -= 1
+                self._update(key)
+
+    # ------------------------------------------------------------ overrides
+
+    def set_override(self, scope: str, name: str, size: Size | None) -> None:
+        """Set an override, or clear it with None. This visits every key."""
+        self._state.write(Table.META, f"{OVERRIDE_PREFIX}{scope}/{name}", size and (scope, name, size))
+        cap_id = (scope, name, "")
+        if size is None:
+            self.overrides.pop((scope, name), None)
+            if self.caps.pop((scope, name), None) is not None:
+                del self.keys[cap_id]
+                self.changed[cap_id] = None
+                self._wake_all()
+        else:
+            self.overrides[scope, name] = size
+            if scope != LIMIT and cap_id not in self.keys:
+                cap = self.keys[cap_id] = self.caps[scope, name] = Key(cap_id)
+                cap.running = sum(kind.counts[IN_PROGRESS] for kind in self.kinds_of(cap)) + sum(
+                    cap_id in held for one in self._state.sessions.values() for held in one.revoked.values()
+                )
+        for key in [key for key_id, key in self.keys.items() if key_id[1] == name]:
+            if key.size != effective_size(key, self.overrides):
+                self._resize(key)
+
+    def kinds_of(self, cap: Key) -> Sequence[ReadyQueue]:
+        scope, name, _ = cap.id
+        if scope == QUEUE:
+            return self._state.kinds_by_queue.get(name, ())
+        return [kind for kind in self._state.kinds.values() if kind.task_type == name]
+
+    # ------------------------------------------------------------ keys
+
+    def _resize(self, key: Key) -> None:
+        size = effective_size(key, self.overrides) if self.overrides else key.declared
+        key.resize(size, self._state.clock_ms)
+        self.changed[key.id] = None
+        self._update(key)
+
+    def _update(self, key: Key) -> None:
+        """Call after any change to a key. Forgets it if it is idle."""
+        if key.tasks or key.running or key.is_cap or key.arrival_us > self._state.clock_ms * 1000:
+            self.reindex(key)
+            return
+        del self.keys[key.id]
+        if key.turn or key.id[0] != FAIRNESS:
+            self.changed[key.id] = None
+
+    def reindex(self, key: Key) -> None:
+        """Derive the key's timer, and the visibility of its tasks, from its stored state."""
+        if key.arrival_us and (due_ms := key.timer_ms()) != key.due_ms:
+            key.due_ms = due_ms
+            if due_ms:
+                self._add_timer(key)
+        is_open = not (key.is_throttled or key.owner or key.is_full)
+        if is_open != key.is_open:
+            key.is_open = is_open
+            for node in key.nodes.values():
+                tree.refresh(node)
+            if is_open and key.is_cap:
+                self._wake_all()
+        if key.owner:
+            owner = self._state.live_tasks[key.owner]
+            if (leaf := owner.policy.kind.keyed.get(owner.seq)) is not None:
+                tree.set_visible(leaf, not key.is_full)
+
+    def _wake_all(self) -> None:
+        for group in self._state.groups.values():
+            group.wake()
+
+    # ------------------------------------------------------------ timers and rows
+
+    def _add_timer(self, key: Key) -> None:
+        heappush(self.timers, (key.due_ms, key.id))
+        if len(self.timers) > 2 * len(self.keys) + TIMERS_SPARE:
+            self.timers = [(one.due_ms, one.id) for one in self.keys.values() if one.due_ms]
+            heapify(self.timers)
+
+    def next_due_ms(self) -> int | None:
+        while self.timers:
+            due_ms, key_id = self.timers[0]
+            if key_id in self.keys and self.keys[key_id].due_ms == due_ms:
+                return due_ms
+            heappop(self.timers)
+        return None
+
+    def run_timers(self) -> None:
+        """Reopen or forget up to TICK_TASKS_MAX keys, in order of time and id."""
+        budget = TICK_TASKS_MAX
+        while budget and (due_ms := self.next_due_ms()) is not None and due_ms <= self._state.clock_ms:
+            budget -= 1
+            key = self.keys[heappop(self.timers)[1]]
+            key.due_ms, key.is_throttled = 0, False
+            self.changed[key.id] = None
+            self._update(key)
+
+    def write_rows(self) -> None:
+        """Sorted, because a restored node visits keys in a different order."""
+        for key_id in sorted(self.changed):
+            key = self.keys.get(key_id)
+            self._state.write(Table.META, row_name(key_id), None if key is None else key.record())
+        self.changed.clear()
+
+
+def flow_of(task: LiveTask) -> tuple[TaskExtras, FlowSpec]:
+    extras = task.extras
+    assert extras is not None and extras.flow is not None, "the task uses flow control"
+    return extras, extras.flow

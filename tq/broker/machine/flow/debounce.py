@@ -1,0 +1,38 @@
+"""Collapses the sends for one debounce key into the task that has not started yet."""
+
+from __future__ import annotations
+
+from tq.broker.machine.flow.control import flow_of
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.state import MachineState
+from tq.broker.tables import Table
+from tq.task import BLOCKED, PENDING, SCHEDULED, FlowSpec, TaskSpec
+
+
+def debounced_due_ms(flow: FlowSpec, first_ms: int, now_ms: int) -> int:
+    """One period after this send, but no later than the maximum wait after the first."""
+    due_ms = now_ms + flow.debounce_ms
+    return min(due_ms, first_ms + flow.debounce_max_wait_ms) if flow.debounce_max_wait_ms else due_ms
+
+
+def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | None:
+    """Give the key's waiting task this payload and postpone it. Returns None if there is no such task."""
+    kind = state.kinds.get((spec.queue, spec.task_type))
+    task_id = None if kind is None else state.flow.debounced.get((kind.number, flow.debounce_key))
+    if task_id is None:
+        return None
+    task = state.live_tasks[task_id]
+    state.flow.collapsed += 1
+    state.payloads[task.seq] = spec.payload
+    state.write(Table.PAYLOAD, task.seq, spec.payload)
+    extras, _ = flow_of(task)
+    due_ms = debounced_due_ms(flow, task.created_ms, state.clock_ms)
+    if due_ms > max(extras.schedule_at_ms, state.clock_ms):
+        extras.schedule_at_ms = due_ms
+        state.touched[task.seq] = task
+        if task.state == PENDING:
+            state.flow.dequeue(task)
+        if task.state != BLOCKED:
+            state.wait_until(task, SCHEDULED, due_ms)
+            state.timers.mark_stale()
+    return task

@@ -1,0 +1,63 @@
+"""Checks the keys and the keyed queues against a recount from the tasks."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tq.broker.machine.flow.control import flow_of
+from tq.broker.machine.flow.keys import Key, KeyId, effective_size
+from tq.broker.machine.flow.tree import not_before, rank_of
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.state import MachineState
+from tq.task import PENDING
+
+
+def check_flow(state: MachineState) -> None:
+    keyed = [task for task in state.live_tasks.values() if task.extras and task.extras.flow]
+    _check_keys(state, keyed)
+    pending = [task for task in keyed if task.state == PENDING]
+    _check_roots(state, pending)
+    leaves = [leaf.task for kind in state.kinds.values() for leaf in kind.keyed.values()]
+    assert sorted(map(id, leaves)) == sorted(map(id, pending)), "exactly the pending keyed tasks are queued"
+    debounced = [task.task_id for task in keyed if flow_of(task)[1].debounce_ms]
+    assert sorted(state.flow.debounced.values()) == sorted(debounced), "a debounce key has one task"
+
+
+def _check_keys(state: MachineState, keyed: list[LiveTask]) -> None:
+    flow = state.flow
+    named = [(key, task) for task in keyed for key in flow_of(task)[0].keys]
+    assert all(flow.keys[key.id] is key for key, _ in named), "the keys of live tasks are registered"
+    tasks = Counter(key.id for key, _ in named)
+    waiting = Counter(key.id for key, task in named if task.state == PENDING)
+    running: Counter[KeyId] = Counter()
+    for session in state.sessions.values():
+        running.update(key.id for task_id in session.held for key in flow.keys_of(state.live_tasks[task_id]))
+        running.update(key_id for held in session.revoked.values() for key_id in held)
+    timers = set(flow.timers)
+    for name, key in flow.keys.items():
+        counts = tasks[name], waiting[name], running[name]
+        assert (key.tasks, key.waiting, key.running) == counts, f"counts of {name}"
+        assert key.size == effective_size(key, flow.overrides), f"size of {name}"
+        assert key.due_ms == key.timer_ms(), f"timer of {name}"
+        assert not key.due_ms or (key.due_ms, name) in timers, f"no timer for {name}"
+        assert key.tasks or key.running or key.due_ms or key.is_cap, f"{name} is idle and in memory"
+        assert key.waiting or not key.nodes, f"{name} has nodes without tasks"
+        assert key.is_open == _admits(key, None), f"{name} is open if and only if it admits a task"
+
+
+def _check_roots(state: MachineState, pending: list[LiveTask]) -> None:
+    flow = state.flow
+    ranks: dict[tuple[int, bool], list[int]] = {}
+    for task in pending:
+        extras, spec = flow_of(task)
+        eligible = ranks.setdefault((task.policy.kind.number, bool(spec.fair_key)), [])
+        if all(_admits(key, task.task_id) for key in extras.keys):
+            eligible.append(not_before(rank_of(task), extras.keys[-1].turn if spec.fair_key else 0))
+    assert ranks.keys() == flow.roots.keys(), "a root has pending tasks"
+    for name, root in flow.roots.items():
+        assert root.rank == min(ranks[name], default=None), "a root offers its best eligible task"
+    assert len(flow.ready) == sum(map(bool, ranks.values())), "ready roots are listed"
+
+
+def _admits(key: Key, task_id: bytes | None) -> bool:
+    return not key.is_full and not key.is_throttled and key.owner in (b"", task_id)

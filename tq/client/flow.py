@@ -1,0 +1,172 @@
+"""The flow-control options of a task, and their conversion to a FlowSpec."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from hashlib import blake2b
+from typing import Any, TypeAlias
+
+from tq.errors import BadRequest
+from tq.messages.flow import SetLimit
+from tq.parsing import Duration, duration_ms, parse_rate
+from tq.retry import DELAY_MS_MAX
+from tq.task import LIMIT_SIZE_MAX, NAME_CHARS_MAX, FlowSpec
+
+_READABLE_CHARS = 200
+
+
+@dataclass(frozen=True)
+class Concurrency:
+    """At most `limit` tasks per key run at once, across all workers.
+
+    key: in a decorator, a format string over the function's parameters. In a `Task`, a literal.
+    name: shares the limit between task types.
+    ordered: also keep the key while a task waits for its retry. Needs a limit of 1.
+    """
+
+    limit: int
+    key: str = ""
+    _: KW_ONLY
+    name: str = ""
+    ordered: bool = False
+
+    def __post_init__(self) -> None:
+        example = 'Concurrency(2, key="{tenant}")'
+        _check_size(self.limit, "concurrency", example)
+        _check_texts(self.key, self.name, example)
+        if self.ordered and self.limit != 1:
+            raise BadRequest(
+                f"an ordered key needs a concurrency of 1, not {self.limit};"
+                ' write Concurrency(1, key="{account}", ordered=True)'
+            )
+
+
+@dataclass(frozen=True)
+class Rate:
+    """Limits the starts per key across all workers, to a rate such as "10/s", "100/m" or "5/10s".
+
+    key, name: see `Concurrency`.
+    burst: how many tasks may start together after a pause.
+    """
+
+    rate: str
+    key: str = ""
+    _: KW_ONLY
+    name: str = ""
+    burst: int = 1
+
+    def __post_init__(self) -> None:
+        example = 'Rate("100/m", key="{tenant}", burst=10)'
+        parse_rate(self.rate)
+        _check_size(self.burst, "burst", example)
+        _check_texts(self.key, self.name, example)
+
+
+@dataclass(frozen=True)
+class Debounce:
+    """Collapses the sends for a key into one task with the latest arguments, due `period` after the last.
+
+    key: see `Concurrency`.
+    max_wait: the task is due at most this long after the first send.
+    """
+
+    period: Duration
+    key: str = ""
+    _: KW_ONLY
+    max_wait: Duration | None = None
+
+    def __post_init__(self) -> None:
+        example = 'Debounce("2s", key="{doc_id}", max_wait="1m")'
+        _check_texts(self.key, "", example)
+        for name, value in (("debounce", self.period), ("max_wait", self.max_wait)):
+            if (name == "debounce" or value is not None) and not 0 < _ms(value, name) <= DELAY_MS_MAX:
+                raise BadRequest(f"{name} is {value!r}; it must be from 1 ms to a year, as in {example}")
+
+
+ConcurrencyLike: TypeAlias = Concurrency | int
+RateLike: TypeAlias = Rate | str
+DebounceLike: TypeAlias = Debounce | Duration
+
+
+def flow_spec(
+    concurrency: ConcurrencyLike | None = None,
+    rate: RateLike | None = None,
+    fair_by: str = "",
+    debounce: DebounceLike | None = None,
+    *,
+    key_of: Callable[[str], str] | None = None,
+) -> FlowSpec | None:
+    """Validate the options, or return None if none is set. `key_of` replaces `fit_key`. Raises BadRequest."""
+    if concurrency is None and rate is None and debounce is None and fair_by in ("", None):
+        return None
+    key_of = key_of or fit_key
+    _check_texts(fair_by or "", "", 'fair_by="{tenant}"')
+    fields: dict[str, Any] = {"fair_key": key_of(fair_by or "")}
+    if concurrency is not None:
+        one = concurrency if isinstance(concurrency, Concurrency) else Concurrency(concurrency)
+        fields.update(concurrency=one.limit, concurrency_key=key_of(one.key), concurrency_name=one.name)
+        fields.update(is_ordered=bool(one.ordered))
+    if rate is not None:
+        rate = rate if isinstance(rate, Rate) else Rate(rate)
+        fields["rate_count"], fields["rate_period_ms"] = parse_rate(rate.rate)
+        fields.update(rate_burst=rate.burst, rate_key=key_of(rate.key), rate_name=rate.name)
+    if debounce is not None:
+        debounce = debounce if isinstance(debounce, Debounce) else Debounce(debounce)
+        fields.update(debounce_ms=_ms(debounce.period, "debounce"), debounce_key=key_of(debounce.key))
+        fields.update(debounce_max_wait_ms=_ms(debounce.max_wait, "max_wait"))
+    return FlowSpec(**fields)
+
+
+def fit_key(key: str) -> str:
+    """Return the key or, if it is too long or not printable, its beginning and a hash."""
+    if len(key) <= NAME_CHARS_MAX and key.isprintable():
+        return key
+    digest = blake2b(key.encode(errors="surrogatepass"), digest_size=16).hexdigest()
+    return f"{''.join(filter(str.isprintable, key[:_READABLE_CHARS]))}#{digest}"
+
+
+def clear_request(queue: str | None, task_type: str | None, name: str | None) -> SetLimit:
+    """Build the request that clears an override. Raises BadRequest unless exactly one target is given."""
+    targets = (("queue", queue), ("type", task_type), ("limit", name))
+    given = [SetLimit(scope, target) for scope, target in targets if target is not None]
+    if len(given) != 1:
+        raise BadRequest("an override applies to a queue, a task type or a limit's name; give exactly one")
+    return given[0]
+
+
+def set_request(target: SetLimit, concurrency: int | None, rate: str | None, burst: int) -> SetLimit:
+    """Add the sizes to a request from `clear_request`. Raises BadRequest."""
+    if concurrency is None and rate is None:
+        raise BadRequest("an override needs a concurrency such as 5, a rate such as 10/s, or both")
+    if concurrency is not None:
+        target = target._replace(concurrency=Concurrency(concurrency).limit)
+    if rate is None:
+        if burst != 1:
+            raise BadRequest("burst is given without a rate")
+        return target
+    count, period_ms = parse_rate(rate)
+    return target._replace(
+        rate_count=count, rate_period_ms=period_ms, rate_burst=Rate(rate, burst=burst).burst
+    )
+
+
+def _ms(value: Duration | None, name: str) -> int:
+    return 0 if value is None else duration_ms(value, name)
+
+
+def _check_size(value: object, name: str, example: str) -> None:
+    if type(value) is not int or not 1 <= value <= LIMIT_SIZE_MAX:
+        raise BadRequest(
+            f"{name} is {value!r:.80}; it must be a number from 1 to {LIMIT_SIZE_MAX}, as in {example}"
+        )
+
+
+def _check_texts(key: object, name: object, example: str) -> None:
+    if not isinstance(key, str):
+        raise BadRequest(f"the key is {key!r:.80}; it must be a string, as in {example}")
+    if not isinstance(name, str) or fit_key(name) != name:
+        raise BadRequest(
+            f"name is {name!r:.80}; it must be at most {NAME_CHARS_MAX} printable characters,"
+            ' such as "vendor"'
+        )
