@@ -29,6 +29,7 @@ nav:
       - Migrate from rustq: rustq.md
   - Reference:
       - Python clients: client.md
+      - Flow control: flow-control.md
       - Schedules: schedules.md
       - Key-value store and topics: kv.md
       - tq-admin: admin.md

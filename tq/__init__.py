@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tq.app.options import Retry
     from tq.client.aio import AsyncClient
     from tq.client.aio import AsyncClient as TaskQueueAsyncClient
+    from tq.client.flow import Concurrency, Debounce, Rate
     from tq.client.info import TaskInfo
     from tq.client.sync import Client
     from tq.client.sync import Client as TaskQueueClient
@@ -46,6 +47,9 @@ if TYPE_CHECKING:
 _EXPORTS = {
     "App": "tq.app.app:App",
     "Retry": "tq.app.options:Retry",
+    "Concurrency": "tq.client.flow:Concurrency",
+    "Debounce": "tq.client.flow:Debounce",
+    "Rate": "tq.client.flow:Rate",
     "Snooze": "tq.app.control:Snooze",
     "RetryLater": "tq.app.control:RetryLater",
     "Fatal": "tq.app.control:Fatal",
@@ -92,6 +96,8 @@ __all__ = [
     "BrokerUnavailable",
     "Cause",
     "Client",
+    "Concurrency",
+    "Debounce",
     "Fatal",
     "Handle",
     "InvalidStatus",
@@ -104,6 +110,7 @@ __all__ = [
     "Priority",
     "ProtocolError",
     "QueueFull",
+    "Rate",
     "RateLimited",
     "Retry",
     "RetryLater",

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from tq.app.cron import Cron
 from tq.app.definition import TRIAL_ID, Definition
+from tq.app.key_templates import key_templates
 from tq.app.serialization import pack_arguments
 from tq.app.signature import Signature
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
+from tq.client.task import Task
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.messages import ScheduleSpec
@@ -21,7 +23,6 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.handle import Handle
     from tq.app.options import SubmitOptions
-    from tq.client.task import Task
 
 
 class AppSchedules:
@@ -85,7 +86,9 @@ def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) 
     timing = definition.cron
     options = options.merged({"metadata": {"every" if isinstance(timing, Interval) else "cron": str(timing)}})
     payload = pack_arguments((), {}, of="a periodic task")
-    return options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
+    task = options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
+    keys = key_templates(definition.name, definition.function, options)
+    return task if keys is None else Task.from_spec(keys.apply(task.spec_with(b""), (), {}))
 
 
 def declared_spec(definition: Definition) -> ScheduleSpec:

@@ -87,6 +87,8 @@ def _chunks(
 def packed_bytes_max(spec: TaskSpec) -> int:
     """Return an upper bound on the encoded size, at 4 bytes per character."""
     size = _FIELDS_BYTES_MAX + len(spec.payload) + 4 * (len(spec.task_type) + len(spec.queue))
+    if spec.flow is not None:
+        size += sum(4 * len(field) + 3 if isinstance(field, str) else 9 for field in spec.flow)
     if spec.unique_key or spec.dependencies or spec.metadata or spec.retry:
         size += 4 * len(spec.unique_key) + _DEPENDENCY_BYTES * len(spec.dependencies)
         size += _extras_bytes_max(spec)

@@ -17,6 +17,7 @@ from uuid import UUID
 from tq import ids, messages
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
+from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
 from tq.client.info import TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
 from tq.client.sync_kv import KeyValue
@@ -157,6 +158,10 @@ class Client:
         unique_ttl: Duration | None = None,
         metadata: Mapping[str, str] = _NO_METADATA,
         result_ttl: Duration | None = None,
+        concurrency: ConcurrencyLike | None = None,
+        rate: RateLike | None = None,
+        fair_by: str = "",
+        debounce: DebounceLike | None = None,
         call_timeout: Duration | None = None,
     ) -> str:
         """Submit a task and return its id once it is durable (on a quorum, in a cluster).
@@ -173,6 +178,7 @@ class Client:
         expires_at: the task expires if it has not started by then.
         unique_key: return the id of the task with this key if it is unfinished or within its `unique_ttl`.
         result_ttl: how long to keep the task after it completes, instead of the broker's retention.
+        concurrency, rate, fair_by, debounce: flow control, with literal keys; see `tq.Concurrency`.
 
         Raises BadRequest, PayloadTooLarge or PermissionDenied immediately, and QueueFull, RateLimited or
         BrokerUnavailable after retrying until the deadline. OutcomeUnknown names the id to resubmit with.
@@ -194,6 +200,7 @@ class Client:
             unique_ttl=unique_ttl,
             metadata=metadata,
             result_ttl=result_ttl,
+            flow=flow_spec(concurrency, rate, fair_by, debounce),
         )
         if isinstance(task_type, Task):
             if task_id is not None or spec != TaskSpec(spec.task_id, spec.task_type):
@@ -369,6 +376,36 @@ class Client:
     def resume_queue(self, queue: str, *, call_timeout: Duration | None = None) -> None:
         """Resume dispatching from a queue."""
         self._call(messages.ResumeQueue(queue), messages.Done, call_timeout)
+
+    def limits(self, limit: int = 100, *, call_timeout: Duration | None = None) -> messages.Limits:
+        """List the flow-control keys with the most waiting tasks, and every override."""
+        return self._call(messages.ListLimits(limit), messages.Limits, call_timeout)
+
+    def set_limit(
+        self,
+        *,
+        queue: str | None = None,
+        task_type: str | None = None,
+        name: str | None = None,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        burst: int = 1,
+        call_timeout: Duration | None = None,
+    ) -> None:
+        """Set or replace the override of one queue, task type or named limit."""
+        request = set_request(clear_request(queue, task_type, name), concurrency, rate, burst)
+        self._call(request, messages.Done, call_timeout)
+
+    def clear_limit(
+        self,
+        *,
+        queue: str | None = None,
+        task_type: str | None = None,
+        name: str | None = None,
+        call_timeout: Duration | None = None,
+    ) -> None:
+        """Clear an override. A missing one is not an error."""
+        self._call(clear_request(queue, task_type, name), messages.Done, call_timeout)
 
     # ------------------------------------------------------------ administration
 

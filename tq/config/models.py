@@ -351,6 +351,12 @@ class WorkerSection:
         "Queues to consume. Default: those of the App's tasks, and the default queue.",
         flag="queues QUEUE[,...]",
     )
+    queue_weights: tuple[str, ...] = setting(
+        (),
+        Listed(_NAME),
+        "Share the worker between queues, such as high=5,default=1. Default: priority, then FIFO.",
+        flag="queue-weights QUEUE=N[,...]",
+    )
     worker_id: str | None = setting(
         None,
         Optional(_NAME, "host and process id"),

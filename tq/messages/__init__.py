@@ -31,6 +31,7 @@ from tq.messages.admin import (
     Series,
     TypeStats,
 )
+from tq.messages.flow import LimitKey, LimitOverride, Limits, ListLimits, SetLimit
 from tq.messages.kv import (
     KvChange,
     KvChanged,
@@ -127,6 +128,8 @@ Request: TypeAlias = (
     | Purge
     | PauseQueue
     | ResumeQueue
+    | ListLimits
+    | SetLimit
     | GetStats
     | ListWorkers
     | GetCluster
@@ -187,6 +190,7 @@ Reply: TypeAlias = (
     | Drained
     | Series
     | Queues
+    | Limits
     | Failures
     | DeadLetters
     | Changed
@@ -248,8 +252,12 @@ __all__ = [
     "KvWritten",
     "Latency",
     "LEADER",
+    "LimitKey",
+    "LimitOverride",
+    "Limits",
     "LINEARIZABLE",
     "ListFailures",
+    "ListLimits",
     "ListQueues",
     "ListSchedules",
     "ListTasks",
@@ -283,6 +291,7 @@ __all__ = [
     "ScheduleView",
     "Series",
     "SetCapacity",
+    "SetLimit",
     "SetSchedule",
     "Settle",
     "Settled",

@@ -75,6 +75,8 @@ class FrameType(IntEnum):
     UNSUBSCRIBE = 62
     TOPIC_MESSAGE = 63
     PREFETCH = 65
+    LIST_LIMITS = 66
+    SET_LIMIT = 67
     SET_SCHEDULE = 73
     DECLARE_SCHEDULES = 74
     LIST_SCHEDULES = 75
@@ -233,6 +235,24 @@ _TABLE = (
         permission=Permission.ADMIN,
         idempotency=Idempotency.SAFE_WRITE,
         route=Route.LEADER,
+    ),
+    Operation(
+        messages.ListLimits,
+        reply=messages.Limits,
+        frame=FrameType.LIST_LIMITS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.SetLimit,
+        reply=messages.Done,
+        frame=FrameType.SET_LIMIT,
+        permission=Permission.ADMIN,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        since=2,
     ),
     Operation(
         messages.GetStats,

@@ -80,6 +80,7 @@ class WorkerOptions:
     app_path: MODULE:APP, which child processes import. Required for tasks of kind `process`.
     metrics_port: None disables metrics, and 0 picks a free port.
     max_tasks, max_memory: limits after which the worker exits to be replaced. Memory is RSS in bytes.
+    queue_weights: (queue, weight). Unless `queues` is set, these are served as well as the app's.
     prefetch: the most tasks to hold beyond the slots. The actual number adapts.
     startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
     """
@@ -99,6 +100,7 @@ class WorkerOptions:
     max_memory: int | None = None
     startup: StartupSettings | None = None
     prefetch: int = 1_000
+    queue_weights: tuple[tuple[str, int], ...] = ()
 
 
 class Worker:
@@ -468,15 +470,20 @@ def _exit_code_of(failure: BaseException | None) -> int:
 def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
     if not registry:
         raise BadRequest("the app has no tasks; is the module that defines them imported?")
+    weighted = [queue for queue, _ in options.queue_weights]
+    queues = options.queues or tuple(dict.fromkeys((*registry.queues, *weighted)))
+    if unserved := [queue for queue in weighted if queue not in queues]:
+        raise BadRequest(f"--queue-weights names {unserved[0]!r}, which is not in --queues")
     host, pid = socket.gethostname(), os.getpid()
     return WorkerIdentity(
         session_id=ids.new_id(),
         worker_id=options.worker_id or f"{host}-{pid}",
-        queues=options.queues or registry.queues,
+        queues=queues,
         task_types=tuple(sorted(registry)),
         heartbeat_ms=options.heartbeat_ms,
         host=host,
         pid=pid,
         version=VERSION,
         any_type=registry.fallback is not None,
+        queue_weights=options.queue_weights,
     )

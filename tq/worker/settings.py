@@ -9,6 +9,7 @@ from tq.app.definition import Kind
 from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
 from tq.config import WorkerConfig, WorkerSection
+from tq.parsing import parse_queue_weights
 from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import WorkerOptions
 from tq.worker.startup import StartupSettings
@@ -20,6 +21,7 @@ def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOp
         prefetch=section.prefetch,
         kind=cast("Kind", section.kind),
         queues=section.queues,
+        queue_weights=parse_queue_weights(section.queue_weights),
         worker_id=section.worker_id or "",
         heartbeat_ms=round(section.heartbeat_interval_secs * 1000),
         grace_s=section.graceful_shutdown_timeout_secs,

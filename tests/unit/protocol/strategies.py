@@ -34,6 +34,7 @@ from tq.messages import (
     Import,
     Latency,
     ListFailures,
+    ListLimits,
     ListQueues,
     ListTasks,
     ListWorkers,
@@ -51,6 +52,7 @@ from tq.messages import (
     Retry,
     RetryMany,
     SetCapacity,
+    SetLimit,
     Settle,
     SettleItem,
     Submit,
@@ -63,7 +65,7 @@ from tq.messages import (
 )
 from tq.messages.kv import KvItem
 from tq.retry import DELAY_MS_MAX, RetryPolicy
-from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
+from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
 
 ids = st.binary(min_size=16, max_size=16)
 numbers = st.integers(0, 2**63 - 1)
@@ -119,6 +121,7 @@ tasks = (
         unique_ttl_ms=delays,
         metadata=maps,
         result_ttl_ms=delays,
+        flow=st.none() | st.builds(FlowSpec, st.integers(0, 1000), names, fair_key=names),
     )
     .map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
     .map(lambda task: task._replace(delay_ms=0) if task.schedule_at_ms else task)
@@ -314,6 +317,8 @@ requests = st.one_of(
     st.builds(Purge, st.integers(1, 9), numbers, lines, lines, st.integers(1, 10_000)),
     st.builds(PauseQueue, names, lines),
     st.builds(ResumeQueue, names),
+    st.builds(ListLimits, st.integers(0, 1000)),
+    st.builds(SetLimit, names, names, st.integers(0, 1000), st.integers(0, 1000)),
     st.sampled_from([ListWorkers(), GetHealth(), GetSeries(), ListQueues(), Deregister(), Ping()]),
     st.builds(Backup, names),
     st.builds(

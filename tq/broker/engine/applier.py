@@ -146,7 +146,8 @@ class WriteBuffer:
         found: dict[int, bytes] = {}
         missing: list[int] = []
         for seq in seqs:
-            for batch in self._batches:
+            # Newest first, because a debounced send replaces the payload.
+            for batch in reversed(self._batches):
                 if seq in batch.payloads:
                     found[seq] = batch.payloads[seq]
                     break

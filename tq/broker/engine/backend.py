@@ -15,6 +15,7 @@ from tq.broker.engine.applier import Applier
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.flow_handlers import FlowHandlers, measure_flow
 from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.leadership import on_elected, on_step_down, renew_leases
 from tq.broker.engine.primitives import Primitives
@@ -222,6 +223,7 @@ class NativeBackend:
         """Merge the request tables of all components."""
         return {
             **TaskHandlers(self._loop, self._proposer, self._limits, self._state).handlers(),
+            **FlowHandlers(self._state, self._proposer).handlers(),
             **self._workers.handlers(),
             **self._reader.handlers(),
             **self._admin.handlers(),
@@ -248,7 +250,11 @@ class NativeBackend:
             now_ms=self._now_ms(),
             workers=self._registry.connected_count(),
             commits=self._proposer.commits,
-        )._replace(primitives=self._primitives.measures(), schedules=self._schedules.measures())
+        )._replace(
+            primitives=self._primitives.measures(),
+            schedules=self._schedules.measures(),
+            flow=measure_flow(self._state),
+        )
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
         return self._applier.count_new(tasks)

@@ -25,6 +25,7 @@ from tq.broker.machine.commands import (
     PutSchedule,
     RaiseVersion,
     ReclaimFields,
+    SetQueueWeights,
     SettleTasks,
     SubmitTasks,
     UpdatePrefetch,
@@ -37,11 +38,12 @@ from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
 from tq.messages import SettleItem
-from tq.task import Attempt, Counters, EndedTask, TaskSpec
+from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec
 
 ENTRY_FORMAT = 1
 
 _SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "dependencies"))
+_SPEC_FLOW = TaskSpec._fields.index("flow")
 _SPEC_BASE_WIDTH = TaskSpec._fields.index("metadata") + 1
 _SPEC_ADDED_DEFAULTS = TaskSpec(b"", "")[_SPEC_BASE_WIDTH:]
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
@@ -95,6 +97,8 @@ def _decode_task_spec(row: list[Any]) -> TaskSpec:
         row[_SPEC_RETRY] = decode_retry_policy(row[_SPEC_RETRY])
     if len(row) > _SPEC_DEPENDENCIES:
         row[_SPEC_DEPENDENCIES] = tuple(row[_SPEC_DEPENDENCIES])
+    if len(row) > _SPEC_FLOW and row[_SPEC_FLOW] is not None:
+        row[_SPEC_FLOW] = FlowSpec(*row[_SPEC_FLOW])
     return TaskSpec(*row)
 
 
@@ -136,6 +140,7 @@ _DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
     DeleteTasks: lambda fields: DeleteTasks(tuple(fields[0]), *fields[1:]),
     FreeKinds: lambda fields: FreeKinds(tuple(fields[0])),
     ImportTasks: _decode_import,
+    SetQueueWeights: lambda fields: SetQueueWeights(fields[0], tuple(map(tuple, fields[1]))),
     RaiseVersion: _decode_raise_version,
     PutSchedule: lambda fields: PutSchedule(decode_schedule_spec(fields[0]), *fields[1:]),
     FireSchedule: lambda fields: FireSchedule(

@@ -32,6 +32,7 @@ from tq.broker.machine.commands import (
     DrainSessions,
     ExtendLeases,
     OpenSession,
+    SetQueueWeights,
     SettleTasks,
     UpdatePrefetch,
 )
@@ -112,6 +113,9 @@ class WorkerHandlers:
         if request.any_type and (error := self._proposer.check_version(2, "Register.any_type")):
             answer(error)
             return
+        if request.queue_weights and (error := self._proposer.check_version(2, "Register.queue_weights")):
+            answer(error)
+            return
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
         # An open claim may belong to the old connection; new leases must go to this one.
@@ -144,6 +148,8 @@ class WorkerHandlers:
             request.version,
         )
         self._proposer.add(command, registered)
+        if request.queue_weights:
+            self._proposer.add(SetQueueWeights(request.session_id, request.queue_weights), ignore_reply)
 
     def heartbeat(self, peer: Peer, request: Heartbeat, answer: ReplyCallback) -> None:
         session_id = self._session_of(peer, answer)

@@ -232,6 +232,24 @@ class ReclaimFields(NamedTuple):
     next_field: str | None
 
 
+class SetOverride(NamedTuple):
+    """See the SetLimit request. Reply: Done or BadRequest."""
+
+    scope: str
+    name: str
+    concurrency: int = 0
+    rate_count: int = 0
+    rate_period_ms: int = 1_000
+    rate_burst: int = 1
+
+
+class SetQueueWeights(NamedTuple):
+    """Share a session between its queues by (queue, weight). Reply: Done or LeaseLost."""
+
+    session_id: bytes
+    weights: tuple[tuple[str, int], ...]
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -251,6 +269,8 @@ Command: TypeAlias = (
     | ChangeTask
     | UpdatePrefetch
     | FreeKinds
+    | SetOverride
+    | SetQueueWeights
     | PutSchedule
     | FireSchedule
     | SetSchedulePause
@@ -286,6 +306,8 @@ COMMAND_CODES: dict[type[Command], int] = {
     DeleteField: 24,
     ExpireFields: 25,
     ReclaimFields: 26,
+    SetOverride: 30,
+    SetQueueWeights: 31,
     PutSchedule: 35,
     FireSchedule: 36,
     SetSchedulePause: 37,
@@ -303,6 +325,8 @@ KV_VERSION = 2
 GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     ChangeTask: (2, "UpdateTask"),
     UpdatePrefetch: (2, "Prefetch"),
+    SetOverride: (2, "SetLimit"),
+    SetQueueWeights: (2, "queue weights"),
     FreeKinds: (2, "freeing queue and task type names"),
     PutSchedule: (SCHEDULES_VERSION, "a schedule"),
     FireSchedule: (SCHEDULES_VERSION, "a schedule"),

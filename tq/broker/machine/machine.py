@@ -14,7 +14,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
-from tq.broker.machine.handlers import control, prefetch, sessions, settle, submit, tick
+from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
 from tq.broker.machine.kv_rows import KvRows
@@ -29,6 +29,7 @@ from tq.task import COMPLETED
 
 _HANDLERS = (
     control.HANDLERS
+    | flow.HANDLERS
     | prefetch.HANDLERS
     | sessions.HANDLERS
     | settle.HANDLERS
@@ -92,6 +93,8 @@ class Machine:
         if self.state.deferred:
             return self.state.clock_ms
         timers, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
+        if self.state.flow.timers and (keys := self.state.flow.next_due_ms()) is not None:
+            timers = keys if timers is None else min(timers, keys)
         if timers is None or deadlines is None:
             return deadlines if timers is None else timers
         return min(timers, deadlines)

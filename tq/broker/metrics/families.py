@@ -69,6 +69,11 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         yield _counter("tq_schedule_skips", "Due times left out for an earlier run.", schedules.skipped)
     if measures.primitives is not None:
         yield from _of_primitives(measures.primitives)
+    if (flow := measures.flow) is not None:
+        yield _gauge("tq_flow_keys", "Concurrency, rate and fairness keys in use.", flow.keys)
+        yield _gauge("tq_flow_pending_tasks", "Pending tasks that use flow control.", flow.pending)
+        yield _gauge("tq_flow_overrides", "Limits set by operators.", flow.overrides)
+        yield _counter("tq_flow_debounced", "Sends collapsed into a waiting task.", flow.collapsed)
 
 
 def _of_primitives(measures: PrimitiveSamples) -> Iterator[Metric]:

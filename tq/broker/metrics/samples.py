@@ -79,6 +79,15 @@ class PrimitiveSamples(NamedTuple):
     dropped_messages: int
 
 
+class FlowSamples(NamedTuple):
+    """Metrics of flow control. Limit names and keys are never labels."""
+
+    keys: int
+    pending: int
+    overrides: int
+    collapsed: int
+
+
 class BackendSamples(NamedTuple):
     """A backend's metrics. Counters start with the process, and labels are already capped.
 
@@ -99,6 +108,7 @@ class BackendSamples(NamedTuple):
     cluster_version: int = 0
     primitives: PrimitiveSamples | None = None
     schedules: ScheduleSamples | None = None
+    flow: FlowSamples | None = None
 
 
 class LogSamples(NamedTuple):

@@ -37,6 +37,7 @@ class SessionTakeover:
             session_id=bytes.fromhex(identity["session_id"]),
             queues=tuple(identity["queues"]),
             task_types=tuple(identity["task_types"]),
+            queue_weights=(),  # the session keeps its weights
         )
         self._tls = startup.tls_context()
         if settings["uses_tls"] and self._tls is None:

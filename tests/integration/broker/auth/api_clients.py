@@ -58,6 +58,7 @@ from tq.messages import (
     KvUnwatch,
     KvWatch,
     ListFailures,
+    ListLimits,
     ListQueues,
     ListSchedules,
     ListTasks,
@@ -75,6 +76,7 @@ from tq.messages import (
     Retry,
     RetryMany,
     SetCapacity,
+    SetLimit,
     SetSchedule,
     Settle,
     Submit,
@@ -219,6 +221,8 @@ CALLS: dict[RequestType, tuple[str, str, object]] = {
     Purge: ("POST", "/tasks/purge", {"status": "completed"}),
     PauseQueue: ("POST", "/queues/mail/pause", {"reason": "test"}),
     ResumeQueue: ("POST", "/queues/mail/resume", None),
+    ListLimits: ("GET", "/limits", None),
+    SetLimit: ("DELETE", "/limits/queue/mail", None),
 }
 """Method, path under /api/v1 and body for each request type."""
 
@@ -302,6 +306,8 @@ UNARY: dict[RequestType, tuple[str, object]] = {
     UpdateTask: ("UpdateTask", pb.UpdateTaskRequest(task_id=TASK, run_now=True)),
     Cancel: ("CancelTask", pb.CancelTaskRequest(task_id=TASK)),
     ListTasks: ("ListTasks", pb.ListTasksRequest()),
+    ListLimits: ("ListLimits", pb.ListLimitsRequest()),
+    SetLimit: ("SetLimit", pb.LimitOverride(scope="queue", name="mail")),
     SetSchedule: ("SetSchedule", schedules_pb2.SetScheduleRequest(name="s", task={"task_type": "t"})),
     ListSchedules: ("ListSchedules", schedules_pb2.ListSchedulesRequest()),
     PauseSchedule: ("PauseSchedule", schedules_pb2.ScheduleName(name="s")),

@@ -37,7 +37,9 @@ from tq.broker.machine.commands import (
     RetireSchedule,
     RetryTask,
     RunSchedule,
+    SetOverride,
     SetPause,
+    SetQueueWeights,
     SetSchedulePause,
     SettleTasks,
     SubmitTasks,
@@ -201,6 +203,8 @@ def test_numbers_of_commands_in_the_log_never_change() -> None:
         DeleteField: 24,
         ExpireFields: 25,
         ReclaimFields: 26,
+        SetOverride: 30,
+        SetQueueWeights: 31,
         FreeKinds: 20,
     } == COMMAND_CODES
 

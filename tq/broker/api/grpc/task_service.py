@@ -16,6 +16,7 @@ from tq.broker.api.grpc.dispatch import (
     parse,
     unary_handler,
 )
+from tq.broker.api.grpc.limits import limit_handlers
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.events import EVENTS_MAX, EventBus, Subscription
 from tq.broker.service import Caller
@@ -72,6 +73,7 @@ class TaskQueue:
             "UpdateTask": unary_handler(calls, pb.UpdateTaskRequest, _update_of, _updated, needs=UpdateTask),
             "ListTasks": unary_handler(calls, pb.ListTasksRequest, _list_of, _page, needs=ListTasks),
             "GetStats": unary_handler(calls, pb.GetStatsRequest, _get_stats_of, _stats, needs=GetStats),
+            **limit_handlers(calls),
         }
 
     def _submit_of_one(self, message: pb.SubmitTaskRequest, headers: Mapping[str, str]) -> Submit:

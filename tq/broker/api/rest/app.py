@@ -32,6 +32,7 @@ from tq.broker.api.rest.routes.dashboard import DashboardFiles, load_dashboard
 from tq.broker.api.rest.routes.docs import ApiDocs
 from tq.broker.api.rest.routes.events import KEY_CHECK_S, add_event_routes
 from tq.broker.api.rest.routes.health import RenderMetrics, add_health_routes
+from tq.broker.api.rest.routes.limits import add_limit_routes
 from tq.broker.api.rest.routes.schedules import add_schedule_routes
 from tq.broker.api.rest.routes.tasks import (
     SubmitHandlers,
@@ -113,6 +114,7 @@ def make_fastapi(
     add_admin_routes(api, dispatcher, context.bodies)
     add_bulk_routes(api, dispatcher, context.bodies)
     add_cluster_routes(api, dispatcher, context.bodies)
+    add_limit_routes(api, dispatcher, context.bodies)
     add_overview_routes(api, dispatcher, context.node_id)
     add_schedule_routes(api, dispatcher, context.bodies, context.new_id)
     add_task_routes(api, dispatcher, context.bodies, submits)

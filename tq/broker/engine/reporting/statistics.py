@@ -155,6 +155,8 @@ def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
     # Avoid a call per priority: 100 kinds can have 25,600 of them, and this runs every second.
     since = [bucket[0].updated_ms for bucket in kind.buckets.values() if bucket]
     since += [heap[0][1].updated_ms for heap in kind.requeued.values()]
+    if kind.keyed:
+        since.append(next(iter(kind.keyed.values())).task.updated_ms)
     return max(now_ms - min(since), 0) if since else 0
 
 

@@ -53,6 +53,7 @@ from tq.messages import (
     Import,
     Latency,
     ListFailures,
+    ListLimits,
     ListQueues,
     ListTasks,
     ListWorkers,
@@ -70,6 +71,7 @@ from tq.messages import (
     Retry,
     RetryMany,
     Series,
+    SetLimit,
     Settle,
     SettleItem,
     Stats,
@@ -82,6 +84,7 @@ from tq.messages import (
     Watch,
     Watching,
     Workers,
+    flow,
 )
 from tq.protocol.events import Welcomed
 
@@ -202,6 +205,8 @@ DEFAULT_REPLIES: dict[type[Request], Reply | TqError] = {
     Purge: Purged(0, False),
     PauseQueue: Done(),
     ResumeQueue: Done(),
+    ListLimits: flow.Limits((), (), 0),
+    SetLimit: Done(),
     GetStats: STATS,
     ListWorkers: Workers(()),
     GetCluster: Cluster((), ""),

@@ -19,7 +19,7 @@ from tests.system.broker.api.dashboard.site import Site, Tab
 FILE_LINES_MAX = 800
 OTHERS = {
     f"/{name}.js"
-    for name in ("overview", "tasks", "task", "workers", "queues", "schedules", "dlq", "cluster")
+    for name in ("overview", "tasks", "task", "workers", "queues", "schedules", "limits", "dlq", "cluster")
 }
 DASHBOARD = Path(tq.broker.api.__file__).parent / "dashboard"
 VALUES: list[Any] = [

@@ -46,7 +46,7 @@ export function setAskForKey(prompt) {
 
 /**
  * Send a request and return its JSON body. Throws ApiError, or the abort reason of `signal`.
- * @param {'GET'|'POST'|'PATCH'|'DELETE'} method
+ * @param {'GET'|'POST'|'PUT'|'PATCH'|'DELETE'} method
  * @param {string} path
  * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined, accept?: number[]}} [options] accept:
  *   error statuses to treat as success

@@ -31,6 +31,7 @@ const PAGES = /** @type {[RegExp, PageLoader][]} */ ([
   [/^\/workers$/, async () => (await import('../pages/workers.js')).workers],
   [/^\/queues$/, async () => (await import('../pages/queues.js')).queues],
   [/^\/schedules$/, async () => (await import('../pages/schedules.js')).schedules],
+  [/^\/limits$/, async () => (await import('../pages/limits.js')).limits],
   [/^\/dlq$/, async () => (await import('../pages/dlq.js')).dlq],
   [/^\/cluster$/, async () => (await import('../pages/cluster.js')).cluster],
 ]);

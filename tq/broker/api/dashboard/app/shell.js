@@ -16,6 +16,7 @@ const LINKS = /** @type {const} */ ([
   ['/workers', 'workers', 'Workers'],
   ['/queues', 'queues', 'Queues'],
   ['/schedules', 'schedules', 'Schedules'],
+  ['/limits', 'limits', 'Limits'],
   ['/dlq', 'dlq', 'Dead letters'],
   ['/cluster', 'cluster', 'Cluster'],
 ]);

@@ -13,6 +13,7 @@ const PATHS = /** @type {const} */ ({
   overview: 'M2 9.5h3l2-6 3 9 2-4.5h2',
   tasks: 'M2.5 4h11M2.5 8h11M2.5 12h7',
   workers: 'M3 3h10v10H3zM6 6h4v4H6zM6 1v2m4-2v2M6 13v2m4-2v2M1 6h2m-2 4h2m10-4h2m-2 4h2',
+  limits: 'M2.5 12a6 6 0 1 1 11 0M8 10l2.5-4',
   queues: 'M2 3.5h5v3H2zM2 9.5h8v3H2zM10 3.5h4v3h-4z',
   schedules: 'M8 1.8a6.2 6.2 0 1 1 0 12.4A6.2 6.2 0 0 1 8 1.8ZM8 4.5V8l2.5 1.6',
   dlq: 'M3 5.5h10l-.8 8.5H3.8L3 5.5ZM1.8 2.8h12.4v2.7H1.8zM6.3 8.2l3.4 3.4m0-3.4-3.4 3.4',

@@ -45,6 +45,7 @@ PAGES = {
     "/tasks": "tasks",
     "/workers": "workers",
     "/queues": "queues",
+    "/limits": "limits",
     "/schedules": "schedules",
     "/dlq": "dlq",
     "/cluster": "cluster",

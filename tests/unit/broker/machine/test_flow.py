@@ -1,0 +1,277 @@
+"""Limits, fairness, debounce, overrides and queue weights in the state machine."""
+
+import random
+from collections import Counter, defaultdict
+
+import pytest
+
+from tests.unit.broker.machine.harness import describe_result
+from tests.unit.broker.machine.scenario import Scenario, leased, open_command, spec, task_id
+from tq.broker.engine.codec import unpack_entry
+from tq.broker.machine import commands
+from tq.broker.machine.commands import SetOverride, SetQueueWeights, SubmitTasks, UpdatePrefetch
+from tq.broker.machine.effects import RevokeLease
+from tq.broker.machine.flow import control
+from tq.broker.machine.handlers import flow as flow_handlers
+from tq.broker.storage import keys
+from tq.broker.tables import Table
+from tq.errors import BadRequest, LeaseLost
+from tq.messages import SettleItem
+from tq.task import BLOCKED, EXPIRED, IN_PROGRESS, PENDING, SCHEDULED, Cause, FlowSpec
+
+ORDERED = FlowSpec(1, "a", is_ordered=True)
+
+
+@pytest.fixture
+def broker():
+    scenario = Scenario()
+    scenario.apply(commands.RaiseVersion(2))
+    return scenario
+
+
+def submit(broker, numbers, flow=None, **fields):
+    return broker.apply(SubmitTasks(tuple(spec(number, flow=flow, **fields) for number in numbers)))
+
+
+def run_in_turn(broker, count):
+    """Complete `count` tasks on a worker with one slot, and return their numbers."""
+    order = []
+    for _ in range(count):
+        (running,) = broker.machine.state.sessions[b"w1"].held
+        order.append(int.from_bytes(running))
+        broker.settle(order[-1])
+    return order
+
+
+def test_full_key_holds_its_tasks_and_delays_no_other(broker):
+    submit(broker, (1, 2, 3), FlowSpec(2, "a"))
+    submit(broker, (4,), FlowSpec(2, "b"))
+    submit(broker, (5,))
+
+    assert leased(broker.open(capacity=9)) == [1, 2, 4, 5]
+    assert "concurrency limit 'send', key 'a': 2 of 2 running" in broker.wait_reason(3)
+    assert leased(broker.settle(1)) == [3]
+    broker.settle(2, 3, 4)
+    assert not broker.machine.state.flow.keys
+    assert list(broker.node.rows.tables[Table.META]) == [b"machine"]
+
+
+def test_latest_size_wins(broker):
+    broker.open(capacity=9)
+    submit(broker, (1, 2), FlowSpec(1))
+
+    assert leased(submit(broker, (3,), FlowSpec(3))) == [2, 3]
+
+
+def test_cancelled_attempt_keeps_its_place_through_a_reconnect_and_a_restart(broker):
+    broker.open(capacity=9)
+    submit(broker, (1, 2), FlowSpec(1))
+    token = broker.token(1)
+
+    assert leased(broker.cancel(1, force=True)) == []
+    broker.node = broker.node.restart()
+    again = broker.open(capacity=9, holds=((task_id(1), token),))
+    assert again.effects == [RevokeLease(b"w1", task_id(1), token, "cancelled")]
+    assert leased(broker.settle_late(1, token)) == [2]
+
+
+def test_ordered_key_waits_for_a_retry(broker):
+    broker.open(capacity=9)
+    submit(broker, (1, 2), ORDERED)
+
+    assert leased(broker.settle(1, cause=Cause.ERROR, delay_ms=500)) == []
+    assert "the key is ordered" in broker.wait_reason(2)
+    broker.node = broker.node.restart()
+    assert leased(broker.wait(500)) == [1]
+    assert leased(broker.settle(1)) == [2]
+
+
+def test_rate_spaces_starts_and_is_never_prefetched(broker):
+    broker.open(capacity=1)
+    broker.apply(UpdatePrefetch(b"w1", 5))
+
+    assert leased(submit(broker, (1, 2, 3), FlowSpec(rate_count=2, rate_burst=2))) == [1]
+    assert leased(broker.settle(1)) == [2]
+    assert leased(broker.settle(2)) == []
+    assert "rate limit 'send': 2/s; the next task may start at" in broker.wait_reason(3)
+    assert broker.machine.next_due_ms() == broker.now_ms + 500
+    assert leased(broker.wait(499)) == []
+    assert leased(broker.wait(1)) == [3]
+    broker.settle(3)
+    broker.wait(1_000)
+    assert not broker.machine.state.flow.keys
+
+
+def test_late_ticks_do_not_lower_a_fast_rate(broker):
+    broker.open(capacity=200)
+    submit(broker, range(120), FlowSpec(rate_count=1_000))
+
+    assert sum(len(leased(broker.wait(5))) for _ in range(20)) == 100
+
+
+def test_keys_take_turns_with_each_other_and_with_plain_tasks(broker):
+    submit(broker, (1, 2, 3), FlowSpec(fair_key="a"))
+    submit(broker, (11, 12), FlowSpec(fair_key="b"))
+    submit(broker, (21, 22))
+    submit(broker, (31,), FlowSpec(fair_key="a"), priority=0)
+    broker.open()
+
+    assert run_in_turn(broker, 8) == [1, 11, 21, 2, 12, 22, 3, 31]
+
+
+def test_weights_share_a_worker_between_queues(broker):
+    submit(broker, range(10), queue="low", priority=255)
+    submit(broker, range(100, 110), queue="high")
+    broker.apply(open_command(queues=("high", "low")), SetQueueWeights(b"w1", (("high", 3),)))
+
+    assert [number >= 100 for number in run_in_turn(broker, 8)] == [True, True, False, True] * 2
+    assert isinstance(broker.apply(SetQueueWeights(b"gone", ())).replies[0], LeaseLost)
+
+
+def test_debounce_collapses_sends_until_the_task_starts(broker):
+    flow = FlowSpec(debounce_ms=1_000, debounce_max_wait_ms=2_500)
+    submit(broker, (1,), flow)
+    broker.wait(1_000)
+    reply = broker.submit(spec(2, flow=flow)._replace(payload=b"latest"))
+
+    assert reply.existing[0].task_id == task_id(1)
+    assert broker.state(1) == SCHEDULED
+    assert broker.node.rows.tables[Table.PAYLOAD] == {keys.seq_key(broker.task(1).seq): b"latest"}
+    broker.wait(900)
+    submit(broker, (3,), flow)
+    broker.wait(600)
+    submit(broker, (4,), flow)
+    assert leased(broker.open()) == [1]
+    assert not broker.submit(spec(5, flow=flow)).existing
+
+
+def test_debounce_postpones_a_blocked_task(broker):
+    submit(broker, (1,))
+    submit(broker, (2,), FlowSpec(debounce_ms=1_000), dependencies=[1])
+    broker.wait(900)
+    submit(broker, (3,), FlowSpec(debounce_ms=1_000))
+
+    assert broker.state(2) == BLOCKED
+    broker.open()
+    broker.settle(1)
+    assert broker.task(2).due_ms == broker.now_ms + 1_000
+
+
+def test_overrides_apply_to_waiting_tasks(broker, monkeypatch):
+    broker.open(capacity=9)
+    broker.apply(SetOverride("queue", "default", 1))
+
+    assert leased(submit(broker, (1, 2))) == [1]
+    assert "the override of queue 'default'" in broker.wait_reason(2)
+    assert leased(broker.apply(SetOverride("queue", "default"))) == [2]
+    submit(broker, (3, 4), FlowSpec(rate_count=1, rate_period_ms=3_600_000, rate_name="vendor"))
+    broker.apply(SetOverride("limit", "vendor", 0, 1))
+    assert leased(broker.wait(1_000)) == [4]
+    monkeypatch.setattr(flow_handlers, "OVERRIDES_MAX", 1)
+    assert isinstance(broker.apply(SetOverride("type", "send", 1)).replies[0], BadRequest)
+
+
+def test_work_per_entry_is_bounded(broker, monkeypatch):
+    monkeypatch.setattr(control, "TICK_TASKS_MAX", 2)
+    monkeypatch.setattr(control, "TIMERS_SPARE", -9)
+    monkeypatch.setattr("tq.broker.machine.scheduler.TICK_TASKS_MAX", 2)
+    broker.open(capacity=6)
+    for key in range(3):
+        submit(broker, (key, key + 10), FlowSpec(rate_count=1, rate_key=str(key)))
+
+    assert leased(broker.wait(1_000)) == [10, 11]
+    assert leased(broker.wait(0)) == [12]
+    submit(broker, (21, 22, 23), FlowSpec(9), expires_at_ms=broker.now_ms + 1)
+    broker.now_ms += 1
+    broker.settle(0)
+    assert [broker.state(number) for number in (21, 22, 23)] == [EXPIRED, EXPIRED, PENDING]
+
+
+# ---------------------------------------------------------------- random workloads
+
+SIZES = {"a": 1, "b": 2, "": 3}
+INTERVAL_MS, BURST = 500, 2
+
+
+def random_flow(rng):
+    key = rng.choice(list(SIZES))
+    flow = FlowSpec(fair_key=rng.choice(("", "a", "b")), debounce_ms=rng.choice((0, 0, 0, 0, 300)))
+    if rng.random() < 0.6:
+        flow = FlowSpec(SIZES[key], key, "shared", key == "a", *flow[4:])
+    if rng.random() < 0.4:
+        flow = flow._replace(rate_count=2, rate_burst=BURST, rate_key=rng.choice("ab"), rate_name="shared")
+    return None if rng.random() < 0.15 else flow
+
+
+def random_command(rng, broker, has_overrides):
+    state = broker.machine.state
+    number, name = rng.randrange(120), rng.choice("uvw")
+    session = state.sessions.get(name.encode())
+    leases = [*session.held.items(), *session.revoked] if session else []
+    roll = rng.random()
+    if roll < 0.3:
+        fields = {"queue": rng.choice("xy"), "task_type": rng.choice("st"), "priority": rng.choice((0, 9))}
+        fields |= {"timeout_ms": 1_000, "expires_at_ms": rng.choice((0, 0, 0, broker.now_ms + 900))}
+        return SubmitTasks((spec(number, flow=random_flow(rng), **fields),))
+    if roll < 0.5 and leases:
+        cause = rng.choice((0, 0, Cause.ERROR, *Cause))
+        return commands.SettleTasks(
+            name.encode(), (SettleItem(*rng.choice(leases), int(cause), delay_ms=200),)
+        )
+    if roll < 0.6 and has_overrides:
+        target = rng.choice((("queue", "x"), ("type", "s"), ("limit", "shared")))
+        return SetOverride(*target, rng.choice((0, 0, 1, 4)), rng.choice((0, 0, 1, 50)))
+    some = tuple(lease for lease in leases if rng.random() < 0.5)
+    live = rng.choice([task_id(number), *state.live_tasks])
+    queues = rng.choice((("x",), ("x", "y")))
+    return rng.choice(
+        (
+            open_command(name, rng.randrange(1, 4), queues=queues, task_types=(), holds=some),
+            open_command(name, 2, queues=("x", "y"), task_types=(), holds=tuple(leases)),
+            commands.CloseSession(name.encode(), Cause.LEASE_LOST),
+            UpdatePrefetch(name.encode(), rng.choice((0, 3)), returned=some[:1]),
+            SetQueueWeights(name.encode(), rng.choice(((), (("x", 3),)))),
+            commands.CancelTask(live, True),
+            commands.ChangeTask(live, rng.choice((0, 9)), rng.random() < 0.5),
+            commands.RetryTask(task_id(number), -1),
+            commands.SetPause("x", rng.random() < 0.2, ""),
+            commands.FreeKinds(tuple(state.kinds_by_number)),
+            commands.Tick(),
+            commands.Tick(),
+        )
+    )
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_limits_hold_and_restored_nodes_agree(broker, seed):
+    """The invariants, checked after every entry, show that no eligible task waits beside a free slot."""
+    rng, has_overrides = random.Random(seed), seed % 2
+    restored, flows, starts = [], {}, defaultdict(list)
+    for step in range(300):
+        broker.now_ms += rng.choice((0, 0, 3, 100, 400, 3_000))
+        outcome = broker.apply(
+            *[random_command(rng, broker, has_overrides) for _ in range(rng.choice((1, 3)))]
+        )
+        for node in restored:
+            theirs = node.apply(len(broker.log), *unpack_entry(broker.log[-1]))
+            assert describe_result(theirs) == describe_result(outcome)
+            assert node.machine.next_due_ms() == broker.machine.next_due_ms()
+        if step % 15 == 0:
+            restored = [*restored[-1:], broker.node.restart()]
+        for task in outcome.changed:
+            is_new = task.state == IN_PROGRESS and task.lease.token == len(broker.log)
+            if is_new and task.extras and (flow := task.extras.flow):
+                flows[task.task_id, task.lease.token] = flow
+                if flow.rate_count:
+                    starts[flow.rate_key].append(broker.now_ms)
+        sessions = broker.machine.state.sessions.values()
+        held = [flows.get(lease) for one in sessions for lease in (*one.held.items(), *one.revoked)]
+        running = Counter(flow.concurrency_key for flow in held if flow and flow.concurrency)
+        assert has_overrides or all(count <= SIZES[key] for key, count in running.items())
+
+    assert len(flows) > 20
+    for times in () if has_overrides else starts.values():
+        for last, last_ms in enumerate(times):
+            assert all(
+                last_ms - times[first] >= (last - first + 1 - BURST) * INTERVAL_MS for first in range(last)
+            )

@@ -1,0 +1,142 @@
+/** @file Limits page: the busiest flow-control keys, and operator overrides. */
+
+import { call } from '../app/api.js';
+import { h } from '../app/dom.js';
+import { count, escapeName, pluralize } from '../app/format.js';
+import { showDialog } from '../components/dialog.js';
+import { emptyState } from '../components/notice.js';
+import { dataTable } from '../components/table.js';
+import { toast } from '../components/toast.js';
+
+/** @typedef {import('../app/types.js').View} View */
+/** @typedef {{name: string, concurrency: number|null, rate: string|null, burst: number|null}} Size */
+/** @typedef {Size & {role: string, key: string, running: number, waiting: number, holding: boolean}} Key */
+/** @typedef {Size & {scope: string}} Override */
+/** @typedef {{keys: Key[], overrides: Override[], total_keys: number}} Limits */
+
+const REFRESH_MS = 2_000;
+const LIMITS = '/api/v1/limits';
+const SCOPES = ['queue', 'type', 'limit'];
+
+/** @type {import('../app/types.js').Page<Limits, null>} */
+export const limits = {
+  name: 'limits',
+  heading: 'Limits',
+  parameters: {},
+  title: () => 'Limits',
+  state: () => null,
+  refreshMs: REFRESH_MS,
+  load: ({ signal }) => call('GET', LIMITS, { signal }),
+  draw,
+};
+
+/** @param {View} view @param {Limits} data */
+function draw(view, data) {
+  const summary = `${pluralize(data.total_keys, 'key')} in use`;
+  return [
+    h(
+      'header',
+      { class: 'page-head', key: 'head' },
+      h('h1', null, 'Limits'),
+      h('p', { class: 'faint' }, summary),
+      view.may('admin') ? button('set-override', 'Set an override', () => setOverride(view)) : null,
+    ),
+    h('h2', { key: 'overrides-title' }, 'Overrides'),
+    overrideTable(view, data.overrides),
+    h('h2', { key: 'keys-title' }, 'Busiest keys'),
+    keyTable(data.keys),
+  ];
+}
+
+/** @param {View} view @param {Override[]} rows */
+function overrideTable(view, rows) {
+  return dataTable({
+    name: 'overrides',
+    caption: 'Overrides',
+    id: (row) => `${row.scope}/${row.name}`,
+    rows,
+    empty: h('p', { class: 'faint' }, 'No overrides. The limits that tasks declare apply.'),
+    columns: [
+      { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
+      { title: 'Scope', cell: (row) => row.scope },
+      { title: 'Limit', cell: size },
+      {
+        title: 'Actions',
+        isSticky: true,
+        isHidden: !view.may('admin'),
+        cell: (row) => button('clear-override', 'Clear', () => clearOverride(view, row)),
+      },
+    ],
+  });
+}
+
+/** @param {Key[]} rows */
+function keyTable(rows) {
+  return dataTable({
+    name: 'keys',
+    caption: 'Busiest keys',
+    id: (row) => JSON.stringify([row.role, row.name, row.key]),
+    rows,
+    empty: emptyState('No keys in use', 'A key is listed while a task with a limit or fair_by is unfinished.'),
+    columns: [
+      { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
+      { title: 'Key', cell: (row) => (row.key === '' ? '–' : escapeName(row.key)) },
+      { title: 'Role', minScreen: 'wide', cell: (row) => row.role },
+      { title: 'Limit', cell: size },
+      { title: 'State', cell: (row) => (row.holding ? h('b', null, 'at limit') : 'open') },
+      { title: 'Running', number: true, cell: (row) => count(row.running) },
+      { title: 'Waiting', number: true, cell: (row) => count(row.waiting) },
+    ],
+  });
+}
+
+/** @param {Size} limit */
+function size({ concurrency, rate, burst }) {
+  const parts = concurrency === null ? [] : [`${count(concurrency)} at once`];
+  if (rate !== null) parts.push(burst === 1 ? rate : `${rate} (burst ${burst})`);
+  return parts.join(', ') || '–';
+}
+
+/** @param {string} test @param {string} label @param {() => Promise<void>} act */
+function button(test, label, act) {
+  return h('button', { type: 'button', class: 'small', 'data-test': test, onclick: () => void act() }, label);
+}
+
+/** @param {string} scope @param {string} name */
+const pathOf = (scope, name) => `${LIMITS}/${encodeURIComponent(scope)}/${encodeURIComponent(name)}`;
+
+/** @param {View} view */
+async function setOverride(view) {
+  const values = await showDialog({
+    title: 'Set an override',
+    confirm: 'Set the override',
+    body: h('p', null, 'It applies to waiting tasks at once and lasts until it is cleared.'),
+    fields: [
+      { name: 'scope', label: 'Scope', hint: SCOPES.join(', ') },
+      { name: 'name', label: 'Name', hint: 'The queue, the task type or the name of the limit' },
+      { name: 'concurrency', label: 'Concurrency', hint: 'Most tasks running at once' },
+      { name: 'rate', label: 'Rate', hint: 'Most starts, such as 10/s or 100/m' },
+    ],
+    act: async ({ scope = '', name = '', concurrency = '', rate = '' }) => {
+      // The broker explains what is wrong with text that is not a number.
+      const most = /^\s*\d+\s*$/.test(concurrency) ? Number(concurrency) : concurrency || null;
+      await call('PUT', pathOf(scope.trim(), name), { body: { concurrency: most, rate: rate || null } });
+    },
+  });
+  if (values === null) return;
+  toast('The override is set');
+  void view.reload();
+}
+
+/** @param {View} view @param {Override} override */
+async function clearOverride(view, { scope, name }) {
+  const values = await showDialog({
+    title: `Clear the override of ${escapeName(name)}?`,
+    confirm: 'Clear the override',
+    body: h('p', null, 'Tasks that it holds back may start at once.'),
+    act: async () => void (await call('DELETE', pathOf(scope, name), {})),
+  });
+  if (values === null) return;
+  toast('The override is cleared');
+  void view.reload();
+}

@@ -1,0 +1,40 @@
+"""The gRPC methods that list flow-control keys and set operator overrides."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from google.protobuf.json_format import ParseDict
+
+from tq import json_views
+from tq.broker.api.grpc.dispatch import GrpcDispatcher, unary_handler
+from tq.broker.api.grpc.runtime.call import Handler
+from tq.messages import Done, Limits, ListLimits, SetLimit
+from tq.parsing import parse_rate
+from tq.proto import taskqueue_pb2 as pb
+from tq.protocol.validate import check_request
+
+
+def limit_handlers(calls: GrpcDispatcher) -> dict[str, Handler]:
+    return {
+        "ListLimits": unary_handler(calls, pb.ListLimitsRequest, _list_of, _listed, needs=ListLimits),
+        "SetLimit": unary_handler(calls, pb.LimitOverride, _set_of, _was_set, needs=SetLimit),
+    }
+
+
+def _list_of(message: pb.ListLimitsRequest, _headers: Mapping[str, str]) -> ListLimits:
+    return check_request(ListLimits(message.limit) if message.limit else ListLimits())
+
+
+def _listed(_request: ListLimits, reply: Limits) -> pb.ListLimitsResponse:
+    return ParseDict(json_views.of_limits(reply), pb.ListLimitsResponse())
+
+
+def _set_of(message: pb.LimitOverride, _headers: Mapping[str, str]) -> SetLimit:
+    count, period_ms = parse_rate(message.rate) if message.rate else (0, 1_000)
+    request = SetLimit(message.scope, message.name, message.concurrency, count, period_ms, message.burst or 1)
+    return check_request(request)
+
+
+def _was_set(_request: SetLimit, _reply: Done) -> pb.SetLimitResponse:
+    return pb.SetLimitResponse()
