@@ -28,7 +28,7 @@ from tq.broker.node import Node
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.config import load_broker
-from tq.errors import TqError
+from tq.errors import ScheduleNotFound, TqError
 from tq.ids import new_id
 from tq.messages import (
     AddNode,
@@ -37,6 +37,7 @@ from tq.messages import (
     Changed,
     Cluster,
     DeadLetters,
+    DeleteSchedule,
     Deliver,
     Done,
     Drained,
@@ -55,9 +56,11 @@ from tq.messages import (
     ListFailures,
     ListLimits,
     ListQueues,
+    ListSchedules,
     ListTasks,
     ListWorkers,
     PauseQueue,
+    PauseSchedule,
     Ping,
     Purge,
     Purged,
@@ -70,6 +73,8 @@ from tq.messages import (
     ResumeQueue,
     Retry,
     RetryMany,
+    ScheduleDeleted,
+    SchedulePage,
     Series,
     SetLimit,
     Settle,
@@ -80,6 +85,7 @@ from tq.messages import (
     TaskPage,
     TaskRef,
     TransferLeadership,
+    TriggerSchedule,
     UpdateTask,
     Watch,
     Watching,
@@ -198,6 +204,10 @@ DEFAULT_REPLIES: dict[type[Request], Reply | TqError] = {
     Submit: Submitted(1_700_000_000_000, bytes([3])),
     GetTask: REF,  # replaced by tests that look
     Watch: Watching(),
+    ListSchedules: SchedulePage((), 0),
+    PauseSchedule: ScheduleNotFound(),
+    TriggerSchedule: REF,
+    DeleteSchedule: ScheduleDeleted(existed=False),
     Cancel: REF,
     Retry: REF,
     UpdateTask: REF,

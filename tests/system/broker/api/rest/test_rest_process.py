@@ -109,7 +109,12 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
     hooks = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     # A standalone broker answers cluster requests with 501. Any other 5xx is a failure.
     settings = tmp_path / "schemathesis.toml"
-    settings.write_text('[checks.not_a_server_error]\nexpected-statuses = ["2xx", "3xx", "4xx", 501]\n')
+    settings.write_text(
+        '[checks.not_a_server_error]\nexpected-statuses = ["2xx", "3xx", "4xx", 501]\n'
+        # JSON Schema cannot describe cron expressions and time zones.
+        '[[operations]]\ninclude-name = "PUT /api/v1/schedules/{name}"\n'
+        "checks.positive_data_acceptance.enabled = false\n"
+    )
     with start_broker(tmp_path) as broker:
         document = f"http://{addresses(broker)['rest']}/openapi.json"
         command = [program("schemathesis"), "run", document, "--checks", "all", "--no-color"]
