@@ -25,6 +25,7 @@ def test_rest_and_grpc_manage_the_same_schedules_across_a_restart(tmp_path):
             assert bad.status_code == 400 and "Europe/Paris" in bad.json()["error"]
             assert (await http.post("/schedules/bad/resume")).json()["code"] == "SCHEDULE_NOT_FOUND"
             assert (await http.post("/schedules/a%2Fb/pause")).json()["paused"]
+            assert (await http.delete("/schedules/c/pause")).headers["allow"] == "POST"
             task_id = (await http.post("/schedules/a/b/trigger")).json()["task_id"]
             await http.put("/schedules/c", json={"task": {"task_type": "t"}, "every_seconds": 60})
             page = (await http.get("/schedules?limit=1")).json()

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from fastapi import APIRouter, Path, Query
 from pydantic import BaseModel, Field
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -104,10 +105,19 @@ class DeletedSchedule(BaseModel):
     existed: bool
 
 
+async def _refuse() -> None:
+    raise HTTPException(405)
+
+
 def add_schedule_routes(
     router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader, new_id: Callable[[], bytes]
 ) -> None:
     pausing: dict[str, Any] = route_spec(PauseSchedule, ScheduleNotFound, response=ScheduleShown)
+
+    # First, so that PUT and DELETE do not take an action's path for a name with a slash.
+    for action in ("pause", "resume", "trigger"):
+        path = f"/schedules/{{name:path}}/{action}"
+        router.add_api_route(path, _refuse, methods=["PUT", "DELETE"], include_in_schema=False)
 
     async def change(request: Request, message: SetSchedule | PauseSchedule) -> Response:
         view = await dispatcher.call(request, check_request(message), ScheduleView)
