@@ -113,7 +113,7 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         '[checks.not_a_server_error]\nexpected-statuses = ["2xx", "3xx", "4xx", 501]\n'
         # JSON Schema cannot describe cron expressions and time zones.
         '[[operations]]\ninclude-name = "PUT /api/v1/schedules/{name}"\n'
-        "checks.positive_data_acceptance.enabled = false\n"
+        'checks.positive_data_acceptance.expected-statuses = ["2xx", 400]\n'
     )
     with start_broker(tmp_path) as broker:
         document = f"http://{addresses(broker)['rest']}/openapi.json"
