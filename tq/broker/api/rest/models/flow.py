@@ -6,10 +6,10 @@ from typing import Annotated, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
-from tq.broker.api.rest.models.types import OR_NULL, NameOrEmpty, Timeout
+from tq.broker.api.rest.models.types import OR_NULL, LimitSize, NameOrEmpty, Timeout
 from tq.errors import BadRequest
 from tq.parsing import parse_rate
-from tq.task import LIMIT_SIZE_MAX, FlowSpec
+from tq.task import FlowSpec
 
 
 def _check_rate(text: str) -> str:
@@ -21,9 +21,12 @@ def _check_rate(text: str) -> str:
 
 
 Scope: TypeAlias = Literal["queue", "type", "limit"]
-Size: TypeAlias = Annotated[int, Field(ge=1, le=LIMIT_SIZE_MAX)]
+_RATE_PATTERN = "^[1-9][0-9]{0,5}/(([1-9][0-9]{0,3})?(ms|s|m)|([1-9][0-9]?)?h|[1-9]?d)$"
+"""The usual forms, for the schema. `parse_rate` also accepts other durations."""
 RateText: TypeAlias = Annotated[
-    str, AfterValidator(_check_rate), Field(description="Starts per period.", examples=["100/m"])
+    str,
+    AfterValidator(_check_rate),
+    Field(description="Starts per period.", examples=["100/m"], json_schema_extra={"pattern": _RATE_PATTERN}),
 ]
 _Key: TypeAlias = Annotated[NameOrEmpty, OR_NULL, Field(description="Each key is counted separately.")]
 _Name: TypeAlias = Annotated[NameOrEmpty, OR_NULL, Field(description="Shares the limit between task types.")]
@@ -36,7 +39,16 @@ class _Body(BaseModel):
 class ConcurrencyBody(_Body):
     """At most `limit` tasks per key run at once. `ordered` keeps the key between attempts."""
 
-    limit: Size
+    model_config = ConfigDict(
+        json_schema_extra={
+            "anyOf": [
+                {"properties": {"limit": {"const": 1}}},
+                {"properties": {"ordered": {"enum": [False, None]}}},
+            ]
+        }
+    )
+
+    limit: LimitSize
     key: _Key = ""
     name: _Name = ""
     ordered: Annotated[bool, OR_NULL] = False
@@ -54,7 +66,7 @@ class RateBody(_Body):
     limit: RateText
     key: _Key = ""
     name: _Name = ""
-    burst: Annotated[Size, OR_NULL] = 1
+    burst: Annotated[LimitSize, OR_NULL] = 1
 
 
 class DebounceBody(_Body):
@@ -68,9 +80,18 @@ class DebounceBody(_Body):
 class OverrideBody(_Body):
     """Set `concurrency`, `rate` or both."""
 
-    concurrency: Size | None = None
+    model_config = ConfigDict(
+        json_schema_extra={
+            "anyOf": [
+                {"required": ["concurrency"], "properties": {"concurrency": {"type": "integer"}}},
+                {"required": ["rate"], "properties": {"rate": {"type": "string"}}},
+            ]
+        }
+    )
+
+    concurrency: LimitSize | None = None
     rate: RateText | None = None
-    burst: Annotated[Size, OR_NULL] = 1
+    burst: Annotated[LimitSize, OR_NULL] = 1
 
 
 class OverrideShown(BaseModel):

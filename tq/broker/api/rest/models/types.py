@@ -30,6 +30,7 @@ from tq.limits import CHANGE_TASKS_MAX, FINGERPRINT_CHARS_MAX, PURGE_TASKS_MAX, 
 from tq.parsing import parse_priority, parse_status, parse_timestamp
 from tq.retry import DELAY_MS_MAX
 from tq.task import (
+    LIMIT_SIZE_MAX,
     NAME_CHARS_MAX,
     PRIORITY_MAX,
     RETRIES_MAX,
@@ -239,3 +240,4 @@ Fingerprint: TypeAlias = Annotated[
 Cursor: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[1-9][0-9]{0,17}$")]
 PurgeLimit: TypeAlias = Annotated[int, Field(ge=1, le=PURGE_TASKS_MAX), BeforeValidator(_integral)]
 AnyJson: TypeAlias = Annotated[Any, Field(json_schema_extra={"description": "Any JSON value."})]
+LimitSize: TypeAlias = Annotated[int, Field(ge=1, le=LIMIT_SIZE_MAX), BeforeValidator(_integral)]
