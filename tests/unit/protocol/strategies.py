@@ -63,6 +63,7 @@ from tq.messages import (
     Watch,
     WorkerView,
 )
+from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
 from tq.retry import DELAY_MS_MAX, RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
@@ -197,6 +198,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Latency": latencies,
     "tuple[int, ...]": listed(numbers),
     "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
+    "tuple[LimitKey, ...]": listed(st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags)),
+    "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
     "Uuid": ids,
     "LongText": texts,
     "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),

@@ -24,6 +24,7 @@ BODIES: dict[tuple[str, str], Any] = {
     ("post", "/api/v1/tasks/bulk/cancel"): {"filter": {}},
     ("post", "/api/v1/tasks/bulk/retry"): {"filter": {}},
     ("post", "/api/v1/tasks/bulk/delete"): {"filter": {}},
+    ("put", "/api/v1/limits/{scope}/{name}"): {"concurrency": 1},
 }
 WHO_AM_I = "/api/v1/me"
 """Needs a valid key but no permission."""
@@ -50,6 +51,7 @@ async def status_of(server: ScriptedServer, method: str, path: str, authorizatio
     address = (
         path.replace("{task_id}", to_text(new_id())).replace("{queue}", "mail").replace("{worker}", "w1")
     )
+    address = address.replace("{scope}", "queue")
     headers = {} if authorization is None else {"authorization": authorization}
     answer = await server.http.request(method, address, json=BODIES.get((method, path)), headers=headers)
     return answer.status_code
