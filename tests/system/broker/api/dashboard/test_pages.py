@@ -16,7 +16,7 @@ PAGES = ("overview", "tasks", "workers", "queues", "schedules", "dlq", "cluster"
 def test_every_page_is_reached_by_its_link_and_by_its_address(tab: Tab) -> None:
     tab.open("/", "overview")
     for name, link in zip(
-        PAGES, ("Overview", "Tasks", "Workers", "Queues", "Dead letters", "Cluster"), strict=True
+        PAGES, ("Overview", "Tasks", "Workers", "Queues", "Schedules", "Dead letters", "Cluster"), strict=True
     ):
         tab.page.get_by_role("navigation").get_by_role("link", name=link).first.click()
         tab.shown(name)
