@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
-from tq.broker.machine.flow.selection import choose, find_candidates, has_work, record_choice, task_of
+from tq.broker.machine.flow.selection import choose, find_candidates, has_work, record_choice
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
@@ -115,9 +115,10 @@ def _serve_keyed(
         candidates = find_candidates(flow, group, of_every_kind=bool(session.weights))
         if not candidates:
             break
-        chosen = choose(session, candidates)
-        task = task_of(chosen)
-        if task.extras is not None and _is_overdue(state, task):
+        is_contested = len(candidates) > 1
+        _, kind, root = chosen = choose(session, candidates) if is_contested else candidates[0]
+        task = kind.peek() if root is None else root.peek()
+        if task.extras is not None and task.extras.expires_at_ms and _is_overdue(state, task):
             if overdue == overdue_max:
                 group.wake()
                 break
@@ -125,14 +126,14 @@ def _serve_keyed(
             finish_task(state, task, EXPIRED, reason=expired_reason())
             continue
         is_suspect = task.extras is not None and task.extras.is_suspect
-        if mode == PREFETCHED and (is_suspect or any(key.size.rate_count for key in flow.keys_of(task))):
+        if mode == PREFETCHED and (is_suspect or flow.has_rate(task)):
             # A rate counts the lease as the start, so the task waits for a free slot like a suspect.
             group.wake()
             break
-        if len(candidates) > 1:
+        if is_contested:
             record_choice(state, session, chosen, candidates)
-        if chosen[2] is None:
-            chosen[1].pop()
+        if root is None:
+            kind.pop()
         flow.start(task)
         position = session.position
         _lease(state, task, session, ISOLATED if is_suspect else mode, leased)

@@ -25,7 +25,7 @@ from tq.broker.machine.flow.keys import (
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask, TaskExtras
 from tq.broker.tables import Table
-from tq.task import IN_PROGRESS, FlowSpec
+from tq.task import COMPLETED, IN_PROGRESS, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.state import MachineState
@@ -98,14 +98,12 @@ class FlowControl:
         tree.set_visible(leaf, not (is_owner and keys[0].is_full))
 
     def dequeue(self, task: LiveTask) -> None:
-        extras, flow = flow_of(task)
+        assert task.extras is not None, "a keyed task has extras"
         kind = task.policy.kind
-        for key in extras.keys:
+        for key in task.extras.keys:
             key.waiting -= 1
-        tree.detach(kind.keyed.pop(task.seq))
-        name = kind.number, bool(flow.fair_key)
-        if not self.roots[name].children:
-            del self.roots[name]
+        if (emptied := tree.detach(kind.keyed.pop(task.seq))) is not None:
+            del self.roots[kind.number, emptied.is_fair]
 
     def start(self, task: LiveTask) -> None:
         """Charge the keys and caps of a task that is about to be leased, and dequeue it if it is keyed."""
@@ -120,16 +118,19 @@ class FlowControl:
                 self.changed[key.id] = None
                 for node in key.nodes.values():
                     tree.refresh(node)
-            self._update(key)
+            if key.is_throttled or key.running >= key.size.concurrency > 0:
+                self.reindex(key)
         if task.extras is not None and task.extras.flow is not None:
             self.dequeue(task)
-            self._end_debounce(task)
+            if task.extras.flow.debounce_ms:
+                self._end_debounce(task)
 
     def release(self, task: LiveTask) -> None:
         """Free the places of a lease."""
         for key in self.keys_of(task):
             key.running -= 1
-            self._update(key)
+            if not key.is_open:
+                self.reindex(key)
 
     def keep_order(self, task: LiveTask) -> None:
         """Reserve an ordered task's key for its next attempt."""
@@ -141,8 +142,9 @@ class FlowControl:
 
     def remove(self, task: LiveTask) -> None:
         """Forget a finished task."""
-        extras, _ = flow_of(task)
-        self._end_debounce(task)
+        extras, flow = flow_of(task)
+        if flow.debounce_ms:
+            self._end_debounce(task)
         for key in extras.keys:
             key.tasks -= 1
             if key.owner == task.task_id:
@@ -152,18 +154,25 @@ class FlowControl:
                 continue
             self._update(key)
         extras.keys = ()
+        if task.state == COMPLETED:
+            extras.flow = None  # it cannot be retried, so the archive does not need this
 
     def _end_debounce(self, task: LiveTask) -> None:
         """Later sends create a new task, even if this one is requeued or retried."""
         extras, flow = flow_of(task)
-        if flow.debounce_ms:
-            del self.debounced[task.policy.kind.number, flow.debounce_key]
-            extras.flow = flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+        del self.debounced[task.policy.kind.number, flow.debounce_key]
+        extras.flow = flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
 
     def keys_of(self, task: LiveTask) -> tuple[Key, ...]:
         """Return the task's own keys, then the caps that apply to it."""
         keys = () if task.extras is None else task.extras.keys
         return (*keys, *self.caps_of(task.policy.kind)) if self.caps else keys
+
+    def has_rate(self, task: LiveTask) -> bool:
+        flow = None if task.extras is None else task.extras.flow
+        if flow is not None and flow.rate_count:
+            return True
+        return bool(self.caps) and any(cap.size.rate_count for cap in self.caps_of(task.policy.kind))
 
     def caps_of(self, kind: ReadyQueue) -> list[Key]:
         found = self.caps.get((QUEUE, kind.queue)), self.caps.get((TYPE, kind.task_type))

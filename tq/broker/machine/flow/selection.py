@@ -7,7 +7,6 @@ from typing import TypeAlias
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.tree import Root, not_before, rank_of
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 
@@ -17,11 +16,10 @@ Candidate: TypeAlias = tuple[int, ReadyQueue, Root | None]
 
 def find_candidates(flow: FlowControl, group: ConsumerGroup, *, of_every_kind: bool) -> list[Candidate]:
     """Return the group's candidates, in no particular order. It is empty if no task is eligible."""
-    found: list[Candidate] = [
-        (root.rank or 0, root.kind, root)
-        for root in flow.ready
-        if not root.kind.paused and group.serves(root.kind)
-    ]
+    found: list[Candidate] = []
+    for root in flow.ready:
+        if group in root.kind.groups and not root.kind.paused:
+            found.append((root.rank or 0, root.kind, root))
     if group.ready:
         kinds = group.ready.values() if of_every_kind or flow.caps else (group.best(),)
         found += [(rank_of(kind.peek()), kind, None) for kind in kinds]
@@ -39,18 +37,11 @@ def has_work(flow: FlowControl, group: ConsumerGroup) -> bool:
 
 def choose(session: Session, candidates: list[Candidate]) -> Candidate:
     """Pick a queue by weight, then by priority and turn. Tasks without a fairness key share one turn."""
-    if len(candidates) == 1:
-        return candidates[0]
     if session.weights:
         queue = max(sorted(_queues(candidates)), key=lambda name: _next_balance(session, name))
         candidates = [one for one in candidates if one[1].queue == queue]
     turn = session.shared_turn
     return min(candidates, key=lambda one: one[0] if _is_fair(one) else not_before(one[0], turn))
-
-
-def task_of(candidate: Candidate) -> LiveTask:
-    _, kind, root = candidate
-    return kind.peek() if root is None else root.peek()
 
 
 def record_choice(

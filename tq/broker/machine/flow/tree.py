@@ -8,7 +8,7 @@ order of the keys along a path. Deletion is lazy: a heap entry is stale if its c
 from __future__ import annotations
 
 from collections.abc import Iterable
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING
 
 from tq.broker.machine.ready_queue import ORDER_BITS, ReadyQueue
@@ -53,7 +53,12 @@ class Node(_Ranked):
         self.heap: list[tuple[int, Branch | Leaf]] = []
 
     def push(self, rank: int, child: Branch | Leaf) -> None:
-        heappush(self.heap, (rank, child))
+        heap = self.heap
+        if heap and heap[0][1] is child:
+            # The usual case after a start: one sift both drops the stale entry and adds the new one.
+            heapreplace(heap, (rank, child))
+            return
+        heappush(heap, (rank, child))
         if len(self.heap) > 2 * self.children + ENTRIES_SPARE:
             self.heap = list(dict.fromkeys(entry for entry in self.heap if entry[1].rank == entry[0]))
             heapify(self.heap)
@@ -126,8 +131,8 @@ def set_visible(leaf: Leaf, is_visible: bool) -> None:
     refresh(leaf.parent)
 
 
-def detach(leaf: Leaf) -> None:
-    """Remove a leaf and the branches that it leaves empty."""
+def detach(leaf: Leaf) -> Root | None:
+    """Remove a leaf and the branches that it leaves empty. Returns the root if that is empty too."""
     leaf.rank = None
     node = leaf.parent
     node.children -= 1
@@ -137,6 +142,7 @@ def detach(leaf: Leaf) -> None:
         node = node.parent
         node.children -= 1
     refresh(node)
+    return node if not node.children and isinstance(node, Root) else None
 
 
 def refresh(node: Node) -> None:
