@@ -45,11 +45,11 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
         log.critical("cannot_start", "tq-worker needs real threads; do not call gevent's patch_all() in it")
         return EXIT_CHECK_FAILED if check else EXIT_FAILED
     checks.warn_about_mistakes(app, config.worker.queues)
-    options = worker_options(config.worker, startup)
-    if link is not None:
-        options = replace(options, metrics_port=None)  # the supervisor serves them
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
+        options = worker_options(config.worker, startup)
+        if link is not None:
+            options = replace(options, metrics_port=None)  # the supervisor serves them
         if dev:
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
         connect = connect_options(startup.share_connection(app))
