@@ -351,12 +351,6 @@ class WorkerSection:
         "Queues to consume. Default: those of the App's tasks, and the default queue.",
         flag="queues QUEUE[,...]",
     )
-    queue_weights: tuple[str, ...] = setting(
-        (),
-        Listed(_NAME),
-        "Share the worker between queues, such as high=5,default=1. Default: priority, then FIFO.",
-        flag="queue-weights QUEUE=N[,...]",
-    )
     worker_id: str | None = setting(
         None,
         Optional(_NAME, "host and process id"),
@@ -411,6 +405,12 @@ class WorkerSection:
         Integer(0, 10_000),
         "Most tasks to hold beyond the slots. The actual number adapts to the workload; 0 disables it.",
         flag="prefetch N",
+    )
+    queue_weights: tuple[str, ...] = setting(
+        (),
+        Listed(_NAME),
+        "Share the worker between queues, such as high=5,default=1. Default: priority, then FIFO.",
+        flag="queue-weights QUEUE=N[,...]",
     )
 
 

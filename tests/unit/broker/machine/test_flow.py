@@ -48,6 +48,7 @@ def test_full_key_holds_its_tasks_and_delays_no_other(broker):
     submit(broker, (4,), FlowSpec(2, "b"))
     submit(broker, (5,))
 
+    assert "no connected worker" in broker.wait_reason(3)
     assert leased(broker.open(capacity=9)) == [1, 2, 4, 5]
     assert "concurrency limit 'send', key 'a': 2 of 2 running" in broker.wait_reason(3)
     assert leased(broker.settle(1)) == [3]
