@@ -65,6 +65,7 @@ from tq.messages import (
 )
 from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
+from tq.messages.schedules import ScheduleRun, ScheduleView
 from tq.retry import DELAY_MS_MAX, RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
 
@@ -191,6 +192,7 @@ queue_stats = st.builds(
     QueueStats, lines, *[numbers] * 7, flags, texts, listed(lines), *[st.integers(-1, 2**63 - 1)] * 2
 )
 latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
+schedule_runs = listed(st.builds(ScheduleRun, ids, numbers, numbers))
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bool": flags,
     "Annotated[bool, Since(2)]": flags,
@@ -200,6 +202,10 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
     "tuple[LimitKey, ...]": listed(st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags)),
     "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
+    "tuple[ScheduleRun, ...]": schedule_runs,
+    "tuple[ScheduleView, ...]": listed(
+        st.builds(ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs)
+    ),
     "Uuid": ids,
     "LongText": texts,
     "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),

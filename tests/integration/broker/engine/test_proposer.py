@@ -211,6 +211,8 @@ def test_command_codes_are_never_reused() -> None:
         "ImportTasks": 14,
         "RaiseVersion": 15,
         "ChangeTask": 16,
+        "UpdatePrefetch": 17,
+        "FreeKinds": 20,
         "SetOverride": 30,
         "SetQueueWeights": 31,
         "PutSchedule": 35,
