@@ -64,6 +64,9 @@ def test_openapi_keeps_the_released_routes_and_models(tmp_path: Path) -> None:
     released["NewTask"] -= {fact for fact in released["NewTask"] if fact.startswith(prefix)}
     for pattern in (fact.removeprefix(prefix) for fact in current["NewTask"] if fact.startswith(prefix)):
         assert all(re.search(pattern, b64encode(bytes(range(size))).decode()) for size in range(257))
+    # FastAPI writes a bound as 1 or as 1.0, depending on the rest of the route.
+    for each in (released, current):
+        each.update({name: {fact.removesuffix(".0") for fact in facts} for name, facts in each.items()})
     changes = surface.breaking_changes(released, current)
     assert not changes, "\n".join(changes)
 
