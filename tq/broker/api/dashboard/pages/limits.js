@@ -77,7 +77,10 @@ function keyTable(rows) {
     caption: 'Busiest keys',
     id: (row) => JSON.stringify([row.role, row.name, row.key]),
     rows,
-    empty: emptyState('No keys in use', 'A key is listed while a task with a limit or fair_by is unfinished.'),
+    empty: emptyState(
+      'No keys in use',
+      'A key is listed while a task with a limit or fair_by is unfinished.',
+    ),
     columns: [
       { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
       { title: 'Key', cell: (row) => (row.key === '' ? '–' : escapeName(row.key)) },
