@@ -64,6 +64,25 @@ def test_debounce_runs_once_with_the_latest_arguments(app, tq_app):
     assert [sent.result for sent in tq_app.drain()] == [2]
 
 
+def test_ordered_key_keeps_a_debounced_retry_ahead_of_later_sends(app, tq_app):
+    seen = []
+
+    @app.task(debounce="2s", concurrency=Concurrency(1, ordered=True))
+    def reindex(revision: int) -> None:
+        seen.append(revision)
+        if len(seen) == 1:
+            raise ConnectionError
+
+    for revision in (1, 2):
+        reindex.send(revision)
+        tq_app.advance("2s")
+        tq_app.drain()
+    tq_app.advance("1m")
+    tq_app.drain()
+
+    assert seen == [1, 1, 2]
+
+
 def test_unique_is_per_key_and_task_type(app, tq_app):
     @app.task(unique="{order}")
     def receipt(order: str) -> None: ...
@@ -103,6 +122,9 @@ def test_override_limits_tasks_that_declare_nothing(app, tq_app):
         (lambda: {"fair_by": "tenant"}, '"{tenant}"'),
         (lambda: {"unique": "{tenant"}, '"{tenant}"'),
         (lambda: {"unique": True}, '"{tenant}"'),
+        (lambda: {"unique": ""}, '"all"'),
+        (lambda: {"unique": "{tenant}", "debounce": "2s"}, "set one of them to None"),
+        (lambda: {"rate_limit": "10/s"}, "use rate="),
         (lambda: {"debounce": Debounce(0)}, 'Debounce("2s"'),
     ],
 )
@@ -118,6 +140,19 @@ def test_key_that_does_not_fit_a_call_fails_at_the_send():
 
     with pytest.raises(BadRequest, match="does not fit this call"):
         task.prepare({})
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [({"a": 1, "b": 2}, {"b": 2, "a": 1}), ({0, 8}, {8, 0}), ([{"a": {0, 8}}], [{"a": {8, 0}}])],
+)
+def test_equal_sets_and_dicts_give_one_key(one, other):
+    task = App().task(name="search", unique="{filters}")(lambda filters: None)
+
+    keys = [task.prepare(each).task.unique_key for each in (one, other, {"c": 3})]
+
+    assert repr(one) != repr(other)
+    assert keys[0] == keys[1] != keys[2]
 
 
 def test_keys_of_a_task_are_literal():

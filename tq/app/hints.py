@@ -17,6 +17,7 @@ CELERY_OPTIONS = {
     "time_limit": "use timeout=",
     "soft_time_limit": "use timeout=",
     "acks_late": "tq always acknowledges after the task",
+    "rate_limit": "use rate=, which holds across all workers",
     "countdown": "use delay=",
     "eta": "use schedule_at=",
     "headers": "use metadata=",

@@ -6,6 +6,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from string import Formatter
+from typing import Any
 
 from tq.app.options import SubmitOptions
 from tq.app.value_types import signature_of
@@ -33,6 +34,7 @@ class KeyTemplates:
             self._check("fair_by" if field == "fair_key" else field.replace("_", " "), template)
         if options.unique is not None:
             self._check("unique", options.unique)
+            _check_unique(options)
         self._positional = [
             one.name for one in signature.parameters.values() if one.kind <= one.POSITIONAL_OR_KEYWORD
         ]
@@ -61,6 +63,8 @@ class KeyTemplates:
     def _format(self, template: str, values: Mapping[str, object]) -> str:
         try:
             key = template.format_map(values)
+            if "{" in key:  # it may show a set or a dict
+                key = _OrderedFormatter().vformat(template, (), values)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
             raise BadRequest(
                 f"{self._name}: the key {template!r} does not fit this call: {error!r}"
@@ -92,6 +96,42 @@ class KeyTemplates:
                 )
         if template in parameters:
             raise BadRequest(f'{option} is {template!r}, the same key for every call; write "{{{template}}}"')
+
+
+class _OrderedFormatter(Formatter):
+    """Formats equal sets and dicts alike. The order of a set of strings differs between processes."""
+
+    def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, Any]:
+        value, name = super().get_field(field_name, args, kwargs)
+        return _ordered(value), name
+
+
+class _OrderedSet(tuple[object, ...]):
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return f"{{{', '.join(map(repr, self))}}}"
+
+
+def _ordered(value: object) -> object:
+    if isinstance(value, set | frozenset):
+        return _OrderedSet(sorted(map(_ordered, value), key=repr))
+    if isinstance(value, dict):
+        return {key: _ordered(value[key]) for key in sorted(value, key=repr)}
+    if isinstance(value, list | tuple) and type(value) in (list, tuple):
+        return type(value)(map(_ordered, value))
+    return value
+
+
+def _check_unique(options: SubmitOptions) -> None:
+    """Reject the uses of `unique` that would discard sends by surprise."""
+    if not options.unique:
+        raise BadRequest('unique is empty; write None to turn it off, or "all" for one task of this type')
+    if options.debounce is not None:
+        raise BadRequest(
+            "unique keeps the first arguments and debounce the latest, so they cannot be combined;"
+            " set one of them to None"
+        )
 
 
 def _field_names(template: str) -> Iterator[str]:
