@@ -118,6 +118,8 @@ def test_policies_after_an_outage(tq_app, missed, expected):
     [
         ({"cron": "0 25 * * *"}, "'0 3 * * *'"),
         ({"cron": "@daily", "tz": "Paris"}, "Europe/Paris"),
+        ({"cron": "@daily", "tz": None}, "Europe/Paris"),
+        ({"cron": 5}, "'0 3 * * *'"),
         ({"every": "10ms"}, "'30s'"),
         ({"every": "often"}, "5m"),
         ({"every": "1m", "overlap": "no"}, 'overlap="skip"'),
