@@ -70,8 +70,9 @@ def is_live(timer: Timer) -> bool:
         return True
     if what == DUE:
         return subject.due_ms == when_ms and subject.state in (SCHEDULED, RETRYING)
-    # Only a task that has never started can expire.
-    return subject.attempts == 0 and subject.state < COMPLETED
+    # Only a task that has never started can expire. A debounced send can postpone its expiry.
+    is_current = subject.extras is not None and subject.extras.expires_at_ms == when_ms
+    return is_current and subject.attempts == 0 and subject.state < COMPLETED
 
 
 class LeaseDeadlines:

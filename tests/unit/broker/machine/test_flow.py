@@ -146,6 +146,18 @@ def test_debounce_collapses_sends_until_the_task_starts(broker):
     assert not broker.submit(spec(5, flow=flow)).existing
 
 
+@pytest.mark.parametrize(("second_ms", "lasts_ms"), [(5_000, 5_000), (1_000, 2_000), (None, None)])
+def test_debounced_task_expires_with_the_last_of_its_sends(broker, second_ms, lasts_ms):
+    flow, start_ms = FlowSpec(debounce_ms=500), broker.now_ms
+    submit(broker, (1,), flow, expires_at_ms=start_ms + 2_000)
+    submit(broker, (2,), flow, expires_at_ms=start_ms + second_ms if second_ms else 0)
+
+    broker.wait((lasts_ms or 9_000) - 100)
+    assert broker.state(1) == PENDING
+    broker.wait(200)
+    assert broker.state(1) == (EXPIRED if lasts_ms else PENDING)
+
+
 def test_debounce_postpones_a_blocked_task(broker):
     submit(broker, (1,))
     submit(broker, (2,), FlowSpec(debounce_ms=1_000), dependencies=[1])

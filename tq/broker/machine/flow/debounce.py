@@ -5,6 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.flow.control import flow_of
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.timers import EXPIRY
 from tq.broker.tables import Table
 from tq.task import BLOCKED, PENDING, SCHEDULED, FlowSpec, TaskSpec
 
@@ -26,6 +27,13 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
     state.payloads[task.seq] = spec.payload
     state.write(Table.PAYLOAD, task.seq, spec.payload)
     extras, _ = flow_of(task)
+    # The task stands for all its sends, so it expires only when they all have.
+    if extras.expires_at_ms and not 0 < spec.expires_at_ms <= extras.expires_at_ms:
+        extras.expires_at_ms = spec.expires_at_ms
+        state.touched[task.seq] = task
+        state.timers.mark_stale()
+        if spec.expires_at_ms:
+            state.timers.add(spec.expires_at_ms, task.seq, EXPIRY, task)
     due_ms = debounced_due_ms(flow, task.created_ms, state.clock_ms)
     if due_ms > max(extras.schedule_at_ms, state.clock_ms):
         extras.schedule_at_ms = due_ms
