@@ -123,7 +123,8 @@ tasks = (
         unique_ttl_ms=delays,
         metadata=maps,
         result_ttl_ms=delays,
-        flow=st.none() | st.builds(FlowSpec, st.integers(0, 1000), names, fair_key=names),
+        flow=st.none()
+        | st.builds(lambda size, key: FlowSpec(size, key, fair_key=key), st.integers(0, 1000), names),
     )
     .map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
     .map(lambda task: task._replace(delay_ms=0) if task.schedule_at_ms else task)
@@ -327,7 +328,7 @@ requests = st.one_of(
     st.builds(PauseQueue, names, lines),
     st.builds(ResumeQueue, names),
     st.builds(ListLimits, st.integers(0, 1000)),
-    st.builds(SetLimit, names, names, st.integers(0, 1000), st.integers(0, 1000)),
+    st.builds(SetLimit, names, names, *[st.integers(0, 1000)] * 2, *[st.integers(1, 1000)] * 2),
     st.sampled_from([ListWorkers(), GetHealth(), GetSeries(), ListQueues(), Deregister(), Ping()]),
     st.builds(Backup, names),
     st.builds(
@@ -341,6 +342,7 @@ requests = st.one_of(
         lines,
         numbers,
         lines,
+        queue_weights=st.lists(st.tuples(names, st.integers(1, 1000)), max_size=1).map(tuple),
     ),
     st.builds(
         Heartbeat,
