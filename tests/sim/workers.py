@@ -68,6 +68,7 @@ class Worker:
         self._running: set[Lease] = set()
         self._prefetched: list[Lease] = []
         self._unconfirmed: list[Lease] = []
+        self._limit = 0
         self._finished: dict[Lease, Cause] = {}
         self._sent: set[Lease] = set()
         self.is_dead = False
@@ -101,8 +102,10 @@ class Worker:
             self._leave()
         elif self._is_registered:
             self._send_heartbeat(self._connection)
-            started, self._unconfirmed = self._unconfirmed, []
-            self._prefetch(Prefetch(PREFETCH, started=tuple(one for one in started if one in self._running)))
+            started = tuple(one for one in self._unconfirmed if one in self._running)
+            self._unconfirmed = []
+            if started or not self._limit:  # an idle worker must let the log go quiet
+                self._prefetch(Prefetch(PREFETCH, started=started))
             self._settle()
 
     def _register(self) -> None:
@@ -113,6 +116,7 @@ class Worker:
         connection = self._connection = Connection(process, self._hop, self)
         self._asked = self._world.now
         self._prefetched.clear()
+        self._limit = 0
         holds = tuple(sorted(self._running | set(self._finished)))
         request = Register(
             self._session_id,
@@ -208,6 +212,7 @@ class Worker:
             return
 
         def answer(reply: Reply | TqError) -> None:
+            self._limit = 0 if isinstance(reply, TqError) else request.limit
             if isinstance(reply, TqError) and not isinstance(reply, Unsupported):
                 self._hop(lambda: self.dismissed(connection))
 
