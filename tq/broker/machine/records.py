@@ -95,10 +95,9 @@ class TaskExtras:
 
     def record(self) -> ExtrasRecord:
         row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
-        added = (self.result_ttl_ms, self.is_suspect)
         if self.flow is not None:
-            return (*row, *added, self.flow)
-        return row + added if any(added) else row
+            return row + (self.result_ttl_ms, self.is_suspect, self.flow)  # noqa: RUF005  unpacking is slower
+        return (*row, self.result_ttl_ms, self.is_suspect) if self.result_ttl_ms or self.is_suspect else row
 
 
 STARTED, PREFETCHED, ISOLATED = 0, 1, 2

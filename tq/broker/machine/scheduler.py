@@ -6,6 +6,7 @@ from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
 from tq.broker.machine.flow.selection import choose, find_candidates, has_work, record_choice
+from tq.broker.machine.flow.tree import Root
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
@@ -110,13 +111,17 @@ def _serve_keyed(
     """Like `_serve`, with flow control. The session is chosen first, because its weights choose the task."""
     flow, overdue = state.flow, 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
+    sole: Root | None = None
     while positions := group.prefetching if mode else group.free:
         session = group.next_of(positions, position)
-        candidates = find_candidates(flow, group, of_every_kind=bool(session.weights))
-        if not candidates:
-            break
-        is_contested = len(candidates) > 1
-        _, kind, root = chosen = choose(session, candidates) if is_contested else candidates[0]
+        # A start makes no other task eligible, so a root without rivals is served until it runs out.
+        if sole is None or sole.rank is None:
+            candidates = find_candidates(flow, group, of_every_kind=bool(session.weights))
+            if not candidates:
+                break
+            is_contested = len(candidates) > 1
+            _, kind, root = chosen = choose(session, candidates) if is_contested else candidates[0]
+            sole = None if is_contested or flow.caps else root
         task = kind.peek() if root is None else root.peek()
         if task.extras is not None and task.extras.expires_at_ms and _is_overdue(state, task):
             if overdue == overdue_max:
@@ -124,6 +129,7 @@ def _serve_keyed(
                 break
             overdue += 1
             finish_task(state, task, EXPIRED, reason=expired_reason())
+            sole = None  # the task may have owned a key
             continue
         is_suspect = task.extras is not None and task.extras.is_suspect
         if mode == PREFETCHED and (is_suspect or flow.has_rate(task)):

@@ -57,6 +57,20 @@ def test_full_key_holds_its_tasks_and_delays_no_other(broker):
     assert list(broker.node.rows.tables[Table.META]) == [b"machine"]
 
 
+def test_other_kinds_are_served_when_one_runs_out(broker):
+    submit(broker, (1, 2), FlowSpec(1), task_type="a")
+    submit(broker, (3, 4, 5, 6), FlowSpec(3), task_type="b")
+
+    assert leased(broker.open(capacity=9, task_types=())) == [1, 3, 4, 5]
+
+
+def test_cap_stops_a_run_of_leases_from_one_keyed_queue(broker):
+    broker.apply(SetOverride("type", "send", 2, 0))
+    submit(broker, (1, 2, 3), FlowSpec(9, "a"))
+
+    assert leased(broker.open(capacity=9)) == [1, 2]
+
+
 def test_latest_size_wins(broker):
     broker.open(capacity=9)
     submit(broker, (1, 2), FlowSpec(1))

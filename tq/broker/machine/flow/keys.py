@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.task import FlowSpec
@@ -40,6 +41,9 @@ class Size(NamedTuple):
 
 
 UNLIMITED = Size()
+SIZES_MAX = 1_024
+_shared_size = lru_cache(SIZES_MAX, typed=True)(Size)
+"""Keys of one limit share their size, which saves memory and a cache miss per start."""
 
 
 class Key:
@@ -140,10 +144,10 @@ def declared_keys(flow: FlowSpec, queue: str, task_type: str) -> list[tuple[KeyI
     """Return the keys that a task names. Concurrency is first and fairness is last."""
     found: list[tuple[KeyId, Size]] = []
     if flow.concurrency:
-        size = Size(flow.concurrency, 0, 0, 0, flow.is_ordered)
+        size = _shared_size(flow.concurrency, 0, 0, 0, flow.is_ordered)
         found.append(((CONCURRENCY, flow.concurrency_name or task_type, flow.concurrency_key), size))
     if flow.rate_count:
-        size = Size(0, flow.rate_count, flow.rate_period_ms, flow.rate_burst)
+        size = _shared_size(0, flow.rate_count, flow.rate_period_ms, flow.rate_burst)
         found.append(((RATE, flow.rate_name or task_type, flow.rate_key), size))
     if flow.fair_key:
         found.append(((FAIRNESS, queue, flow.fair_key), UNLIMITED))
