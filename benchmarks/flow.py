@@ -1,14 +1,20 @@
-"""The cost of flow-control keys: drain rate, broker CPU and memory, against the same build without limits."""
+"""The cost of flow-control keys: drain rate, broker CPU and memory, against the same build without limits.
+
+Each case has its own broker and worker. All are filled first, then drained in turns while the others are
+paused, so that a change in the machine's speed affects every case alike.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
 
-from benchmarks.harness import Row, Target, cpu_seconds_of, lab, memory_of
+from benchmarks.harness import Lab, Row, Target, cpu_seconds_of, lab, memory_of
 from tq import AsyncClient, Concurrency, Task
+from tq.task import DEFAULT_QUEUE
 
 KEYED = Target("drain rate with 10,000 active keys", "times", must=0.8, aim=0.9, more_is_better=True)
 SCALING = Target(
@@ -18,54 +24,91 @@ MEMORY = Target("memory per key, 100,000 keys", "bytes", must=1_000, aim=700, mo
 HELD = Target("drain rate beside 500,000 held tasks", "times", must=0.9, aim=0.97, more_is_better=True)
 BATCH = 1_000
 SLOTS = 256
-POLL_SECONDS = 0.05
-DRAIN_SECONDS_MAX = 120
+TURNS = 10
+POLL_SECONDS = 0.02
+WAIT_SECONDS_MAX = 60
 
 
-class Drain(NamedTuple):
-    """cpu_s: the broker's, per task. resident_mb: the broker's, before the drain."""
+@dataclass
+class Case:
+    """tasks: how many can complete. resident_mb: the broker's, before the drain.
+    drained, seconds: totals over the timed turns. cpu_s: the broker's over the whole drain, per task.
+    """
 
-    per_second: float
-    cpu_s: float
+    lab: Lab
+    client: AsyncClient
+    tasks: int
     resident_mb: float
+    drained: int = 0
+    seconds: float = 0.0
+    cpu_s: float = 0.0
+
+    @property
+    def per_second(self) -> float:
+        return self.drained / self.seconds
 
 
 async def measure(*, quick: bool) -> list[Row]:
     total = 20_000 if quick else 100_000
     few, held = total // 10, total * 5
-    plain = await _drain(total, keys=0)
-    keyed = await _drain(total, keys=few)
-    many = await _drain(total, keys=total)
-    beside = await _drain(total, keys=few, held=held)
-    how = f"one run of {total:,} tasks each, one worker with {SLOTS} slots, a concurrency of 2 per key"
-    cpu = f"broker CPU per task {keyed.cpu_s * 1e6:.0f} µs against {plain.cpu_s * 1e6:.0f} µs"
+    async with AsyncExitStack() as stack:
+        # The largest is filled first, so that its compactions end before the drain.
+        beside = await _fill(stack, total, keys=few, held=held)
+        plain = await _fill(stack, total, keys=0)
+        keyed = await _fill(stack, total, keys=few)
+        many = await _fill(stack, total, keys=total)
+        await _drain([plain, keyed, beside, many])
+    how = f"{total:,} tasks each in {TURNS} turns, one worker with {SLOTS} slots, a concurrency of 2 per key"
     bytes_per_key = (many.resident_mb - keyed.resident_mb) * 1e6 / (total - few)
     return [
-        Row(KEYED, keyed.per_second / plain.per_second, f"{how}; {few:,} keys against none; {cpu}"),
+        Row(
+            KEYED,
+            keyed.per_second / plain.per_second,
+            f"{how}; {few:,} keys against none; {_cpu(keyed, plain)}",
+        ),
         Row(SCALING, many.cpu_s / keyed.cpu_s, f"{how}; {total:,} keys against {few:,}"),
         Row(MEMORY, bytes_per_key, f"{how}; the difference in resident memory between those two"),
-        Row(HELD, beside.per_second / keyed.per_second, f"{how}; {few:,} keys, {held:,} tasks on another"),
+        Row(
+            HELD,
+            beside.per_second / keyed.per_second,
+            f"{how}; {few:,} keys, {held:,} tasks on another; {_cpu(beside, keyed)}",
+        ),
     ]
 
 
-async def _drain(total: int, *, keys: int, held: int = 0) -> Drain:
-    """Fill the queue, then time it from the worker's first result. The held key admits one task."""
+def _cpu(case: Case, baseline: Case) -> str:
+    return f"broker CPU per task {case.cpu_s * 1e6:.0f} µs against {baseline.cpu_s * 1e6:.0f} µs"
+
+
+async def _fill(stack: AsyncExitStack, total: int, *, keys: int, held: int = 0) -> Case:
+    """Start a broker with a full, paused queue and a connected worker. The held key admits one task."""
 
     def task(number: int) -> Task:
         return Task("noop", concurrency=Concurrency(2, key=f"tenant-{number % keys}") if keys else None)
 
-    with lab() as running:
-        async with AsyncClient(running.address) as client:
-            held_task = Task("noop", rate="1/d")
-            await _submit(client, held, lambda _: held_task)
-            await _submit(client, total, task)
-            resident_mb = memory_of(running.broker).resident
-            running.start_worker(concurrency=SLOTS)
-            first = await _wait_for(client, 1)
-            cpu_s, start = cpu_seconds_of(running.broker), time.perf_counter()
-            count = await _wait_for(client, total + bool(held)) - first
-            seconds = time.perf_counter() - start
-            return Drain(count / seconds, (cpu_seconds_of(running.broker) - cpu_s) / count, resident_mb)
+    running = stack.enter_context(lab())
+    client = await stack.enter_async_context(AsyncClient(running.address))
+    await client.pause_queue(DEFAULT_QUEUE)
+    running.start_worker(concurrency=SLOTS)
+    held_task = Task("noop", rate="1/d")
+    await _submit(client, held, lambda _: held_task)
+    await _submit(client, total, task)
+    await _wait_for(client, 0)
+    return Case(running, client, total + bool(held), memory_of(running.broker).resident)
+
+
+async def _drain(cases: list[Case]) -> None:
+    before = [cpu_seconds_of(case.lab.broker) for case in cases]
+    for turn in range(1, TURNS + 1):
+        for case in cases:
+            first = (await case.client.stats()).completed_count
+            start = time.perf_counter()
+            await case.client.resume_queue(DEFAULT_QUEUE)
+            case.drained += await _wait_for(case.client, case.tasks * turn // TURNS) - first
+            case.seconds += time.perf_counter() - start
+            await case.client.pause_queue(DEFAULT_QUEUE)
+    for case, cpu_s in zip(cases, before, strict=True):
+        case.cpu_s = (cpu_seconds_of(case.lab.broker) - cpu_s) / case.tasks
 
 
 async def _submit(client: AsyncClient, count: int, task: Callable[[int], Task]) -> None:
@@ -74,8 +117,10 @@ async def _submit(client: AsyncClient, count: int, task: Callable[[int], Task]) 
 
 
 async def _wait_for(client: AsyncClient, count: int) -> int:
-    async with asyncio.timeout(DRAIN_SECONDS_MAX):
+    """Wait for a worker and at least `count` completed tasks, and return their number."""
+    async with asyncio.timeout(WAIT_SECONDS_MAX):
         while True:
-            if (completed := (await client.stats()).completed_count) >= count:
-                return completed
+            stats = await client.stats()
+            if stats.worker_count and stats.completed_count >= count:
+                return stats.completed_count
             await asyncio.sleep(POLL_SECONDS)
