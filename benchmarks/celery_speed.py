@@ -106,7 +106,7 @@ def eta_growth_mb() -> float:
             return memory_of(worker).resident - before
 
 
-def measure(count: int = 3000, rounds: int = 3) -> list[Row]:
+def measure(count: int = 2000, rounds: int = 3) -> list[Row]:
     trials: dict[tuple[str, str], list[Trial]] = defaultdict(list)
     for _ in range(rounds):
         for setup in (BASELINE, STOCK, THREADS):
@@ -129,7 +129,7 @@ def measure(count: int = 3000, rounds: int = 3) -> list[Row]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tasks", type=int, default=3000)
+    parser.add_argument("--tasks", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--early-ack", action="store_true", help="use Celery's default instead of acks_late")
     options = parser.parse_args()

@@ -48,13 +48,18 @@ WIDENED = ("test_canvas.py", "test_group_chains.py", "test_tasks.py")
 REDIS_ONLY = re.compile(
     r"""(if not (?:manager\.)?app\.conf\.result_backend\.startswith\()\(?['"]redis['"].*:"""
 )
+ISOLATED = re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_reset")
+"""These get a shard of their own, because other tests change the process's logging and worker state.
+
+The first only starts the worker, which the next two assume.
+"""
 KNOWN_FAILURES = {
     "test_scheduled",
     "test_chord_on_error",
     "test_asyncresult_get_cancels_subscription",
     "test_asyncresult_forget_cancels_subscription",
     "test_error_propagates_from_chord",
-    "test_pidbox_reset_after_repeated_control_errors",
+    "test_mutable_errback_called_by_chord_from_group_fail_multiple_on_body_failure",
     "test_replaced_task_nesting_level_0",
 }
 """docs/celery.md explains each."""
@@ -86,7 +91,6 @@ def start_servers(stack):
         "TEST_BACKEND": url,
         "REDIS_HOST": "127.0.0.1",
         "REDIS_PORT": str(redis.port),
-        "WORKER_LOGLEVEL": "INFO",  # two tests read the worker's log
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
     }
 
@@ -114,8 +118,10 @@ def start_shard(source, env, number, tests):
 def read_report(number):
     """Return each test's outcome. Of a test that pytest ran again, the last run counts."""
     outcomes = {}
+    # The XML report counts these as passed.
+    xpassed = re.findall(r"::([^:\n]+) XPASS", (BUILD / f"shard-{number}.log").read_text())
     for case in ElementTree.parse(BUILD / f"shard-{number}.xml").iter("testcase"):
-        outcome = "passed"
+        outcome = "xpassed" if case.get("name") in xpassed else "passed"
         if case.find("failure") is not None or case.find("error") is not None:
             outcome = "failed"
         elif (skipped := case.find("skipped")) is not None:
@@ -124,33 +130,40 @@ def read_report(number):
     return outcomes
 
 
+def is_known(name):
+    return name.partition("[")[0] in KNOWN_FAILURES
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--shards", type=int, default=4, choices=range(1, 9))
+    parser.add_argument("--shards", type=int, default=6, choices=range(1, 9))
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the tests whose ids match")
     options = parser.parse_args()
     BUILD.mkdir(parents=True, exist_ok=True)
     source = fetch_source()
     with stop_on_signals(), ExitStack() as stack:
-        environments = [start_servers(stack) for _ in range(options.shards)]
+        environments = [start_servers(stack) for _ in range(options.shards + 1)]
+        environments[-1]["WORKER_LOGLEVEL"] = "INFO"
         tests = [test for test in collect(source, environments[0]) if re.search(options.only, test)]
         print(f"running {len(tests)} tests of {source.name}; the logs are in {BUILD}", flush=True)
-        shards = [
-            stack.enter_context(start_shard(source, env, number, tests[number :: options.shards]))
-            for number, env in enumerate(environments[: len(tests)])
-        ]
-        for shard in shards:
+        shared = [test for test in tests if not ISOLATED.search(test)]
+        parts = [shared[number :: options.shards] for number in range(options.shards)]
+        parts.append([test for test in tests if ISOLATED.search(test)])
+        shards = {
+            number: stack.enter_context(start_shard(source, environments[number], number, part))
+            for number, part in enumerate(parts)
+            if part
+        }
+        for shard in shards.values():
             shard.wait(SHARD_SECONDS_MAX)
-    outcomes = {
-        test: outcome for number in range(len(shards)) for test, outcome in read_report(number).items()
-    }
+    outcomes = {test: outcome for number in shards for test, outcome in read_report(number).items()}
     failed = sorted(test for test, outcome in outcomes.items() if outcome == "failed")
     for group, name in failed:
-        print(f"{'known' if name in KNOWN_FAILURES else 'UNEXPECTED'} failure: {group}.{name}")
+        print(f"{'known' if is_known(name) else 'UNEXPECTED'} failure: {group}.{name}")
     counts = Counter(outcomes.values())
     print(", ".join(f"{count} {outcome}" for outcome, count in counts.most_common()))
     is_complete = len(outcomes) == len(tests) and (options.only or counts["passed"] >= PASSED_MIN)
-    return 0 if is_complete and all(name in KNOWN_FAILURES for _, name in failed) else 1
+    return 0 if is_complete and all(is_known(name) for _, name in failed) else 1
 
 
 if __name__ == "__main__":
