@@ -64,9 +64,9 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
 
 
 def _trimmed(error: Exception) -> Exception:
-    """Drop the frames of the import machinery, so that the traceback starts in the application."""
+    """Drop the frames of tq's loaders and of importlib, so that the traceback starts in the application."""
     frames = error.__traceback__
-    while frames and frames.tb_frame.f_globals.get("__name__", "").startswith(("tq.worker.", "importlib")):
+    while frames and frames.tb_frame.f_globals.get("__name__", "").startswith(("tq.", "importlib")):
         frames = frames.tb_next
     return error.with_traceback(frames)
 
