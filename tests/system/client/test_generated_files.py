@@ -27,7 +27,8 @@ def test_both_clients_have_the_same_signatures_and_docstrings() -> None:
 
     assert blocking.keys() == of_async.keys()
     for name, method in blocking.items():
-        assert inspect.signature(method) == inspect.signature(of_async[name])
+        if not isinstance(method, property):
+            assert inspect.signature(method) == inspect.signature(of_async[name])
         assert method.__doc__ == of_async[name].__doc__
 
 

@@ -102,7 +102,7 @@ def test_arguments_that_do_not_fit_the_signature_are_refused_at_send(
 
 
 def test_an_option_that_does_not_exist_is_named() -> None:
-    with pytest.raises(BadRequest, match="colour: no such option; valid options: delay"):
+    with pytest.raises(BadRequest, match="colour: no such option; valid options: .*delay"):
         add.options(colour="red")
 
 

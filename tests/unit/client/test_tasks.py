@@ -34,6 +34,7 @@ from tq.task import (
     PAYLOAD_BYTES_MAX,
     Attempt,
     Cause,
+    FlowSpec,
     Priority,
     TaskSpec,
     TaskView,
@@ -252,6 +253,9 @@ def test_task_of_the_largest_payload_goes_alone() -> None:
             max_retries=INTEGERS,
             expires_at_ms=INTEGERS,
             unique_ttl_ms=INTEGERS,
+            result_ttl_ms=INTEGERS,
+            flow=st.none()
+            | st.builds(lambda n, key: FlowSpec(n, key, rate_count=n, fair_key=key), INTEGERS, st.text()),
             retry=st.none()
             | st.builds(
                 RetryPolicy,

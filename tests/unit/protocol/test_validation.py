@@ -28,7 +28,7 @@ from tq.messages import (
 )
 from tq.protocol.validate import check_request, check_tasks
 from tq.retry import CUSTOM, RetryPolicy
-from tq.task import DEPENDENCIES_MAX, ERROR_CHARS_MAX, PAYLOAD_BYTES_MAX, Cause, Priority, TaskSpec
+from tq.task import DEPENDENCIES_MAX, ERROR_CHARS_MAX, PAYLOAD_BYTES_MAX, Cause, FlowSpec, Priority, TaskSpec
 
 A = b"a" * 16
 TASK = TaskSpec(A, "echo")
@@ -197,6 +197,12 @@ def test_conflicting_fields_are_named() -> None:
         check_tasks((TASK, lonely))
     with pytest.raises(BadRequest, match=r"tasks\[0\].*unique_ttl.*tasks\[1\]\.priority"):
         check_tasks((lonely, TASK._replace(task_id=b"b" * 16, priority=256)))
+
+
+def test_an_ordered_key_needs_a_concurrency_of_one() -> None:
+    check_tasks((TASK._replace(flow=FlowSpec(concurrency=1, is_ordered=True)),))
+    with pytest.raises(BadRequest, match=r"flow\.is_ordered: needs a concurrency of 1, not 2"):
+        check_tasks((TASK._replace(flow=FlowSpec(concurrency=2, is_ordered=True)),))
 
 
 def test_too_large_payload_is_its_own_error() -> None:
