@@ -22,7 +22,7 @@ from tq.parsing import parse_bool
 WAIT_S_MAX = 60
 """Kept short so that proxies do not time out first."""
 UUID_CHARS_MAX = 36
-_SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?", re.ASCII)
+_SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,24})?([eE]-[0-9]{1,3})?", re.ASCII)
 
 
 def _flag(value: object) -> object:
@@ -42,7 +42,7 @@ def _strict_number(value: object) -> object:
 
 
 def _strict_seconds(value: object) -> object:
-    """Accept a plain decimal. Pydantic would also accept `1e3`, `inf` and ` 5 `."""
+    """Accept a float as programs print it. Pydantic would also accept `1e3`, `inf` and ` 5 `."""
     if isinstance(value, str) and _SECONDS.fullmatch(value):
         return float(value)
     if isinstance(value, int | float):
