@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 import pytest
 
@@ -13,23 +13,10 @@ from tq.integrations.rustq import JobStatus, WorkerOptions
 
 
 class JoiningNode(RabbitServer):
-    """A node that joins `seed`'s cluster, sharing its Erlang cookie and epmd."""
-
-    def __init__(self, seed: RabbitServer) -> None:
-        self._seed = seed
-        super().__init__()
+    """A second node, which can also be shut down cleanly."""
 
     def shut_down(self) -> None:
         self._process.stop(STOP_SECONDS_MAX)
-
-    def _env(self) -> Mapping[str, str]:
-        env, seed_env = dict(super()._env()), self._seed._env()
-        (self.directory / "rabbitmq.conf").write_text(
-            "cluster_formation.peer_discovery_backend = classic_config\n"
-            f"cluster_formation.classic_config.nodes.1 = {self._seed.node}\n"
-            f"cluster_formation.classic_config.nodes.2 = {self.node}\n"
-        )
-        return env | {name: seed_env[name] for name in ("HOME", "ERL_EPMD_PORT")}
 
 
 @pytest.fixture(scope="module")

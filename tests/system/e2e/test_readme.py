@@ -89,7 +89,7 @@ class Newcomer:
 
     def run(self, command: str) -> str:
         """A command that ends; what it printed. Raises when it fails."""
-        name, *arguments = command.split()
+        name, *arguments = shlex.split(command)
         return self._run([program(name), *arguments])
 
     def python(self, text: str) -> str:
@@ -127,6 +127,8 @@ def test_the_page_has_the_blocks_that_are_run_here() -> None:
         "from tq import App",
         "tq-worker mail:app --dev",
         "from mail import send_email",
+        "tq-admin submit --type mail.send_email --queue mail"
+        """ --payload '{"to": "a@b.c", "subject": "hi"}' --wait""",
         "tq-broker --host 127.0.0.1",
         "tq-worker",
         "tq-admin submit --type echo --payload hi --wait",
@@ -143,17 +145,18 @@ def test_the_readme_example_is_the_quickstart_example() -> None:
 
 
 def test_the_first_task_runs_in_development_mode(newcomer: Newcomer) -> None:
-    _, tasks, worker, sender, *_ = (block.text for block in BLOCKS)
+    _, tasks, worker, sender, json_call, *_ = (block.text for block in BLOCKS)
     (newcomer.directory / "mail.py").write_text(tasks)
 
     newcomer.reserve_broker_port()
     newcomer.start(worker.strip())
 
     assert newcomer.python(sender).splitlines() == ["sent 'hi' to a@b.c", "scheduled"]
+    assert "sent 'hi' to a@b.c" in newcomer.run(json_call)
 
 
 def test_the_separate_broker_and_lower_level_examples_work(newcomer: Newcomer) -> None:
-    _, _, _, _, broker, worker, admin, client, rest = (block.text for block in BLOCKS)
+    *_, broker, worker, admin, client, rest = (block.text for block in BLOCKS)
 
     newcomer.start_broker(broker.strip())
     newcomer.start(worker.strip())
@@ -172,7 +175,7 @@ def test_the_separate_broker_and_lower_level_examples_work(newcomer: Newcomer) -
 
 
 def test_the_pages_about_python_begin_with_examples_that_work_after_those_steps(newcomer: Newcomer) -> None:
-    _, tasks, _, _, broker, worker, *_ = (block.text for block in BLOCKS)
+    _, tasks, _, _, _, broker, worker, *_ = (block.text for block in BLOCKS)
     blocking, awaited, *_ = (block.text for block in blocks_of("docs/client.md"))
     app, sender, *_ = (block.text for block in blocks_of("docs/tasks.md"))
 
