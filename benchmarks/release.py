@@ -18,15 +18,19 @@ from statistics import median
 from benchmarks.harness import ROOT, SCRATCH
 
 LAST_RELEASE = "96fd3da"
-MEASURES = ("submit one at a time", "submit in batches", "submit, 256 in flight", "drain, one worker")
+MEASURES = {
+    "single": (("submit one at a time",), "submit_single.measure(quick=True)"),
+    "many": (("submit in batches", "submit, 256 in flight"), "submit_many.measure(quick=True)"),
+    "drain": (("drain, one worker",), "drain.measure_one(quick=False)"),
+}
+"""Name -> the titles of its first rows, and the call that measures them in either tree."""
 ROUND_SECONDS_MAX = 600
 ROUND = """
 import json, uvloop
 from benchmarks import drain, submit_many, submit_single
 
-rows = uvloop.run(submit_single.measure(quick=True))[:1]
-rows += uvloop.run(submit_many.measure(quick=True))
-rows += uvloop.run(drain.measure_one(quick=False))
+rows = []
+{calls}
 print(json.dumps([row.measured for row in rows]))
 """
 
@@ -35,7 +39,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", nargs="?", default=LAST_RELEASE, help="baseline (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=5, help="rounds per side (default: %(default)s)")
+    parser.add_argument("--only", choices=MEASURES, help="take one measure instead of all")
     arguments = parser.parse_args()
+    chosen = [MEASURES[name] for name in ([arguments.only] if arguments.only else MEASURES)]
+    calls = "\n".join(f"rows += uvloop.run({call})[:{len(titles)}]" for titles, call in chosen)
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         baseline = Path(directory)
@@ -44,9 +51,9 @@ def main() -> None:
         rates: dict[Path, list[list[float]]] = {baseline: [], ROOT: []}
         for number in range(arguments.rounds):
             for tree in (ROOT, baseline) if number % 2 else (baseline, ROOT):
-                rates[tree].append(_run_round(tree))
+                rates[tree].append(_run_round(tree, ROUND.format(calls=calls)))
     print(f"| tasks/s | {arguments.commit} | this tree | median ratio | range |\n|---|---|---|---|---|")
-    for column, name in enumerate(MEASURES):
+    for column, name in enumerate(title for titles, _ in chosen for title in titles):
         old, new = ([row[column] for row in rates[tree]] for tree in (baseline, ROOT))
         ratios = [after / before for before, after in zip(old, new, strict=True)]
         print(
@@ -55,9 +62,9 @@ def main() -> None:
         )
 
 
-def _run_round(tree: Path) -> list[float]:
+def _run_round(tree: Path, program: str) -> list[float]:
     environment = os.environ | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
-    command = [sys.executable, "-c", ROUND]
+    command = [sys.executable, "-c", program]
     output = subprocess.check_output(command, cwd=tree, env=environment, timeout=ROUND_SECONDS_MAX)
     rates: list[float] = json.loads(output)
     return rates
