@@ -81,8 +81,8 @@ class Task:
             task_type,
             payload,
             priority,
-            task_id=ids.from_text(task_id) if task_id is not None else _NO_ID,
-            queue=queue,
+            ids.from_text(task_id) if task_id is not None else _NO_ID,
+            queue,
             schedule_at=schedule_at,
             delay=delay,
             timeout=timeout,
@@ -141,9 +141,9 @@ def task_spec(
     task_type: str,
     payload: bytes,
     priority: PriorityLike,
-    *,
     task_id: bytes,
     queue: str,
+    *,
     schedule_at: Timestamp | None,
     delay: Duration | None,
     timeout: Duration | None,
@@ -157,7 +157,10 @@ def task_spec(
     result_ttl: Duration | None = None,
     flow: FlowSpec | None = None,
 ) -> TaskSpec:
-    """Validate the arguments and build a TaskSpec. Raises BadRequest or PayloadTooLarge."""
+    """Validate the arguments and build a TaskSpec. Raises BadRequest or PayloadTooLarge.
+
+    Pass the first five by position: with more keywords, CPython builds a dict for the call.
+    """
     _check_name(task_type, "task_type")
     if queue is not DEFAULT_QUEUE:
         _check_name(queue, "queue")

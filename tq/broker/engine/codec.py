@@ -33,7 +33,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
 from tq.broker.machine.schedules import decode_schedule_spec
-from tq.broker.machine.versions import require_supported
+from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
@@ -52,13 +52,17 @@ _pack = msgpack.Packer(autoreset=True).pack
 _CLASS_OF_CODE: dict[int, Any] = {code: kind for kind, code in COMMAND_CODES.items()}
 
 
-def pack_entry(now_ms: int, commands: Sequence[Command]) -> bytes:
-    """Encode an entry whose commands apply at `now_ms`."""
-    packed: bytes = _pack((ENTRY_FORMAT, now_ms, [_encode_command(command) for command in commands]))
+def pack_entry(now_ms: int, commands: Sequence[Command], version: int = BASE_VERSION) -> bytes:
+    """Encode an entry whose commands apply at `now_ms`, for a cluster at this version."""
+    if version == BASE_VERSION:
+        rows = [_encode_for_version_1(command) for command in commands]
+    else:
+        rows = [(COMMAND_CODES[type(command)], *command) for command in commands]
+    packed: bytes = _pack((ENTRY_FORMAT, now_ms, rows))
     return packed
 
 
-def _encode_command(command: Command) -> tuple[object, ...]:
+def _encode_for_version_1(command: Command) -> tuple[object, ...]:
     """A task that sets no field added after version 1 keeps that version's width, which old nodes require."""
     if type(command) is not SubmitTasks:
         return (COMMAND_CODES[type(command)], *command)

@@ -159,14 +159,14 @@ class Proposer:
         now_ms = self._stamp()
         batch = self._gather()
         commands = [each[0] for each in batch]
-        data = pack_entry(now_ms, commands)
+        data = pack_entry(now_ms, commands, self._version())
         while len(data) > messages.ENTRY_BYTES_MAX and len(batch) > 1:
             # `size` counts only payloads. Split the batch so that a small request is not rejected for others'
             # size.
             half = len(batch) // 2
             self._waiting.extendleft(reversed(batch[half:]))
             del batch[half:], commands[half:]
-            data = pack_entry(now_ms, commands)
+            data = pack_entry(now_ms, commands, self._version())
         self._is_urgent = self._is_urgent and bool(self._waiting)
         self._in_flight_new += sum([each[4] for each in batch])
         self._in_flight = (data, now_ms, commands, [each[1] for each in batch])
