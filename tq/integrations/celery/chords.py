@@ -7,7 +7,8 @@ id, since a frozen chord can be applied twice. The keys are:
     GROUP:RUN           "size", one "+ID" per `add_to_chord`, and "failed" once the error callbacks have run
     GROUP:RUN:members   one field per finished member
 
-Whoever sees all members sends the body, under unique keys. Claiming the body first would lose it in a crash.
+Any process that sees all members sends the body, under unique keys. Claiming the body first would lose it in
+a crash.
 """
 
 from __future__ import annotations
