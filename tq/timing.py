@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, tzinfo
 from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -26,7 +26,6 @@ _MACROS = {
     "@annually": "0 0 1 1 *",
 }
 _DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_SECOND = timedelta(seconds=1)
 
 
 class Cron:
@@ -68,7 +67,12 @@ class Cron:
 
     def latest(self, ms: int) -> int:
         """Return the last due time at or before `ms`."""
-        return to_epoch_ms(next(CronSim(self._fields, self._local(ms) + _SECOND, reverse=True)), "cron")
+        earlier = CronSim(self._fields, self._local(ms + 1000), reverse=True)
+        found_ms = next(due_ms for due in earlier if (due_ms := to_epoch_ms(due, "cron")) <= ms)
+        # In a repeated hour, cronsim misses the fixed times that the earlier pass has already reached.
+        while (due_ms := self.after(found_ms)) <= ms:
+            found_ms = due_ms
+        return found_ms
 
     def __str__(self) -> str:
         return f"{self.expression} ({self.tz})"

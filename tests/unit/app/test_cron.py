@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from datetime import datetime
 from zoneinfo import ZoneInfo
 
@@ -92,3 +93,27 @@ def test_next_due_time_in_a_repeated_hour_is_in_the_future() -> None:
     now_ms, due_ms = (to_epoch_ms(text, "time") for text in ("2026-10-25T01:10Z", "2026-10-26T01:30Z"))
 
     assert Cron("30 2 * * *", "Europe/Paris").after(now_ms) == due_ms
+
+
+@pytest.mark.parametrize("expression", ["30 2 * * *", "15,45 0-3 * * *", "*/20 * * * *", "@hourly", "@daily"])
+@pytest.mark.parametrize(
+    ("zone", "change"),
+    [
+        (PARIS, "2026-03-29T01:00Z"),
+        (PARIS, "2026-10-25T01:00Z"),
+        ("America/Havana", "2026-03-08T05:00Z"),
+        ("America/Havana", "2026-11-01T05:00Z"),
+    ],
+)
+def test_due_times_are_the_same_from_any_moment_around_a_clock_change(
+    expression: str, zone: str, change: str
+) -> None:
+    cron, change_ms, hour_ms = Cron(expression, zone), to_epoch_ms(change, "time"), 3_600_000
+    due_times = [cron.after(change_ms - 50 * hour_ms)]
+    while due_times[-1] <= change_ms + 2 * hour_ms:
+        due_times.append(cron.after(due_times[-1]))
+
+    for step_ms in range(change_ms - 2 * hour_ms, change_ms + 2 * hour_ms, hour_ms // 4):
+        for now_ms in (step_ms - 1, step_ms):
+            following = bisect_right(due_times, now_ms)
+            assert [cron.latest(now_ms), cron.after(now_ms)] == due_times[following - 1 : following + 1]
