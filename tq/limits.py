@@ -59,6 +59,28 @@ KV_TTL_MS_MAX = 3650 * 86_400_000
 TOPIC_PAYLOAD_BYTES_MAX = 1024 * 1024
 """Size of a published message, which the leader copies once per subscriber."""
 
+GROUP_MEMBERS_MAX = 50_000
+"""Members of one group or chain."""
+WORKFLOW_NODES_MAX = 200_000
+"""Tasks, chains and groups in one workflow."""
+WORKFLOW_PART_NODES_MAX = 1_000
+WORKFLOW_DEPTH_MAX = 32
+"""Nesting of chains and groups."""
+PASSED_RESULT_BYTES_MAX = 8 * 1024 * 1024
+"""Size of a result that a workflow passes on, including the list of a group's results."""
+INPUT_PAYLOAD_BYTES_MAX = 1024 * 1024
+"""Payload of a task that also receives a result. Together they stay below PAYLOAD_BYTES_MAX."""
+STEPS_MAX = 10_000
+"""Steps, sleeps, calls and waits per task."""
+SIGNALS_MAX = 10_000
+"""Signals per task."""
+STEP_BYTES_MAX = 1024 * 1024
+"""Size of a step's result or a signal's value."""
+STEPS_BYTES_MAX = 64 * 1024 * 1024
+"""Total size of a task's step results and signal values, which a worker loads to resume it."""
+PAGE_NODES_MAX = 500
+PAGE_STEPS_MAX = 500
+
 PEER_LIST_ITEMS_MAX = 100_000
 """Longest list a client or worker accepts from a broker, such as the statistics of every queue."""
 PEER_TEXT_CHARS_MAX = 1_000_000

@@ -115,6 +115,22 @@ from tq.messages.schedules import (
     TriggerSchedule,
 )
 from tq.messages.topics import Publish, Published, Subscribe, TopicMessage, Unsubscribe
+from tq.messages.workflows import (
+    AwaitStep,
+    ErrorHandler,
+    GetWorkflow,
+    ListSteps,
+    LoadSteps,
+    NodeView,
+    SaveStep,
+    Signal,
+    Step,
+    StepPage,
+    StepRef,
+    SubmitWorkflow,
+    WorkflowNode,
+    WorkflowTree,
+)
 from tq.task import TaskView
 
 Request: TypeAlias = (
@@ -170,6 +186,13 @@ Request: TypeAlias = (
     | Publish
     | Subscribe
     | Unsubscribe
+    | SubmitWorkflow
+    | GetWorkflow
+    | SaveStep
+    | AwaitStep
+    | LoadSteps
+    | ListSteps
+    | Signal
 )
 Reply: TypeAlias = (
     Done
@@ -200,12 +223,16 @@ Reply: TypeAlias = (
     | KvWritten
     | KvPage
     | Published
+    | WorkflowTree
+    | Step
+    | StepPage
 )
 Push: TypeAlias = Deliver | Abort | TaskEnded | Draining | Drain | KvChanged | TopicMessage
 
 __all__ = [
     "Abort",
     "AddNode",
+    "AwaitStep",
     "BackedUp",
     "Backup",
     "Cancel",
@@ -226,6 +253,7 @@ __all__ = [
     "Drained",
     "Draining",
     "DrainWorker",
+    "ErrorHandler",
     "Existing",
     "Extend",
     "Failure",
@@ -236,6 +264,7 @@ __all__ = [
     "GetSeries",
     "GetStats",
     "GetTask",
+    "GetWorkflow",
     "GroupDeadLetters",
     "Health",
     "Heartbeat",
@@ -260,10 +289,13 @@ __all__ = [
     "ListLimits",
     "ListQueues",
     "ListSchedules",
+    "ListSteps",
     "ListTasks",
     "ListWorkers",
+    "LoadSteps",
     "LOCAL",
     "Member",
+    "NodeView",
     "PauseQueue",
     "PauseSchedule",
     "Ping",
@@ -284,6 +316,7 @@ __all__ = [
     "ResumeQueue",
     "Retry",
     "RetryMany",
+    "SaveStep",
     "ScheduleDeleted",
     "SchedulePage",
     "ScheduleRun",
@@ -298,9 +331,14 @@ __all__ = [
     "SETTLED_LEASE_LOST",
     "SETTLED_OK",
     "SettleItem",
+    "Signal",
     "Stats",
+    "Step",
+    "StepPage",
+    "StepRef",
     "Submit",
     "Submitted",
+    "SubmitWorkflow",
     "Subscribe",
     "TaskEnded",
     "TaskPage",
@@ -315,4 +353,6 @@ __all__ = [
     "Watching",
     "Workers",
     "WorkerView",
+    "WorkflowNode",
+    "WorkflowTree",
 ]

@@ -220,6 +220,7 @@ class Delivery(NamedTuple):
     """A leased task. The fencing `token` increases with each lease; `attempt` starts at 1.
 
     is_prefetched: leased beyond the capacity. The worker starts it promptly or returns it; see `Prefetch`.
+    saved_steps: how many steps and signals `LoadSteps` would return.
     """
 
     task_id: Uuid
@@ -234,6 +235,7 @@ class Delivery(NamedTuple):
     max_retries: int
     metadata: dict[str, str] = {}  # noqa: RUF012  never mutated
     is_prefetched: bool = False
+    saved_steps: int = 0
 
 
 class Claimed(NamedTuple):

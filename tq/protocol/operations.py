@@ -83,6 +83,13 @@ class FrameType(IntEnum):
     PAUSE_SCHEDULE = 76
     TRIGGER_SCHEDULE = 77
     DELETE_SCHEDULE = 78
+    SUBMIT_WORKFLOW = 90
+    GET_WORKFLOW = 91
+    SAVE_STEP = 92
+    AWAIT_STEP = 93
+    LOAD_STEPS = 94
+    LIST_STEPS = 95
+    SIGNAL = 96
 
 
 class Permission(StrEnum):
@@ -514,6 +521,72 @@ _TABLE = (
         frame=FrameType.UNSUBSCRIBE,
         permission=Permission.SUBSCRIBE_TOPICS,
         idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.SubmitWorkflow,
+        reply=messages.TaskRef,
+        frame=FrameType.SUBMIT_WORKFLOW,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,  # the client generates the task ids
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.GetWorkflow,
+        reply=messages.WorkflowTree,
+        frame=FrameType.GET_WORKFLOW,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.BY_CONSISTENCY,
+        since=2,
+    ),
+    Operation(
+        messages.SaveStep,
+        reply=messages.Step,
+        frame=FrameType.SAVE_STEP,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        while_draining=True,
+        since=2,
+    ),
+    Operation(
+        messages.AwaitStep,
+        reply=messages.Step,
+        frame=FrameType.AWAIT_STEP,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,
+        route=Route.LEADER,
+        while_draining=True,
+        since=2,
+    ),
+    Operation(
+        messages.LoadSteps,
+        reply=messages.StepPage,
+        frame=FrameType.LOAD_STEPS,
+        permission=Permission.WORK_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        while_draining=True,
+        since=2,
+    ),
+    Operation(
+        messages.ListSteps,
+        reply=messages.StepPage,
+        frame=FrameType.LIST_STEPS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.BY_CONSISTENCY,
+        since=2,
+    ),
+    Operation(
+        messages.Signal,
+        reply=messages.TaskRef,
+        frame=FrameType.SIGNAL,
+        permission=Permission.SUBMIT_TASKS,
+        idempotency=Idempotency.SAFE_WRITE,  # the client generates the signal id
         route=Route.LEADER,
         since=2,
     ),

@@ -1,0 +1,214 @@
+"""Messages of workflows: chains and groups, and the durable steps and signals of a task."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple, TypeAlias
+
+from tq import limits
+from tq.bounds import Bounds, IntOrUnset, LongText, Uuid
+from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
+from tq.retry import DELAY_MS_MAX
+from tq.task import Name, TaskSpec
+
+TASK, CHAIN, GROUP = 0, 1, 2
+"""Roles. Chains and groups are tasks that the broker runs itself, by running their members."""
+
+NO_INPUT, AS_ARGUMENT, AS_PAYLOAD = 0, 1, 2
+"""Input modes: how a task receives the previous result. AS_ARGUMENT needs a msgpack `[args, kwargs]` payload,
+and AS_PAYLOAD an empty one."""
+
+STEP, SLEEP, CALL, SIGNAL = 0, 1, 2, 3
+"""Step kinds."""
+
+WAITING, DONE, FAILED, TIMED_OUT = 0, 1, 2, 3
+"""Step states. Only a call fails, and only the wait for a signal times out."""
+
+_InputMode: TypeAlias = Annotated[int, Bounds(NO_INPUT, AS_PAYLOAD)]
+_Value: TypeAlias = Annotated[bytes, Bounds(0, limits.STEP_BYTES_MAX)]
+
+
+class ErrorHandler(NamedTuple):
+    """A task to submit each time a chain or group fails. Its input is the failed task's id, as text.
+
+    Each run gets an id derived from `task.task_id`.
+    """
+
+    task: TaskSpec
+    input_mode: _InputMode = NO_INPUT
+
+
+class WorkflowNode(NamedTuple):
+    """One task of a workflow.
+
+    task: a delay counts from when the task's turn comes. Dependencies must be older than the workflow.
+    parent_id: its chain or group, which was sent earlier; None for the root. Members keep their order.
+    is_raw: its result is not msgpack, so it is passed on as a msgpack `bin`.
+    is_result_used: false if nothing reads the result, which lifts its size limit and skips collecting it.
+    """
+
+    task: TaskSpec
+    role: Annotated[int, Bounds(TASK, GROUP)] = TASK
+    parent_id: Uuid | None = None
+    input_mode: _InputMode = NO_INPUT
+    is_raw: bool = False
+    is_result_used: bool = True
+    on_error: ErrorHandler | None = None
+
+
+class StepRef(NamedTuple):
+    """Names a step of a running task. `token` is its lease's; `occurrence` counts uses of the name from 1."""
+
+    task_id: Uuid
+    token: int
+    name: Name
+    occurrence: Annotated[int, Bounds(1, limits.STEPS_MAX)] = 1
+
+
+class SubmitWorkflow(NamedTuple):
+    """Add one part of a workflow. Nothing runs until the last part has arrived.
+
+    workflow_id: the id of the root, which is the first node of the first part.
+    offset, total: the nodes in earlier parts, and in all parts.
+    caller: makes the workflow a child of a running task, which then waits for it as in `AwaitStep`. If that
+    step already has a child, the reply names it and the new workflow is discarded.
+    """
+
+    workflow_id: Uuid
+    nodes: Annotated[tuple[WorkflowNode, ...], Bounds(1, limits.WORKFLOW_PART_NODES_MAX)]
+    offset: Annotated[int, Bounds(0, limits.WORKFLOW_NODES_MAX)]
+    total: Annotated[int, Bounds(1, limits.WORKFLOW_NODES_MAX)]
+    caller: StepRef | None = None
+
+
+class SaveStep(NamedTuple):
+    """Save a step's result. If the step is already saved, the reply has the earlier value."""
+
+    step: StepRef
+    value: _Value = b""
+
+
+class AwaitStep(NamedTuple):
+    """Get the outcome of a sleep, call or signal.
+
+    If the reply is WAITING, settle with Cause.SNOOZED and a delay of 0. The task runs again when one of the
+    steps that it waits for has an outcome, with the same attempt number.
+
+    timeout_ms: the length of a sleep, or how long to wait for a signal, with -1 for no limit. It counts from
+    the first request for the step.
+    """
+
+    step: StepRef
+    kind: Annotated[int, Bounds(SLEEP, SIGNAL)]
+    timeout_ms: Annotated[int, Bounds(-1, DELAY_MS_MAX)] = -1
+
+
+class Step(NamedTuple):
+    """A saved step. (kind, name, occurrence) identifies it within its task.
+
+    value: the result of the step or child, or the signal's value; None if there is none or it was not read.
+    due_ms: when a sleep ends or a wait times out; 0 for never.
+    child_id: the task, chain or group of a call.
+    error: why the child failed.
+    is_awaited: false for a signal that the task has not asked for yet.
+    """
+
+    kind: int
+    name: str
+    occurrence: int
+    state: int
+    value: bytes | None = None
+    value_bytes: IntOrUnset = -1
+    created_ms: int = 0
+    ended_ms: int = 0
+    due_ms: int = 0
+    child_id: Uuid | None = None
+    error: LongText = ""
+    is_awaited: bool = True
+
+
+class LoadSteps(NamedTuple):
+    """Get a page of a running task's steps with their values, to resume it.
+
+    Only a step that is DONE or TIMED_OUT is final. Use `AwaitStep` for the others.
+    """
+
+    task_id: Uuid
+    token: int
+    offset: Annotated[int, Bounds(0, limits.STEPS_MAX + limits.SIGNALS_MAX)] = 0
+
+
+class ListSteps(NamedTuple):
+    """Get a page of a task's steps, oldest first. Values above `value_bytes_max` are left out."""
+
+    task_id: Uuid
+    offset: Annotated[int, Bounds(0, limits.STEPS_MAX + limits.SIGNALS_MAX)] = 0
+    value_bytes_max: Annotated[int, Bounds(0, limits.STEP_BYTES_MAX)] = 1024
+    consistency: Annotated[int, Bounds(LOCAL, LINEARIZABLE)] = LEADER
+
+
+class StepPage(NamedTuple):
+    """More steps follow if the offset plus the length of `steps` is less than `total`."""
+
+    steps: tuple[Step, ...]
+    total: int
+
+
+class Signal(NamedTuple):
+    """Send a value to an unfinished task. Its waits for a name receive that name's signals in order.
+
+    signal_id: generated by the client, which makes the request idempotent.
+    """
+
+    task_id: Uuid
+    name: Name
+    signal_id: Uuid
+    value: _Value = b""
+
+
+class GetWorkflow(NamedTuple):
+    """Get the tree below a task: the members of chains and groups, and the children of calls.
+
+    offset: the first of the task's own members to list.
+    members_max, nodes_max: members listed per task, and tasks listed in total.
+    """
+
+    task_id: Uuid
+    offset: Annotated[int, Bounds(0, limits.GROUP_MEMBERS_MAX)] = 0
+    members_max: Annotated[int, Bounds(0, limits.PAGE_NODES_MAX)] = 20
+    nodes_max: Annotated[int, Bounds(1, limits.PAGE_NODES_MAX)] = 200
+    consistency: Annotated[int, Bounds(LOCAL, LINEARIZABLE)] = LEADER
+
+
+class NodeView(NamedTuple):
+    """A task in a workflow tree.
+
+    depth: 0 for the task that was asked for. A node's parent is the nearest earlier one that is less deep.
+    members: how many it has, listed or not. For the TASK role they are the children of its calls.
+    done, total: completed and all tasks in it, not counting chains, groups and the children of calls.
+    failed_id: the task whose failure is failing this chain or group.
+    steps: the number of its saved steps and signals.
+    step_name: the name of the call that sent it.
+    started_ms: the start of its last attempt; 0 if it has had none.
+    """
+
+    task_id: Uuid
+    depth: int
+    role: int
+    task_type: str
+    state: int
+    state_reason: LongText
+    members: int = 0
+    done: int = 0
+    total: int = 1
+    failed_id: Uuid | None = None
+    steps: int = 0
+    step_name: str = ""
+    started_ms: int = 0
+    ended_ms: int = 0
+
+
+class WorkflowTree(NamedTuple):
+    """`nodes` are in depth-first order. `parent_id` is the first one's chain, group or caller, if any."""
+
+    nodes: tuple[NodeView, ...]
+    parent_id: Uuid | None = None

@@ -1,0 +1,226 @@
+"""Workflow trees, the rules for their nodes, and their translation into requests.
+
+Clients and the REST and gRPC servers build a tree of `Call` and `Composite` and send the parts from `plan`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeAlias
+
+from tq import limits
+from tq.errors import BadRequest, PayloadTooLarge
+from tq.ids import to_text
+from tq.messages.workflows import (
+    AS_ARGUMENT,
+    AS_PAYLOAD,
+    CHAIN,
+    GROUP,
+    NO_INPUT,
+    TASK,
+    ErrorHandler,
+    StepRef,
+    SubmitWorkflow,
+    WorkflowNode,
+)
+from tq.task import TaskSpec
+from tq.workflow_values import is_call_payload
+
+WORKFLOW_QUEUE = "tq.workflows"
+"""The queue of chains and groups themselves. No worker receives them."""
+TYPE_OF_ROLE = {CHAIN: "tq.chain", GROUP: "tq.group"}
+NAME_OF_ROLE = {TASK: "task", CHAIN: "chain", GROUP: "group"}
+PART_BYTES_MAX = 4 * 1024 * 1024
+"""Payload and metadata per part. A larger task gets a part to itself."""
+
+
+class Call(NamedTuple):
+    """A task in a workflow. An empty `task.task_id` is generated.
+
+    input_mode: how it takes the previous result; ignored if nothing comes before it.
+    is_raw: its result is not msgpack.
+    """
+
+    task: TaskSpec
+    input_mode: int = NO_INPUT
+    is_raw: bool = False
+
+
+class Composite(NamedTuple):
+    """A chain or group. An empty `task_id` is generated; `result_ttl_ms` applies only to the root."""
+
+    role: int
+    members: tuple[Node, ...]
+    on_error: Call | None = None
+    task_id: bytes = b""
+    result_ttl_ms: int = 0
+
+
+Node: TypeAlias = Call | Composite
+
+
+def plan(root: Node, new_id: Callable[[], bytes], caller: StepRef | None = None) -> list[SubmitWorkflow]:
+    """Validate a workflow and return the requests that submit it, to be sent in order.
+
+    Raises BadRequest or PayloadTooLarge.
+    """
+    nodes: dict[bytes, WorkflowNode] = {}
+    for node in _flatten(root, new_id, parent_id=None, depth=0, has_input=False, is_result_used=True):
+        if len(nodes) == limits.WORKFLOW_NODES_MAX:
+            raise BadRequest(
+                f"the workflow has more than {limits.WORKFLOW_NODES_MAX:,} tasks, chains and groups; split it"
+            )
+        if nodes.setdefault(node.task.task_id, node) is not node:
+            raise BadRequest(f"the task id {to_text(node.task.task_id)} is used twice in the workflow")
+        if problem := check_node(node):
+            raise problem
+    for node in nodes.values():
+        for dependency in node.task.dependencies:
+            if dependency in nodes:
+                raise cycle_error(node.task, dependency)
+    workflow_id, total = next(iter(nodes)), len(nodes)
+    return [
+        SubmitWorkflow(workflow_id, part, offset, total, caller)
+        for offset, part in _split(list(nodes.values()))
+    ]
+
+
+def has_raw_result(node: Node) -> bool:
+    """A chain's result is that of its last member, and a group's is a msgpack array."""
+    while isinstance(node, Composite):
+        if node.role == GROUP or not node.members:
+            return False
+        node = node.members[-1]
+    return node.is_raw
+
+
+def check_node(node: WorkflowNode) -> BadRequest | PayloadTooLarge | None:
+    """Return an error if the node is invalid in any workflow."""
+    task = node.task
+    if task.unique_key or (task.flow is not None and task.flow.debounce_ms):
+        return BadRequest(
+            f"{task.task_type}: a task in a workflow cannot be unique or debounced, because it could be"
+            " merged with a task outside it; turn the option off for this call"
+        )
+    if node.role == TASK:
+        if node.on_error is not None:
+            return BadRequest(f"{task.task_type}: only a chain or group can have an error handler")
+        return _check_input(task, node.input_mode)
+    if task.payload or task.dependencies or task.flow or task.expires_at_ms or node.input_mode:
+        return BadRequest(
+            "a chain or group takes no payload, input, dependencies, flow control or expiry;"
+            " set them on its tasks"
+        )
+    if task.delay_ms or task.schedule_at_ms:
+        return BadRequest("a chain or group cannot be delayed; delay its first tasks")
+    if node.on_error is not None and node.on_error.task.dependencies:
+        return BadRequest(f"{node.on_error.task.task_type}: an error handler cannot have dependencies")
+    return None if node.on_error is None else _check_input(*node.on_error)
+
+
+def cycle_error(task: TaskSpec, dependency: bytes) -> BadRequest:
+    return BadRequest(
+        f"{task.task_type} depends on task {to_text(dependency)}, which could form a cycle: dependencies must"
+        " be older than the workflow; use a chain to order its tasks"
+    )
+
+
+def too_deep_error() -> BadRequest:
+    return BadRequest(f"chains and groups are nested more than {limits.WORKFLOW_DEPTH_MAX} deep")
+
+
+def too_wide_error(role: int) -> BadRequest:
+    return BadRequest(f"a {NAME_OF_ROLE[role]} has more than {limits.GROUP_MEMBERS_MAX:,} members; split it")
+
+
+def _check_input(task: TaskSpec, input_mode: int) -> BadRequest | PayloadTooLarge | None:
+    if input_mode == AS_PAYLOAD and task.payload:
+        return BadRequest(f"{task.task_type}: its payload is the previous result, so it cannot have another")
+    if input_mode == AS_ARGUMENT and not is_call_payload(task.payload):
+        return BadRequest(
+            f"{task.task_type}: to take an argument, its payload must be msgpack [args, kwargs]"
+        )
+    if input_mode and len(task.payload) > limits.INPUT_PAYLOAD_BYTES_MAX:
+        return PayloadTooLarge(
+            f"{task.task_type}: the arguments take {len(task.payload):,} bytes, and the limit is"
+            f" {limits.INPUT_PAYLOAD_BYTES_MAX:,} for a task that also receives a result"
+        )
+    return None
+
+
+def _flatten(
+    node: Node,
+    new_id: Callable[[], bytes],
+    *,
+    parent_id: bytes | None,
+    depth: int,
+    has_input: bool,
+    is_result_used: bool,
+) -> Iterator[WorkflowNode]:
+    """Yield the node and those below it, parents first."""
+    if isinstance(node, Call):
+        input_mode = node.input_mode if has_input else NO_INPUT
+        yield WorkflowNode(
+            _with_id(node.task, new_id), TASK, parent_id, input_mode, node.is_raw, is_result_used
+        )
+        return
+    role, members, on_error = node.role, node.members, node.on_error
+    if depth == limits.WORKFLOW_DEPTH_MAX:
+        raise too_deep_error()
+    if len(members) > limits.GROUP_MEMBERS_MAX:
+        raise too_wide_error(role)
+    if role == CHAIN and not members:
+        raise BadRequest("a chain needs at least one member")
+    task_id = node.task_id or new_id()
+    task = TaskSpec(task_id, TYPE_OF_ROLE[role], queue=WORKFLOW_QUEUE, result_ttl_ms=node.result_ttl_ms)
+    handler = None if on_error is None else ErrorHandler(_with_id(on_error.task, new_id), on_error.input_mode)
+    yield WorkflowNode(task, role, parent_id, NO_INPUT, has_raw_result(node), is_result_used, handler)
+    for position, member in enumerate(members):
+        has_successor = role == CHAIN and position + 1 < len(members)
+        yield from _flatten(
+            member,
+            new_id,
+            parent_id=task_id,
+            depth=depth + 1,
+            has_input=has_input or (role == CHAIN and position > 0),
+            is_result_used=_takes_input(members[position + 1]) if has_successor else is_result_used,
+        )
+
+
+def _takes_input(node: Node, depth: int = 0) -> bool:
+    if isinstance(node, Call):
+        return node.input_mode != NO_INPUT
+    first = node.members[:1] if node.role == CHAIN else node.members
+    return depth < limits.WORKFLOW_DEPTH_MAX and any(_takes_input(member, depth + 1) for member in first)
+
+
+def _with_id(task: TaskSpec, new_id: Callable[[], bytes]) -> TaskSpec:
+    return task if task.task_id else TaskSpec._make((new_id(), *task[1:]))
+
+
+def _split(nodes: list[WorkflowNode]) -> Iterator[tuple[int, tuple[WorkflowNode, ...]]]:
+    """Yield (offset, nodes) for each part."""
+    start = size = dependencies = 0
+    for at, node in enumerate(nodes):
+        added = node_bytes(node)
+        if at > start and (
+            at - start == limits.WORKFLOW_PART_NODES_MAX
+            or size + added > PART_BYTES_MAX
+            or dependencies + len(node.task.dependencies) > limits.BATCH_DEPENDENCIES_MAX
+        ):
+            yield start, tuple(nodes[start:at])
+            start, size, dependencies = at, 0, 0
+        size += added
+        dependencies += len(node.task.dependencies)
+    yield start, tuple(nodes[start:])
+
+
+def node_bytes(node: WorkflowNode) -> int:
+    """The approximate size of a node's payloads and metadata."""
+    size = _task_bytes(node.task)
+    return size if node.on_error is None else size + _task_bytes(node.on_error.task)
+
+
+def _task_bytes(task: TaskSpec) -> int:
+    size = len(task.payload)
+    return size + sum(len(key) + len(text) for key, text in task.metadata.items()) if task.metadata else size
