@@ -17,7 +17,7 @@ class Record:
     Missing trailing fields take their defaults and extra ones are ignored, so either side may be newer.
     """
 
-    def __init__(self, kind: type[tuple[Any, ...]], **fields: Field) -> None:
+    def __init__(self, kind: type[tuple[Any, ...]], /, **fields: Field) -> None:
         self.kind = kind
         self.names = tuple(fields)
         self.fields = tuple(fields.values())
