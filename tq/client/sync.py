@@ -29,8 +29,10 @@ from tq.client.transport.sync_connection import CONNECT_SECONDS
 from tq.client.transport.sync_pool import PoolOptions
 from tq.client.transport.sync_transport import ClientTransport
 from tq.client.transport.sync_waits import clock, current_scope, is_scope_closed
+from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
+from tq.protocol.validate import check_request
 from tq.task import (
     CANCELLED,
     DEFAULT_MAX_RETRIES,
@@ -41,6 +43,7 @@ from tq.task import (
     TaskView,
 )
 from tq.telemetry.tracing import is_tracing, submit_span
+from tq.workflow import Node, plan
 
 CALL_SECONDS = 30.0
 """Default deadline of a call, including retries. Outlasts an election or a restart."""
@@ -231,6 +234,61 @@ class Client:
                 raise submit_error(error, submit, len(task_ids), len(specs)) from error
             task_ids += submitted_ids(submit, submitted)
         return task_ids
+
+    # ------------------------------------------------------------ workflows
+
+    def submit_workflow(
+        self, root: Node, *, caller: messages.StepRef | None = None, call_timeout: Duration | None = None
+    ) -> str:
+        """Submit a tree of `tq.workflow.Call` and `Composite`, and return the id of its root.
+
+        It is accepted whole or not at all. Each request of up to 1,000 tasks has its own `call_timeout`.
+        caller: the step of a running task that waits for it.
+        Raises the same errors as `submit_task`.
+        """
+        with traced(plan(root, ids.new_id, caller)) as parts:
+            for part in parts:
+                try:
+                    accepted = self._call(part, messages.TaskRef, call_timeout)
+                except TqError as error:
+                    raise part_error(error, part) from error
+                if accepted.task_id != part.workflow_id:
+                    break  # the caller's step already has a child
+        return ids.to_text(accepted.task_id)
+
+    def get_workflow(
+        self,
+        task_id: str | UUID,
+        *,
+        offset: int = 0,
+        members_max: int = 20,
+        nodes_max: int = 200,
+        call_timeout: Duration | None = None,
+    ) -> messages.WorkflowTree:
+        """Get the tree below a task, chain or group; see `tq.messages.GetWorkflow`. Raises TaskNotFound."""
+        request = check_request(messages.GetWorkflow(ids.from_text(task_id), offset, members_max, nodes_max))
+        return self._call(request, messages.WorkflowTree, call_timeout)
+
+    def list_steps(self, task_id: str | UUID, *, call_timeout: Duration | None = None) -> list[messages.Step]:
+        """List a task's steps and signals, oldest first, without values above 1 KiB. Raises TaskNotFound."""
+        steps: list[messages.Step] = []
+        while True:
+            request = messages.ListSteps(ids.from_text(task_id), len(steps))
+            page = self._call(request, messages.StepPage, call_timeout)
+            steps += page.steps
+            if not page.steps or len(steps) >= page.total:
+                return steps
+
+    def signal(
+        self, task_id: str | UUID, name: str, value: bytes = b"", *, call_timeout: Duration | None = None
+    ) -> None:
+        """Send a signal to a task, which keeps it until it waits for `name`.
+
+        value: msgpack, at most 1 MiB. Empty arrives as None.
+        Raises TaskNotFound, or InvalidStatus if the task has finished.
+        """
+        request = check_request(messages.Signal(ids.from_text(task_id), name, ids.new_id(), value))
+        self._call(request, messages.TaskRef, call_timeout)
 
     # ------------------------------------------------------------ reading and waiting
 
@@ -453,8 +511,8 @@ class Client:
         return self._call(submit, messages.Submitted, call_timeout)
 
     def _submit_traced(self, submit: messages.Submit, call_timeout: Duration | None) -> messages.Submitted:
-        with submit_span(submit.tasks) as traced:
-            return self._call(messages.Submit(traced), messages.Submitted, call_timeout)
+        with submit_span(submit.tasks) as tasks:
+            return self._call(messages.Submit(tasks), messages.Submitted, call_timeout)
 
     def _call(
         self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
