@@ -16,6 +16,7 @@ from tq.errors import BadRequest
 from tq.telemetry.tracing import run_span
 from tq.worker import sentry
 from tq.worker.attempt import AttemptResult, result_from_exception, result_from_value
+from tq.worker.deferred import DeferredResult
 from tq.worker.output import flush_task_output
 
 if TYPE_CHECKING:
@@ -49,13 +50,21 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
         call = cast("Callable[[], Awaitable[object]]", _bound(definition, payload))
         if app.async_middleware:
             call = wrap_async(app.async_middleware, call, context)
-        return result_from_value(definition, await call())
+        result = result_from_value(definition, await call())
+        if isinstance(result, DeferredResult):
+            return await asyncio.shield(asyncio.wrap_future(result.final))
+        return result
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
         return result_from_exception(error, definition)
 
 
-def invoke_sync(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
-    """Run a handler in the current thread; a coroutine function gets an event loop for this one call."""
+def invoke_sync(
+    app: App, definition: Definition, context: TaskContext, payload: bytes, *, may_defer: bool = False
+) -> AttemptResult:
+    """Run a handler in the current thread; a coroutine function gets an event loop for this one call.
+
+    may_defer: the caller handles a DeferredResult. Otherwise this waits for the final one.
+    """
     if definition.is_coroutine:
         try:
             return asyncio.run(invoke_async(app, definition, context, payload))
@@ -65,7 +74,7 @@ def invoke_sync(app: App, definition: Definition, context: TaskContext, payload:
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
-            result = _run_sync(app, definition, context, payload)
+            result = _run_sync(app, definition, context, payload, may_defer)
             flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  as above
@@ -73,12 +82,15 @@ def invoke_sync(app: App, definition: Definition, context: TaskContext, payload:
     return result
 
 
-def _run_sync(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
+def _run_sync(
+    app: App, definition: Definition, context: TaskContext, payload: bytes, may_defer: bool
+) -> AttemptResult:
     try:
         call: Callable[[], object] = partial(_call_to_completion, _bound(definition, payload))
         if app.sync_middleware:
             call = wrap_sync(app.sync_middleware, call, context)
-        return result_from_value(definition, call())
+        result = result_from_value(definition, call())
+        return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
         return result_from_exception(error, definition)
 

@@ -16,6 +16,7 @@ from tq.app.app import App
 from tq.app.control import Stopped
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
+from tq.worker.deferred import DeferredResult
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback, ResultMailbox
 from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped
 from tq.worker.invoke import invoke_sync
@@ -90,7 +91,7 @@ class ThreadExecutor:
     def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
         if not run.ended:
             self._in_flight -= run.successor is None
-        elif isinstance(run.runner, HandlerThread):
+        elif isinstance(run.runner, HandlerThread) and run.runner.is_idle:
             self._abandoned.discard(run.runner)
         self._finished(run, result)
 
@@ -139,7 +140,11 @@ class HandlerThread(threading.Thread):
             while run is not None:
                 result = self._attempt(run)
                 finished, run = run, self._buffer.take_after(run)
-                self._mailbox.post(finished, result)
+                self._post(finished, result)
+
+    @property
+    def is_idle(self) -> bool:
+        return self._run is None
 
     def is_running(self, run: RunningAttempt) -> bool:
         return self._run is run
@@ -166,6 +171,12 @@ class HandlerThread(threading.Thread):
             self._is_retired = self._run is run
             return self._is_retired
 
+    def _post(self, run: RunningAttempt, result: AttemptResult) -> None:
+        if isinstance(result, DeferredResult):
+            result.final.add_done_callback(lambda final: self._mailbox.post(run, final.result()))
+        else:
+            self._mailbox.post(run, result)
+
     def _attempt(self, run: RunningAttempt) -> AttemptResult:
         result = NOT_STARTED
         try:
@@ -175,7 +186,7 @@ class HandlerThread(threading.Thread):
             if not run.context.cancelled:
                 # A copy keeps context variables from leaking into the next attempt.
                 result = copy_context().run(
-                    invoke_sync, self._app, run.definition, run.context, run.delivery.payload
+                    invoke_sync, self._app, run.definition, run.context, run.delivery.payload, may_defer=True
                 )
         except Stopped:
             pass  # delivered just after the handler returned
