@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -12,7 +13,8 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
-from tq import BadRequest, Outcome, PayloadTooLarge, TqError
+from tq import BadRequest, Outcome, PayloadTooLarge, QueueFull, TqError
+from tq.integrations.celery.background_result import BACKGROUND_RESULT, VALUE_BYTES_MAX
 from tq.integrations.celery.chords import Chords
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
 from tq.integrations.celery.result_consumer import ResultConsumer
@@ -71,6 +73,11 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
     def delete(self, key: str) -> None:
         self.client.kv.delete(key)
 
+    def mark_as_done(self, task_id: str, *args: Any, **kwargs: Any) -> None:
+        if (background := BACKGROUND_RESULT.get()) is not None and background.task_id == task_id:
+            background.has_returned = True
+        super().mark_as_done(task_id, *args, **kwargs)
+
     def _store_result(
         self,
         task_id: str,
@@ -84,8 +91,23 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         ttl = self._failure_expires if state == states.FAILURE else self.expires
-        self._put(self.get_key_for_task(task_id), self.encode_bytes(meta), ttl, seal=state == states.SUCCESS)
+        key, value = self.get_key_for_task(task_id), self.encode_bytes(meta)
+        if state != states.SUCCESS or not self._put_in_background(task_id, key, value):
+            self._put(key, value, ttl, seal=state == states.SUCCESS)
         return result
+
+    def _put_in_background(self, task_id: str, key: str, value: bytes) -> bool:
+        """Send a success without waiting, if the worker will wait for it instead."""
+        background = BACKGROUND_RESULT.get()
+        if background is None or not background.has_returned or background.task_id != task_id:
+            return False
+        if len(value) <= VALUE_BYTES_MAX and not self.always_retry:
+            with suppress(QueueFull):
+                background.write = self.client.kv.put_nowait(
+                    key, value, ttl=self.expires or None, seal=True, call_timeout=STORE_SECONDS
+                )
+                return True
+        return False
 
     def _put(self, key: str, value: bytes, ttl: float | None, *, seal: bool = False) -> None:
         try:

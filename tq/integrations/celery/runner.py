@@ -7,14 +7,16 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from celery import signals
+from celery import Task, signals
 from celery.app.trace import build_tracer
 from celery.exceptions import NotRegistered
 from celery.utils.imports import symbol_by_name
 from celery.worker import state
+from celery.worker.request import Request
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.serialization import prepare_accept_content
 
@@ -22,6 +24,7 @@ from tq import Cause, Client, Snooze, TqError, current
 from tq.app.context import TaskContext
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery import envelope as envelopes
+from tq.integrations.celery.background_result import BACKGROUND_RESULT, BackgroundResult
 from tq.integrations.celery.lease import Lease
 from tq.integrations.celery.message import Message
 from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure
@@ -31,6 +34,7 @@ from tq.integrations.celery.start_records import LOST, StartRecords
 from tq.integrations.celery.task_limits import enforce_time_limits, stop_attempt, wait_for_rate_limit
 from tq.retry import DELAY_MS_MAX
 from tq.worker.attempt import AttemptResult
+from tq.worker.deferred import DeferredResult
 
 if TYPE_CHECKING:
     from tq.integrations.celery.worker import WorkerInfo
@@ -48,6 +52,7 @@ class _Run:
         self.context = context
         self.lease = Lease(self, context.delivery)
         self.outcome: Outcome | None = None
+        self.background: BackgroundResult | None = None
         self._start_records = start_records
 
     def on_early_start(self, lease: Lease) -> None:
@@ -56,11 +61,31 @@ class _Run:
     def settle(self, lease: Lease, outcome: Outcome) -> None:
         if self.outcome is None:
             self.outcome = outcome
-            if lease.has_start_record:
-                self._start_records.on_end(lease.delivery, outcome)
+            if self.background is None or self.background.write is None:
+                self._record_end(outcome)
+
+    def result(self) -> AttemptResult:
+        """Return what tq's worker settles, which it must not do before the Celery result is durable."""
+        outcome = self.outcome or REQUEUED
+        if self.background is None or self.background.write is None:
+            return _result(outcome)
+        final: Future[AttemptResult] = Future()
+
+        def finish(outcome: Outcome) -> None:
+            try:
+                self._record_end(outcome)  # only now, since a redelivery trusts the record
+            finally:
+                final.set_result(_result(outcome))
+
+        self.background.when_stored(outcome, finish)
+        return DeferredResult.of(final)
 
     def terminate_job(self, pid: int, signal: object) -> None:
         """Stands in for the pool in `Request.terminate`. The job is stopped after Celery's records."""
+
+    def _record_end(self, outcome: Outcome) -> None:
+        if self.lease.has_start_record:
+            self._start_records.on_end(self.lease.delivery, outcome)
 
 
 class Runner:
@@ -97,7 +122,7 @@ class Runner:
             raise
         finally:
             self._runs.discard(run)
-        return _result(run.outcome or REQUEUED)
+        return run.result()
 
     def terminate(self, celery_ids: set[str], signal: str | None) -> None:
         """Revoke and stop those of the tasks that are running in this process."""
@@ -151,7 +176,8 @@ class Runner:
     def _execute(self, run: _Run, request: Any) -> None:
         RequestTracker(run.lease, request)
         signals.task_received.send(sender=self.info, request=request)
-        if self.events is not None and "task" in self.events.groups:
+        sends_events = self.events is not None and "task" in self.events.groups
+        if sends_events:
             _send_received(request)
         if not self._admit(run, request) or request.revoked():
             return
@@ -160,6 +186,9 @@ class Runner:
         embed = (request.message.payload if request.content_type else request.body)[2]
         fields.update(is_eager=False, **(embed or {}))
         trace = self._tracer(request.type)[1]
+        if not sends_events and _may_store_in_background(request):
+            run.background = BackgroundResult(request)
+            BACKGROUND_RESULT.set(run.background)  # each attempt has its own context
         with enforce_time_limits(request, run.context):
             value, error, seconds, text = trace(request.id, request.args, request.kwargs, fields)
         if run.outcome is None:  # otherwise it was terminated or timed out
@@ -197,6 +226,23 @@ class Runner:
             tracer = build_tracer(name, task, self._app.loader, self.info.hostname, app=self._app)
             self._tracers[name] = symbol_by_name(task.Request), tracer
         return self._tracers[name]
+
+
+def _may_store_in_background(request: Any) -> bool:
+    """Whether the thread can take another task, and nothing depends on when or whether the write ends."""
+    task = request.task
+    return not (
+        threading.current_thread() is threading.main_thread()  # a child process
+        or request.request_dict.get("chord")
+        or request.request_dict.get("errbacks")
+        or request.time_limits[0]
+        or task.time_limit
+        or signals.task_success.receivers
+        or signals.task_postrun.receivers
+        or type(request) is not Request
+        or getattr(task.on_success, "__func__", None) is not Task.on_success
+        or getattr(task.after_return, "__func__", None) is not Task.after_return
+    )
 
 
 def _send_received(request: Any) -> None:

@@ -16,7 +16,7 @@ from tq import Client
 from tq.integrations.celery.endpoint import endpoint_of
 
 SHOP = "tests.system.integrations.celery.shop"
-KEY, ADMIN_KEY = "shop-key", "admin-key"
+KEY, ADMIN_KEY, READER_KEY = "shop-key", "admin-key", "reader-key"
 PERMISSIONS = ["submit_tasks", "read_tasks", "work_tasks", "cancel_tasks", "read_kv", "write_kv"]
 PERMISSIONS += ["publish_topics", "subscribe_topics"]
 TIMEOUT_S = 60
@@ -28,20 +28,23 @@ class Site(NamedTuple):
     ca_path: str
     admin: Client
 
-    def start(self, queue, *command):
-        env = {"SHOP_URL": self.url, "SHOP_QUEUE": queue, "TQ_TLS_CA": self.ca_path}
+    def start(self, queue, *command, env=None):
+        env = {"SHOP_URL": self.url, "SHOP_QUEUE": queue, "TQ_TLS_CA": self.ca_path, **(env or {})}
         command = [program(command[0]), *command[1:]]
         return Process(command, log_path=self.directory / f"{queue}.log", env=env, directory=ROOT)
 
     @contextmanager
-    def shop(self, queue, pool, name=None):
+    def shop(self, queue, pool, name=None, backend=""):
         """Run a worker on a queue of its own. `pool` is one of Celery's, or tq-thread or tq-process."""
         if pool.startswith("tq-"):
             kind = ["--kind", "thread"] if pool == "tq-thread" else []
             command = ["tq-worker", f"{SHOP}:app", "--concurrency", "2", *kind]
         else:
             command = ["celery", "-A", SHOP, "worker", "-P", pool, "-c", "2", "-n", f"{name or queue}@test"]
-        with self.start(queue, *command) as process, make_app(self.url, queue) as app:
+        with (
+            self.start(queue, *command, env={"SHOP_BACKEND": backend}) as process,
+            make_app(self.url, queue, backend) as app,
+        ):
             wait_until(lambda: self.worker_of(process), TIMEOUT_S, what=process.log_tail, every=0.05)
             yield Shop(app, process, self.admin, queue)
 
@@ -79,6 +82,7 @@ def site(tmp_path_factory):
     authority = Authority(directory, "site")
     pair = authority.issue("broker")
     keys = [_key("shop", KEY, PERMISSIONS), _key("admin", ADMIN_KEY, ["admin"])]
+    keys.append(_key("reader", READER_KEY, ["read_kv"]))
     config = {"broker": {"session_grace_seconds": 2}, "auth": {"enabled": True, "api_keys": keys}}
     (directory / "tq.yaml").write_text(json.dumps(config))
     options = ("--config", str(directory / "tq.yaml"), "--tls-cert", pair.cert, "--tls-key", pair.key)
@@ -88,5 +92,6 @@ def site(tmp_path_factory):
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("TQ_TLS_CA", authority.path)
             shared = endpoint_of(url).client
+            endpoint_of(url.replace(KEY, READER_KEY))  # resolved now, while it finds the authority
         with shared, Client(address, api_key=ADMIN_KEY, tls=authority.trusting()) as admin:
             yield Site(directory, url, authority.path, admin)

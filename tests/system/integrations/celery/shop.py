@@ -1,5 +1,6 @@
 """The Celery application under test. SHOP_URL names the broker."""
 
+import json
 import os
 import signal
 import threading
@@ -13,8 +14,8 @@ from kombu.common import Broadcast
 FOREVER_S = 600
 
 
-def make_app(url, queue="celery"):
-    app = Celery("shop", broker=url, backend=url, set_as_current=False)
+def make_app(url, queue="celery", backend=None):
+    app = Celery("shop", broker=url, backend=backend or url, set_as_current=False)
     app.conf.update(
         task_default_queue=queue,
         task_queues=[
@@ -103,4 +104,5 @@ def add_blocking_tasks(app, task):
 
 
 if "SHOP_URL" in os.environ:
-    app = make_app(os.environ["SHOP_URL"], os.environ["SHOP_QUEUE"])
+    app = make_app(os.environ["SHOP_URL"], os.environ["SHOP_QUEUE"], os.environ.get("SHOP_BACKEND"))
+    app.conf.update(json.loads(os.environ.get("SHOP_SETTINGS", "{}")))

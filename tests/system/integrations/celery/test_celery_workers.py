@@ -10,8 +10,9 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import chord, group
 from celery.exceptions import ChordError, NotRegistered, TaskRevokedError
 
+from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import KEY, SHOP, TIMEOUT_S
+from tests.system.integrations.celery.conftest import KEY, READER_KEY, SHOP, TIMEOUT_S
 from tests.system.integrations.celery.shop import make_app
 
 
@@ -256,6 +257,36 @@ def test_other_pools_run_tasks_and_drain(site, pool, tmp_path):
         assert shop.worker.wait(TIMEOUT_S) == 0
         assert site.admin.get_task(running.id).status == "completed"
         assert site.worker_of(shop.worker) is None
+
+
+def test_a_thread_settles_a_task_only_once_its_result_is_stored(site, tmp_path):
+    with (
+        start_broker(tmp_path, *TCP_ONLY) as results,
+        site.shop("stalled", "tq-thread", backend=f"tq://{broker_address(results)}?tls=0") as shop,
+    ):
+        (path := tmp_path / "runs").write_text("first run\n")
+        results.send(signal.SIGSTOP)
+        try:
+            result = shop.send("block", str(path))
+            wait_until(lambda: path.read_text().count("\n") == 2, TIMEOUT_S)
+            shop.ended(shop.send("add", 1, 1, ignore_result=True))
+
+            assert site.admin.get_task(result.id).status == "in_progress"
+            assert [item.value for item in site.admin.kv.items(f"celery:started:{result.id}")] == [b""]
+        finally:
+            results.send(signal.SIGCONT)
+
+        assert shop.ended(result).status == "completed"
+        assert result.result == "second run"
+        wait_until(lambda: site.admin.kv.items(f"celery:started:{result.id}")[0].value)
+
+
+def test_a_task_whose_result_is_refused_becomes_a_dead_letter(site):
+    with site.shop("refused", "tq-thread", backend=site.url.replace(KEY, READER_KEY)) as shop:
+        task = shop.ended(shop.send("add", 1, 1))
+
+    assert task.status == "dead_letter"
+    assert task.error.startswith("PermissionDenied") and "could not be stored" in task.error
 
 
 def test_a_killed_worker_repeats_only_tasks_with_acks_late(site, tmp_path):
