@@ -21,6 +21,9 @@ from tq.integrations.celery.remote_control import RemoteControl
 from tq.integrations.celery.runner import Runner
 from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
 
+SWITCH_INTERVAL_S = 0.005
+"""Python's default, as in `celery worker`. tq's shorter one preempts a thread in most Celery tasks, often
+while it holds one of Celery's locks, and the others then queue behind it."""
 _CHILD_MODULE = "tq.worker.executors.child"
 
 
@@ -84,6 +87,7 @@ class CeleryApp(App):
         signals.worker_init.send(sender=info)
 
     def _start(self) -> None:
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
         self._control.start(on_ready=self._on_ready)
 
     def _on_ready(self) -> None:
