@@ -1,9 +1,12 @@
-# Three nodes with API keys, and TLS for clients and peers. See docs/production.md.
+# Three nodes with API keys, and TLS for clients and peers, for your own CA and provisioning tools.
+# `tq-admin init` generates such a file with its secrets; see docs/production.md.
 # The same file on every host; the environment identifies the node:
 #   TQ_NODE_ID=node1 ADVERTISE=host1:7379 TQ_RAFT_SECRET=... tq-broker --config config/cluster-secure.yaml
 # `kill -HUP` reloads API keys and certificates.
 persistence:
   data_dir: ${DATA_DIR:-/var/lib/tq}
+# Uncomment for a daily backup of each node.
+# backup: {directory: /var/backups/tq, interval_seconds: 24h, keep: 7}
 raft:
   enabled: true
   node_id: ${TQ_NODE_ID}

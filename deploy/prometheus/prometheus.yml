@@ -15,4 +15,4 @@ scrape_configs:
       - targets: ["host1:8080", "host2:8080", "host3:8080"]  # every node
   - job_name: tq-worker
     static_configs:
-      - targets: ["worker:9100"]
+      - targets: ["worker:7390"]

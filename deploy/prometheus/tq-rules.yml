@@ -36,7 +36,14 @@ groups:
         annotations:
           summary: The next task of queue {{ $labels.queue }} has been ready for {{ $value | humanizeDuration }}.
       - alert: TqDeadLetters
-        expr: max by (task_type) (increase(tq_tasks_total{status="dead_letter"}[10m])) > 0
+        # A series starts at 1 with the first dead letter of its type, which `increase` does not count.
+        # The second branch finds such new series. It ignores a broker that was only unreachable.
+        expr: >-
+          max by (task_type) (
+            increase(tq_tasks_total{status="dead_letter"}[10m]) > 0
+            or (tq_tasks_total{status="dead_letter"} > 0
+                unless last_over_time(tq_tasks_total{status="dead_letter"}[1d] offset 10m))
+          )
         labels: {severity: warn}
         annotations:
           summary: Tasks of type {{ $labels.task_type }} are being dead-lettered.
@@ -47,7 +54,12 @@ groups:
         annotations:
           summary: More than a tenth of all attempts fail.
       - alert: TqSubmitsRefused
-        expr: sum(rate(tq_rejections_total{code="QUEUE_DEPTH_EXCEEDED"}[5m])) > 0
+        expr: >-
+          sum(
+            increase(tq_rejections_total{code="QUEUE_DEPTH_EXCEEDED"}[5m]) > 0
+            or (tq_rejections_total{code="QUEUE_DEPTH_EXCEEDED"} > 0
+                unless last_over_time(tq_rejections_total{code="QUEUE_DEPTH_EXCEEDED"}[1d] offset 5m))
+          )
         for: 1m
         labels: {severity: page}
         annotations:
@@ -64,6 +76,29 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The disk of {{ $labels.instance }} is below its reserve. Purge tasks or add space.
+      - alert: TqBackupTooOld
+        expr: time() - tq_backup_last_success_timestamp_seconds > 1.5 * tq_backup_interval_seconds
+        for: 30m
+        labels: {severity: warn}
+        annotations:
+          summary: Broker {{ $labels.instance }} has no recent backup. Look for backup_failed in its log.
+      - alert: TqNoScheduledBackups
+        # Only brokers with their own data export tq_disk_free_bytes.
+        expr: count(tq_disk_free_bytes) unless count(tq_backup_interval_seconds)
+        for: 1h
+        labels: {severity: warn}
+        annotations:
+          summary: No broker takes scheduled backups. Set backup.directory.
+      - alert: TqCertificateExpiring
+        expr: tq_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warn}
+        annotations:
+          summary: The certificate in {{ $labels.setting }} of {{ $labels.instance }} expires within 30 days.
+      - alert: TqCertificateAboutToExpire
+        expr: tq_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        labels: {severity: page}
+        annotations:
+          summary: The certificate in {{ $labels.setting }} of {{ $labels.instance }} expires within 7 days.
       - alert: TqDiskSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(tq_fsync_seconds_bucket[5m]))) > 0.1
         for: 10m

@@ -163,6 +163,24 @@ class PersistenceSection:
 
 
 @dataclass(frozen=True, slots=True)
+class BackupSection:
+    """Scheduled backups, which each node takes of its own data. Native backend only."""
+
+    directory: str | None = setting(
+        None,
+        Optional(PATH, "no scheduled backups"),
+        "Directory for scheduled backups, outside the data directory; created if missing.",
+        flag="backup-dir DIR",
+    )
+    interval_seconds: float = setting(
+        86_400.0, Duration(Number(1, 366 * 86_400), SECOND_MS), "Seconds between backups."
+    )
+    keep: int = setting(
+        7, Integer(1, 10_000), "Backups to keep. Older ones are deleted after a new one has succeeded."
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class RaftSection:
     """Cluster membership and Raft timing."""
 
@@ -466,6 +484,7 @@ class BrokerConfig:
     auth: AuthSection = section(AuthSection)
     monitoring: MonitoringSection = section(MonitoringSection)
     backend: BackendSection = section(BackendSection)
+    backup: BackupSection = section(BackupSection)
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,3 +507,4 @@ class File:
     monitoring: MonitoringSection = section(MonitoringSection)
     worker: WorkerSection = section(WorkerSection)
     backend: BackendSection = section(BackendSection)
+    backup: BackupSection = section(BackupSection)

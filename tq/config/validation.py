@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ def for_broker(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Vi
         yield from _raft_tls(config)
     yield from _auth(config)
     yield from _backend(config, given)
+    yield from _backup(config, given)
 
 
 def for_worker(config: WorkerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
@@ -225,6 +227,28 @@ def _auth(config: BrokerConfig) -> Iterator[Violation]:
         if not key.permissions:
             yield Violation(
                 (path,), f"the key {key.name!r} has no permissions", "add permissions or remove the key"
+            )
+
+
+def _backup(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
+    path, directory = ("backup", "directory"), config.backup.directory
+    if directory is None:
+        for other in (("backup", "interval_seconds"), ("backup", "keep")):
+            if other in given and path not in given:
+                yield Violation((other, path), "backups have no directory", "set backup.directory")
+    elif config.backend.kind == "stackduck":
+        yield Violation(
+            (path, ("backend", "kind")),
+            "the StackDuck backend has no data of its own to back up",
+            "remove it, and use the backup tools of PostgreSQL and Redis",
+        )
+    else:
+        data_dir = os.path.realpath(config.persistence.data_dir)
+        if os.path.commonpath([data_dir, os.path.realpath(directory)]) == data_dir:
+            yield Violation(
+                (path, ("persistence", "data_dir")),
+                "backups inside the data directory are lost when it is emptied",
+                "choose a directory outside it, such as /var/backups/tq",
             )
 
 

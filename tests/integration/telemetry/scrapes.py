@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_pla
 from tests.integration.broker.engine.harness import Engine
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
-from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogSamples
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackupSamples, Histogram, LogSamples
 
 WAIT_SECONDS = 60.0
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
@@ -21,7 +21,15 @@ Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Exporter:
     log = LogSamples(3, True, 7, {"node2": 4}, Histogram(DISK_BOUNDS_NS))
     counters = observer or RequestCounters()
-    return Exporter(engine.backend.measures, lambda: log, counters, node_id="node1", disk=lambda: (900, 100))
+    return Exporter(
+        engine.backend.measures,
+        lambda: log,
+        counters,
+        node_id="node1",
+        disk=lambda: (900, 100),
+        backups=lambda: BackupSamples(5_000, 1_000, 0),
+        certificates=lambda: {"raft.tls_ca": 9},
+    )
 
 
 def families(exporter: Exporter) -> dict[str, Metric]:

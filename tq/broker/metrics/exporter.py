@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import Metric
@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 
 from tq.broker.metrics import families
 from tq.broker.metrics.request_counters import RequestCounters
-from tq.broker.metrics.samples import BackendSamples, LogSamples, StoreSamples
+from tq.broker.metrics.samples import BackendSamples, BackupSamples, LogSamples, StoreSamples
 from tq.telemetry import metrics_server
 from tq.version import VERSION
 
@@ -30,14 +30,21 @@ class Exporter(Collector):
         node_id: str,
         stores: Callable[[], StoreSamples] | None = None,
         disk: Callable[[], tuple[int, int]] | None = None,
+        backups: Callable[[], BackupSamples] | None = None,
+        certificates: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise."""
+        """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise.
+
+        `certificates` returns expiry times in Unix seconds, by setting.
+        """
         self._backend = backend
         self._log = log
         self._observer = observer
         self._node_id = node_id
         self._stores = stores
         self._disk = disk
+        self._backups = backups
+        self._certificates = certificates
         self.registry = CollectorRegistry(auto_describe=False)
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
@@ -62,4 +69,8 @@ class Exporter(Collector):
             yield from families.of_stores(self._stores())
         if self._disk is not None:
             yield from families.of_disk(*self._disk())
+        if self._backups is not None:
+            yield from families.of_backups(self._backups())
+        if expiry_s := self._certificates():
+            yield from families.of_certificates(expiry_s)
         yield families.build(VERSION, self._node_id)

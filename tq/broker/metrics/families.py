@@ -8,7 +8,14 @@ from itertools import accumulate
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from tq.broker.metrics.request_counters import RequestCounters
-from tq.broker.metrics.samples import BackendSamples, Histogram, LogSamples, PrimitiveSamples, StoreSamples
+from tq.broker.metrics.samples import (
+    BackendSamples,
+    BackupSamples,
+    Histogram,
+    LogSamples,
+    PrimitiveSamples,
+    StoreSamples,
+)
 
 MS = 1_000
 NS = 1_000_000_000
@@ -133,6 +140,25 @@ def of_stores(measures: StoreSamples) -> Iterator[Metric]:
 def of_disk(free_bytes: int, reserve_bytes: int) -> Iterator[Metric]:
     yield _gauge("tq_disk_free_bytes", "Free space on the data directory's file system.", free_bytes)
     yield _gauge("tq_disk_reserve_bytes", "Free space below which new tasks are rejected.", reserve_bytes)
+
+
+def of_backups(measures: BackupSamples) -> Iterator[Metric]:
+    yield _gauge(
+        "tq_backup_last_success_timestamp_seconds",
+        "When the newest scheduled backup started; 0 if there is none.",
+        measures.newest_ms / MS,
+    )
+    yield _gauge("tq_backup_interval_seconds", "Time between scheduled backups.", measures.interval_ms / MS)
+    yield _counter("tq_backup_failures", "Scheduled backups that failed.", measures.failures)
+
+
+def of_certificates(expiry_s: Mapping[str, int]) -> Iterator[Metric]:
+    yield _gauges(
+        "tq_certificate_expiry_timestamp_seconds",
+        "When the first certificate in a loaded PEM file expires.",
+        "setting",
+        expiry_s,
+    )
 
 
 def of_observer(observer: RequestCounters) -> Iterator[Metric]:

@@ -132,6 +132,14 @@ class StoreSamples(NamedTuple):
     events: Mapping[str, int]
 
 
+class BackupSamples(NamedTuple):
+    """Scheduled backups. `newest_ms` is the Unix time at which the newest one started, or 0."""
+
+    newest_ms: int
+    interval_ms: int
+    failures: int
+
+
 def no_time() -> int:
     """A clock for callers that do not measure durations."""
     return 0

@@ -1,17 +1,20 @@
 """Online backups of the store, made one at a time in request order.
 
-Only the checkpoint, which takes milliseconds, runs on the disk thread. Hashing reads every byte, so it has
-its own thread and does not delay commits.
+Only the checkpoint runs on the disk thread. It is made inside the data directory, where it consists of hard
+links and takes milliseconds; on another mount RocksDB would copy every file while holding the GIL. Moving
+and hashing it read every byte, so they have their own thread and do not delay commits.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import shutil
 from asyncio import AbstractEventLoop, Task
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -19,12 +22,13 @@ from pathlib import Path
 from tq.broker.awaiting import awaited
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.handler_table import HandlerTable
-from tq.broker.rocksdb.files import write_durably
+from tq.broker.rocksdb.files import sync_directory, sync_file, write_durably
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.messages import BackedUp, Backup
 
 MANIFEST = "manifest.json"
 STORE = "store"
+STAGING = "backup-staging"
 BLOCK_BYTES = 1024 * 1024
 
 
@@ -34,18 +38,24 @@ class BackupRunner:
         loop: AbstractEventLoop,
         checkpoint: Callable[[str, Callable[[int | Exception], None]], None],
         version: Callable[[], int],
+        data_dir: str = "",
     ) -> None:
         """checkpoint(directory, done): copies the store and passes the copy's applied index to `done`.
         version: returns the cluster version. It is the manifest's format, so older releases refuse the
         backup.
+        data_dir: where checkpoints are staged. If empty, they are made in the backup directory.
         """
         self._loop = loop
         self._checkpoint = checkpoint
         self._version = version
+        self._staging = Path(data_dir, STAGING).absolute() if data_dir else None
         self._thread = ThreadPoolExecutor(1, "tq-backups")
         self._lock = asyncio.Lock()
         self._running: set[Task[None]] = set()
         self._is_closed = False
+        if self._staging is not None and self._staging.exists():
+            # Left by a crash. Its links would keep deleted store files on the disk.
+            self._thread.submit(shutil.rmtree, self._staging, ignore_errors=True)
 
     def handlers(self) -> HandlerTable:
         return {Backup: lambda peer, request, answer: self.begin(request.directory, answer)}
@@ -82,13 +92,41 @@ class BackupRunner:
         self._check_open()
         run = partial(self._loop.run_in_executor, self._thread)
         target = await run(_make_directory, directory)
+        staging = self._staging or target / STAGING
         try:
+            await run(partial(staging.mkdir, exist_ok=True))
             version = self._version()
-            index = await awaited(partial(self._checkpoint, str(target / STORE)))
+            index = await awaited(partial(self._checkpoint, str(staging / STORE)))
+            await run(self._move, staging / STORE, target / STORE)
             return await run(self._describe, target, index, version)
         except BaseException:
             await run(partial(shutil.rmtree, target, ignore_errors=True))
             raise
+        finally:
+            await run(partial(shutil.rmtree, staging, ignore_errors=True))
+
+    def _move(self, source: Path, target: Path) -> None:
+        """Move a checkpoint durably, copying it if the target is on another mount."""
+        try:
+            source.rename(target)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            target.mkdir()
+            for path in source.iterdir():
+                self._copy(path, target / path.name)
+            sync_directory(target)
+        sync_directory(target.parent)
+        with suppress(PermissionError):  # the broker may be allowed to write there but not to read
+            sync_directory(target.parent.parent)
+
+    def _copy(self, source: Path, target: Path) -> None:
+        with source.open("rb") as reader, target.open("xb") as writer:
+            while block := reader.read(BLOCK_BYTES):
+                self._check_open()
+                writer.write(block)
+            writer.flush()
+            sync_file(writer.fileno())
 
     def _describe(self, target: Path, index: int, version: int) -> BackedUp:
         """Hash the copy and write the manifest. Runs on the backup thread."""
@@ -114,6 +152,15 @@ class BackupRunner:
     def _check_open(self) -> None:
         if self._is_closed:
             raise BrokerUnavailable("the backup was aborted because the broker is stopping; try again")
+
+
+def size_of(store: Path) -> int:
+    """Bytes in the files of a store, which may be changing."""
+    size = 0
+    for path in store.iterdir():
+        with suppress(FileNotFoundError):
+            size += path.stat().st_size
+    return size
 
 
 def _make_directory(name: str) -> Path:

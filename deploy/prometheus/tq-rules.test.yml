@@ -1,0 +1,62 @@
+# promtool test rules deploy/prometheus/tq-rules.test.yml
+rule_files: [tq-rules.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: dead letters fire from the first one, and not after a failed scrape
+    interval: 1m
+    input_series:
+      - series: tq_tasks_total{instance="a", status="dead_letter", task_type="mail"}
+        values: _x20 1x39 stale _x19 1x19 2x20
+    promql_expr_test:
+      - {expr: &dead 'count(ALERTS{alertname="TqDeadLetters", task_type="mail"})', eval_time: 19m}
+      - {expr: *dead, eval_time: 21m, exp_samples: &one [{labels: "{}", value: 1}]}
+      - {expr: *dead, eval_time: 35m}
+      - {expr: *dead, eval_time: 82m}
+      - {expr: *dead, eval_time: 102m, exp_samples: *one}
+
+  - name: the first burst of refused submits fires
+    interval: 1m
+    input_series:
+      - series: tq_rejections_total{instance="a", code="QUEUE_DEPTH_EXCEEDED"}
+        values: _x20 50x20
+    promql_expr_test:
+      - {expr: &refused 'count(ALERTS{alertname="TqSubmitsRefused", alertstate="firing"})', eval_time: 22m, exp_samples: *one}
+      - {expr: *refused, eval_time: 30m}
+
+  - name: a backup is too old after one and a half intervals
+    interval: 1m
+    input_series:
+      - {series: 'tq_backup_interval_seconds{instance="a"}', values: 3600x180}
+      - {series: 'tq_backup_last_success_timestamp_seconds{instance="a"}', values: 60x150 9000x29}
+      - {series: 'tq_disk_free_bytes{instance="a"}', values: 1000x180}
+    promql_expr_test:
+      - {expr: &old 'count(ALERTS{alertname="TqBackupTooOld", alertstate="firing"})', eval_time: 100m}
+      - {expr: *old, eval_time: 125m, exp_samples: *one}
+      - {expr: *old, eval_time: 155m}
+      - {expr: &none 'count(ALERTS{alertname="TqNoScheduledBackups", alertstate="firing"})', eval_time: 100m}
+
+  - name: a filling disk without backups
+    interval: 1m
+    input_series:
+      - {series: 'tq_disk_free_bytes{instance="a"}', values: 1000-10x100}
+      - {series: 'tq_disk_reserve_bytes{instance="a"}', values: 100x100}
+    promql_expr_test:
+      - {expr: *none, eval_time: 70m, exp_samples: *one}
+      - {expr: 'count(ALERTS{alertname="TqDiskFilling", alertstate="firing"})', eval_time: 30m, exp_samples: *one}
+      - {expr: &full 'count(ALERTS{alertname="TqDiskFull", alertstate="firing"})', eval_time: 80m}
+      - {expr: *full, eval_time: 95m, exp_samples: *one}
+
+  - name: certificates warn at 30 days and page at 7
+    interval: 1m
+    input_series:
+      - {series: 'tq_certificate_expiry_timestamp_seconds{instance="a", setting="in 31 days"}', values: 2678400x5}
+      - {series: 'tq_certificate_expiry_timestamp_seconds{instance="a", setting="in 29 days"}', values: 2505600x5}
+      - {series: 'tq_certificate_expiry_timestamp_seconds{instance="a", setting="in 6 days"}', values: 518400x5}
+    promql_expr_test:
+      - expr: count by (setting, severity) (ALERTS{alertname=~"TqCertificate.*"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{setting="in 29 days", severity="warn"}', value: 1}
+          - {labels: '{setting="in 6 days", severity="warn"}', value: 1}
+          - {labels: '{setting="in 6 days", severity="page"}', value: 1}
