@@ -78,7 +78,7 @@ def restore(
     options = options_of(context)
     reject_watch(options)
     found = _read(directory)
-    if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
+    if data_dir.exists() and (not data_dir.is_dir() or _has_content(data_dir)):
         raise failure(f"{data_dir} is not empty; nothing was changed. Use an empty or new directory")
     problems = _verify_files(found)
     if problems:
@@ -89,7 +89,7 @@ def restore(
             backups.copy(found, data_dir, advance)
         offline.finish_restore(data_dir, found, is_node=cluster)
     except (OSError, backups.NotABackup, offline.OfflineFailed) as error:
-        raise failure(f"{error}; {data_dir} is incomplete, so delete it") from error
+        raise failure(f"{error}; {data_dir} is incomplete, so empty it") from error
     document: json_views.Document = {
         "data_dir": str(data_dir),
         "index": found.log_index,
@@ -103,6 +103,14 @@ def restore(
         ("size", humanize.size(found.size)),
     ]
     show(Result(document, [KeyValues(facts)]), options)
+
+
+def _has_content(directory: Path) -> bool:
+    """The root of a new ext4 file system holds `lost+found`."""
+    try:
+        return any(path.name != "lost+found" for path in directory.iterdir())
+    except OSError as error:
+        raise failure(f"{directory} cannot be read: {error.strerror}") from error
 
 
 def _read(directory: Path) -> backups.Backup:
