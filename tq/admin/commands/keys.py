@@ -35,9 +35,9 @@ def hash_key(
     options = options_of(context)
     reject_watch(options)
     content = _key(key)
-    import bcrypt
+    from tq.admin.key_hashes import hash_of
 
-    text = bcrypt.hashpw(content, bcrypt.gensalt(cost)).decode()
+    text = hash_of(content, cost)
     show(Result({"key_hash": text}, [TextBlock(text)]), options)
 
 

@@ -1,4 +1,4 @@
-"""The sample configuration for a cluster with API keys and TLS, used by docs/production.md."""
+"""The sample configuration for a cluster with API keys and TLS."""
 
 from __future__ import annotations
 

@@ -74,6 +74,11 @@ def test_units_start_programs_with_flags_they_know_and_variables_they_are_given(
     wanted = variables("worker-shop.env")
     used = set(re.findall(r"\$\{?(\w+)", worker["ExecStart"]))
     read = {flag.variable for flag in flags_of(WorkerConfig).values()}
-    assert used <= set(wanted) <= used | read
+    assert used <= set(wanted) <= used | read | {"TQ_APP"}
+    assert wanted["TQ_METRICS_PORT"] != "9100", "node_exporter's port"
+    assert worker["User"] != broker["User"]
+    for service in (broker, worker):
+        # RestartPreventExitStatus does not apply to ExecStartPre, which would then fail forever.
+        assert "2" in service["RestartPreventExitStatus"].split() and "ExecStartPre" not in service
     assert int(broker["TimeoutStopSec"]) > 10
     assert int(worker["TimeoutStopSec"]) > 60

@@ -1,0 +1,1 @@
+"""Generates the files of a deployment for `tq-admin init`."""

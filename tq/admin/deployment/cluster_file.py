@@ -1,0 +1,78 @@
+"""The brokers' shared configuration. It belongs to the user, except for the `peers` line."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tq.admin.deployment.errors import InitFailed
+from tq.admin.deployment.files import template
+from tq.admin.deployment.nodes import node_id_of
+from tq.config import BrokerConfig, ConfigProblems, Peer, load_broker
+
+NAME = "cluster.yaml"
+RAFT_PORT = 7379
+_PEERS_LINE = re.compile(r"^( +peers: *)\{.*?\}", re.MULTILINE)
+_PLACEHOLDERS = {
+    "TQ_NODE_ID": "any_node",
+    "ADVERTISE": "any_node:1",
+    "JOIN": "false",
+    "TQ_RAFT_SECRET": "a secret for validation",
+    **dict.fromkeys(("CA_PATH", "CERT_PATH", "KEY_PATH"), os.devnull),
+}
+"""Values for what differs between hosts. No host has an underscore in its name, so every peer is kept."""
+
+
+def initial_text(hosts: Sequence[str], key_hashes: Mapping[str, str]) -> str:
+    is_cluster = json.dumps(len(hosts) > 1)
+    return template(NAME, is_cluster=is_cluster, peers=_as_yaml(_peers(hosts, RAFT_PORT)), **key_hashes)
+
+
+def load(path: Path, hosts: Sequence[str]) -> tuple[str, BrokerConfig]:
+    """Validate the file. Returns its text with `hosts` as the peers, and its settings. Raises InitFailed."""
+    try:
+        config = load_broker(str(path), _PLACEHOLDERS)
+        text = path.read_bytes().decode()
+    except ConfigProblems as problems:
+        raise InitFailed(str(problems)) from problems
+    except UnicodeDecodeError as error:
+        raise InitFailed(f"{path} is not UTF-8; save it in that encoding") from error
+    if config.raft.enabled != (len(hosts) > 1):
+        raise InitFailed(
+            f"raft.enabled in {path} does not fit {len(hosts)} node(s). To change between a single broker "
+            "and a cluster, initialize a new directory and restore a backup"
+        )
+    if not config.broker.port or not raft_port(config):
+        raise InitFailed(f"broker.port and raft.bind in {path} need fixed ports, not 0")
+    peers = _peers(hosts, raft_port(config))
+    if set(config.raft.peers) != peers:
+        text = _PEERS_LINE.sub(lambda match: match[1] + _as_yaml(peers), text)
+        if _peers_in(text) != peers:
+            raise InitFailed(f"cannot update {path}; under raft, write `peers: {_as_yaml(peers)}`")
+    return text, config
+
+
+def raft_port(config: BrokerConfig) -> int:
+    return int(config.raft.bind.rpartition(":")[2])
+
+
+def _peers(hosts: Sequence[str], port: int) -> set[Peer]:
+    return {Peer(node_id_of(host), f"{host}:{port}") for host in hosts}
+
+
+def _as_yaml(peers: set[Peer]) -> str:
+    return json.dumps(dict(sorted(peers)))
+
+
+def _peers_in(text: str) -> set[Peer]:
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, NAME)
+        path.write_bytes(text.encode())
+        try:
+            return set(load_broker(str(path), _PLACEHOLDERS).raft.peers)
+        except ConfigProblems:
+            return set()

@@ -1,0 +1,50 @@
+# The configuration of every broker. Edit it, then run `tq-admin init` and deploy.sh again.
+# init changes only the `peers` line. Each host's broker.env sets the variables.
+broker:
+  port: 6379
+persistence:
+  data_dir: /var/lib/tq
+backup:
+  directory: /var/backups/tq
+  interval_seconds: 24h
+  keep: 7
+raft:
+  enabled: @is_cluster
+  node_id: ${TQ_NODE_ID}
+  bind: 0.0.0.0:7379
+  advertise: ${ADVERTISE}
+  join: ${JOIN}
+  peers: @peers
+  # A peer needs both this secret and a certificate signed by the CA.
+  secret: ${TQ_RAFT_SECRET}
+  tls_ca: ${CA_PATH:-/etc/tq/ca.pem}
+  tls_cert: ${CERT_PATH:-/etc/tq/broker.pem}
+  tls_key: ${KEY_PATH:-/etc/tq/broker.key}
+api:
+  rest_port: 8080
+  # Prometheus also defaults to 9090. Change this if they share a host.
+  grpc_port: 9090
+  enable_tls: true
+  tls_cert_path: ${CERT_PATH:-/etc/tq/broker.pem}
+  tls_key_path: ${KEY_PATH:-/etc/tq/broker.key}
+auth:
+  enabled: true
+  # The keys are in secrets/. Without rate_limit_per_second, a key is limited to 100 tasks a second.
+  api_keys:
+    - name: app
+      key_hash: "@app"
+      permissions: [submit_tasks, read_tasks, cancel_tasks]
+      rate_limit_per_second: null
+    - name: worker
+      key_hash: "@worker"
+      # Schedules and subtasks need submit_tasks, and the results of subtasks need read_tasks.
+      permissions: [work_tasks, submit_tasks, read_tasks]
+      rate_limit_per_second: null
+    - name: prometheus
+      key_hash: "@prometheus"
+      permissions: [read_tasks]
+      rate_limit_per_second: 100
+    - name: operator
+      key_hash: "@operator"
+      permissions: [admin]
+      rate_limit_per_second: null

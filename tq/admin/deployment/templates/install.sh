@@ -1,0 +1,133 @@
+#!/bin/sh
+# Installs a broker or a worker on this host, as root. deploy.sh runs it. Written by `tq-admin init`.
+#   install.sh broker HOST | install.sh worker NAME
+set -eu
+umask 022
+cd "$(dirname "$0")"
+bundle=$PWD
+
+fail() {
+  echo "install.sh: $*" >&2
+  exit 1
+}
+
+add_user() {
+  id "$1" >/dev/null 2>&1 ||
+    useradd --system --user-group --home-dir "/var/lib/$1" --shell /usr/sbin/nologin "$1"
+}
+
+# build_release OPTION FILE: set $release to a virtual environment with tq and a constraints or requirements
+# file. It is named after its inputs, so running programs never see their files change.
+build_release() {
+  test -f "$2" || set -- --constraint /dev/null
+  release=/opt/tq/releases/$(cat "$bundle"/packages/tq-*.whl "$2" | sha256sum | cut -c1-12)
+  test ! -e "$release/complete" || return 0
+  python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "python3 must be 3.11 or newer"
+  python3 -m venv --clear "$release" || fail "cannot create $release; on Debian, install python3-venv"
+  "$release/bin/pip" install --quiet --find-links "$bundle/packages" "$1" "$2" "$bundle"/packages/tq-*.whl
+  touch "$release/complete"
+}
+
+# put OWNER MODE FILE TARGET: replace a file atomically.
+put() {
+  install -o "$1" -m "$2" "$3" "$4.new"
+  mv "$4.new" "$4"
+}
+
+# Refuses to move a host to another cluster, as a directory that was initialized anew would.
+check_same_cluster() {
+  test -e /etc/tq/broker.env || return 0
+  for name in TQ_RAFT_SECRET TQ_NODE_ID; do
+    test "$(grep "^$name=" /etc/tq/broker.env)" = "$(grep "^$name=" broker.env)" ||
+      fail "/etc/tq/broker.env has a different $name, so this host belongs to another deployment or is
+another node. Nothing was changed. To replace its secrets anyway, remove that file"
+  done
+}
+
+install_broker() {
+  cd "hosts/$1"
+  check_same_cluster
+  build_release --constraint "$bundle/packages/constraints.txt"
+  (set -a && . ./broker.env && CA_PATH=ca.pem CERT_PATH=broker.pem KEY_PATH=broker.key \
+    "$release/bin/tq-broker" --config cluster.yaml --validate >/dev/null)
+  add_user tq
+  install -d -m 755 /etc/tq
+  install -d -o tq -g tq -m 750 /var/backups/tq
+  cmp -s cluster.yaml /etc/tq/cluster.yaml && cmp -s broker.env /etc/tq/broker.env &&
+    cmp -s tq-broker.service /etc/systemd/system/tq-broker.service &&
+    test "$(readlink /usr/local/bin/tq-broker)" = "$release/bin/tq-broker" ||
+    touch /etc/tq/restart-needed
+  put root 600 broker.env /etc/tq/broker.env
+  put tq 600 broker.key /etc/tq/broker.key
+  put tq 600 cluster.yaml /etc/tq/cluster.yaml
+  put root 644 broker.pem /etc/tq/broker.pem
+  put root 644 ca.pem /etc/tq/ca.pem
+  put root 644 tq-broker.service /etc/systemd/system/tq-broker.service
+  ln -sf "$release/bin/tq-broker" "$release/bin/tq-admin" /usr/local/bin/
+  systemctl daemon-reload
+  if systemctl is-active --quiet tq-broker; then
+    systemctl reload tq-broker
+  else
+    systemctl enable --now tq-broker
+    rm -f /etc/tq/restart-needed
+  fi
+}
+
+# Prints a file's settings without a byte order mark, carriage returns or `export`, which systemd misreads.
+normalize() {
+  LC_ALL=C sed -e "1s/^$(printf '\357\273\277')//" -e 's/[[:space:]]*$//' -e 's/^[[:space:]]*//' \
+    -e 's/^export  *//' -e 's/^\([A-Za-z0-9_]*\)[[:space:]]*=[[:space:]]*/\1=/' "$1"
+}
+
+# Runs `tq-worker --check` as the unit would start the worker. Values are never evaluated by the shell.
+check_worker() (
+  for file in worker.env settings.env; do
+    number=0
+    while IFS= read -r line || test -n "$line"; do
+      number=$((number + 1)) value=${line#*=}
+      case $line in '' | '#'* | ';'*) continue ;; esac
+      case ${line%%=*} in
+        "$line" | '' | [0-9]* | *[!A-Za-z0-9_]*) fail "line $number of workers/$1.env is not NAME=value" ;;
+      esac
+      case $value in \"*\" | \'*\') value=${value#?} value=${value%?} ;; esac
+      export "${line%%=*}=$value"
+    done <"$file"
+  done
+  cd "/srv/$1"
+  HOME=/var/lib/tq-worker TQ_TLS_CA=$trial_ca \
+    /usr/bin/setpriv --reuid tq-worker --regid tq-worker --init-groups "$release/bin/tq-worker" --check
+)
+
+install_worker() {
+  normalize "workers/$1.env" >settings.env
+  mkdir -p "/srv/$1" /opt/tq/workers
+  cd "/srv/$1"
+  if test -f requirements.txt; then
+    build_release --requirement requirements.txt
+  else
+    build_release --constraint "$bundle/packages/constraints.txt"
+  fi
+  cd "$bundle"
+  add_user tq-worker
+  install -d -m 755 /etc/tq
+  # The installed CA is replaced only after the check, and the worker's user cannot read this directory.
+  trial_ca=/etc/tq/ca.trial.pem
+  trap 'rm -f $trial_ca' EXIT
+  put root 644 ca.pem $trial_ca
+  check_worker "$1" || fail "the worker would not start, so tq-worker@$1 was left as it is"
+  put root 644 ca.pem /etc/tq/ca.pem
+  put root 600 worker.env /etc/tq/worker.env
+  put root 600 settings.env "/etc/tq/worker-$1.env"
+  put root 644 tq-worker@.service /etc/systemd/system/tq-worker@.service
+  ln -sfn "$release" "/opt/tq/workers/$1"
+  systemctl daemon-reload
+  systemctl enable "tq-worker@$1"
+  systemctl restart "tq-worker@$1"
+}
+
+test "$(id -u)" = 0 || fail "run this as root"
+case "$#:${1:-}" in
+  2:broker) install_broker "$2" ;;
+  2:worker) install_worker "$2" ;;
+  *) fail "usage: install.sh broker HOST | install.sh worker NAME" ;;
+esac
