@@ -11,6 +11,7 @@ from fastapi.openapi.utils import get_openapi
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
+from tq.broker.api.rest.codegen import adapt_for_generators
 from tq.broker.api.rest.errors import (
     HttpError,
     internal_error,
@@ -151,4 +152,5 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
             operation["responses"].pop("422", None)
     for name in ("HTTPValidationError", "ValidationError"):
         components["schemas"].pop(name, None)
+    adapt_for_generators(document)
     return document

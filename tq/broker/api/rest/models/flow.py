@@ -37,7 +37,7 @@ class _Body(BaseModel):
 
 
 class ConcurrencyBody(_Body):
-    """At most `limit` tasks per key run at once. `ordered` keeps the key between attempts."""
+    """At most `limit` tasks per key run at once. `ordered` (with limit 1) keeps the key between attempts."""
 
     model_config = ConfigDict(
         json_schema_extra={

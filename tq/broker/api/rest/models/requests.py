@@ -13,7 +13,6 @@ from tq.broker.api.rest.models.flow import ConcurrencyBody, DebounceBody, RateBo
 from tq.broker.api.rest.models.types import (
     NO_ID,
     OR_NULL,
-    AnyJson,
     Base64,
     BulkLimit,
     Cursor,
@@ -145,7 +144,7 @@ class NewTask(StrictBody):
     queue: Annotated[Name, OR_NULL] = DEFAULT_QUEUE
     payload: Annotated[Base64, Field(description="Base64, at most 10 MiB decoded.")] = b""
     payload_json: Annotated[
-        AnyJson, Field(description="Instead of payload: any JSON value, such as a task's arguments.")
+        Any, Field(description="Instead of payload: any JSON value, such as a task's arguments.")
     ] = None
     priority: Annotated[PriorityNumber, OR_NULL, Field(description="0-255; higher runs first.")] = (
         DEFAULT_PRIORITY
@@ -179,7 +178,7 @@ class NewTask(StrictBody):
     unique_ttl: Annotated[
         Delay,
         OR_NULL,
-        Field(description="Seconds after the submit that the key stays reserved, even once finished."),
+        Field(description="Seconds after the submit that unique_key stays reserved, even once finished."),
     ] = 0
     # A factory is four times faster than pydantic's copy of a mutable default.
     metadata: Annotated[

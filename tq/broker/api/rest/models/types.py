@@ -239,5 +239,4 @@ Fingerprint: TypeAlias = Annotated[
 ]
 Cursor: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[1-9][0-9]{0,17}$")]
 PurgeLimit: TypeAlias = Annotated[int, Field(ge=1, le=PURGE_TASKS_MAX), BeforeValidator(_integral)]
-AnyJson: TypeAlias = Annotated[Any, Field(json_schema_extra={"description": "Any JSON value."})]
 LimitSize: TypeAlias = Annotated[int, Field(ge=1, le=LIMIT_SIZE_MAX), BeforeValidator(_integral)]
