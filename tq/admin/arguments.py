@@ -14,7 +14,7 @@ GLOBAL_VALUES = frozenset(
 )
 GLOBAL_SWITCHES = frozenset({"--tls-insecure", "--tls"})
 SWITCHES = frozenset(
-    {"--help", "--version", "--wait", "--force", "--yes", "--dry-run", "--observer", "--cluster"}
+    {"--help", "--version", "--wait", "--force", "--yes", "--dry-run", "--observer", "--cluster", "--renew"}
 )
 """Command options that take no value. A test checks the list against the commands."""
 

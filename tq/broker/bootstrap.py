@@ -281,4 +281,5 @@ def settings_of(config: BrokerConfig) -> EngineSettings:
         max_completed_tasks=persistence.max_completed_tasks,
         max_history_bytes=persistence.max_history_bytes,
         settle_by_id_queue=STACKDUCK_QUEUE,
+        data_dir=persistence.data_dir,
     )

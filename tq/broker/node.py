@@ -13,24 +13,28 @@ import resource
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.expiry import check_expiry
 from tq.broker.auth.permissions import OpenAccess
 from tq.broker.auth.setup import Security
 from tq.broker.auth.tls import TlsContext
+from tq.broker.awaiting import awaited
 from tq.broker.backend import Backend
 from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged
 from tq.broker.disk_reserve import DiskReserve
+from tq.broker.engine.admin.backup_schedule import BackupSchedule
 from tq.broker.events import EVENTS_MAX, EventBus
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.cluster.member import ClusterMember
 from tq.broker.reply_budget import ReplyBudget
-from tq.broker.service import STOPPING_RETRY_MS, Service
+from tq.broker.service import STOPPING_RETRY_MS, NullPeer, Service
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem
 from tq.errors import BrokerUnavailable
@@ -46,6 +50,8 @@ REDIS_PORT_REMEDY = (
     "Redis or another tq broker is probably using it; pass --port 6380 and set TQ_BROKER_ADDR=HOST:6380 "
     "for clients and workers"
 )
+PROMETHEUS_PORT = 9090
+PROMETHEUS_PORT_REMEDY = "Prometheus or another tq broker is probably using it; pass --grpc-port 19090"
 IDLE_CONNECTIONS_MAX = 10_000
 """Extra idle connections per gRPC port, if the file limit allows: at most 150 MB."""
 RESERVED_FILES = 512
@@ -96,6 +102,7 @@ class Node:
         self._member: ClusterMember | None = None
         self._client_address = ""
         self._disk: DiskReserve | None = None
+        self._certificate_expiry_s = check_expiry(config, clock.now_ms())
         self._output_gauges: list[Callable[[], int]] = []
         self._feed = EventBus(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
@@ -123,6 +130,7 @@ class Node:
             )
             observer = RequestCounters()
             disk = self._disk = self._open_disk_reserve()
+            backups = self._create_backup_schedule(backends.backend)
             node_id = self._config.raft.node_id
             exporter = Exporter(
                 native.measures,
@@ -131,6 +139,8 @@ class Node:
                 node_id=node_id,
                 stores=backends.stores,
                 disk=None if disk is None else lambda: (disk.free_bytes, disk.reserve_bytes),
+                backups=None if backups is None else backups.samples,
+                certificates=lambda: self._certificate_expiry_s,
             )
             security = self._security
             stack.callback(security.close)
@@ -156,6 +166,8 @@ class Node:
             await self._open_raft(addresses)
             if disk is not None:
                 self._run_in_background(stack, disk.monitor())
+            if backups is not None:
+                self._run_in_background(stack, backups.run())
             self._tcp, self._services_open = server, services
             self._stack = stack.pop_all()
         return addresses
@@ -166,6 +178,19 @@ class Node:
         path, reserve_bytes = self._config.persistence.data_dir, self._config.persistence.disk_reserve_bytes
         with opening(f"the data directory {path}"):
             return DiskReserve(path, reserve_bytes, self._clock.monotonic_ms, self._member)
+
+    def _create_backup_schedule(self, backend: Backend) -> BackupSchedule | None:
+        config = self._config
+        if config.backup.directory is None or self._disk is None:
+            return None
+        return BackupSchedule(
+            config.backup,
+            lambda request: awaited(partial(backend.handle, NullPeer(), request)),
+            self._clock,
+            node_id=config.raft.node_id,
+            data_dir=config.persistence.data_dir,
+            reserve_bytes=self._disk.reserve_bytes,
+        )
 
     def _run_in_background(self, stack: AsyncExitStack, job: Coroutine[None, None, None]) -> None:
         """Run `job` until `stack` closes. An exception in it is fatal."""
@@ -208,6 +233,9 @@ class Node:
                 raise ConfigProblems([Problem("settings", 0, 0, "raft.tls_cert", text, remedy)]) from error
         use()
         self._tcp.close_revoked()
+        # The Raft files are reloaded from the paths that the node started with.
+        loaded = replace(config, raft=self._config.raft)
+        self._certificate_expiry_s |= await asyncio.to_thread(check_expiry, loaded, self._clock.now_ms())
 
     async def stop(self, hurry: asyncio.Event) -> None:
         """Shut down. Setting `hurry` stops waiting for peers.
@@ -352,7 +380,8 @@ class Node:
 
     async def _open_listener(self, listener: Listener) -> str:
         host = self._config.broker.host
-        with opening(f"the {listener.name} port {_address(host, listener.port)}"):
+        in_use = PROMETHEUS_PORT_REMEDY if (listener.name, listener.port) == ("grpc", PROMETHEUS_PORT) else ""
+        with opening(f"the {listener.name} port {_address(host, listener.port)}", in_use=in_use):
             return _address(*await listener.server.open(host, listener.port, self._security.tls))
 
     async def _open_metrics(

@@ -73,6 +73,7 @@ class EngineSettings(NamedTuple):
     queue_depth_threshold: the waiting tasks at which schedules are postponed; 0 for no limit.
     max_completed_tasks: how many completed tasks are kept; 0 for no limit.
     max_history_bytes: the size of stored tasks above which completed ones are deleted; 0 for no limit.
+    data_dir: where backups are staged; empty if the store has no data directory.
     """
 
     grace_ms: int = 5_000
@@ -89,6 +90,7 @@ class EngineSettings(NamedTuple):
     max_completed_tasks: int = 0
     max_history_bytes: int = 0
     queue_depth_threshold: int = 0
+    data_dir: str = ""
 
 
 class NativeBackend:
@@ -217,7 +219,7 @@ class NativeBackend:
         self._schedules = ScheduleService(
             loop, self._applier.machine, self._proposer, self._now_ms, self._is_full
         )
-        self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version)
+        self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version, settings.data_dir)
 
     def handlers(self) -> HandlerTable:
         """Merge the request tables of all components."""
