@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from tq.app.control import Fatal, RetryLater, Snooze
     from tq.app.handle import Handle
     from tq.app.options import Retry
+    from tq.app.workflows import Signature, Workflow, chain, group
     from tq.client.aio import AsyncClient
     from tq.client.aio import AsyncClient as TaskQueueAsyncClient
     from tq.client.flow import Concurrency, Debounce, Rate
@@ -55,6 +56,10 @@ _EXPORTS = {
     "Fatal": "tq.app.control:Fatal",
     "current": "tq.app.context:current",
     "Handle": "tq.app.handle:Handle",
+    "Signature": "tq.app.workflows:Signature",
+    "Workflow": "tq.app.workflows:Workflow",
+    "chain": "tq.app.workflows:chain",
+    "group": "tq.app.workflows:group",
     "AsyncClient": "tq.client.aio:AsyncClient",
     "Client": "tq.client.sync:Client",
     "TaskQueueAsyncClient": "tq.client.aio:AsyncClient",
@@ -116,6 +121,7 @@ __all__ = [
     "RetryLater",
     "RetryPolicy",
     "ScheduleNotFound",
+    "Signature",
     "Snooze",
     "State",
     "Task",
@@ -127,8 +133,11 @@ __all__ = [
     "TooManyConnections",
     "TqError",
     "Unsupported",
+    "Workflow",
     "__version__",
+    "chain",
     "current",
+    "group",
 ]
 
 

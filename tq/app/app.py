@@ -15,6 +15,7 @@ import inspect
 import os
 import ssl
 import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from tq.client.schedule_info import Missed, Overlap
     from tq.client.sync import Client
     from tq.timing import Cron, Interval
+    from tq.workflow import Node
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -80,6 +82,8 @@ class App:
 
     _worker_dialing: ClassVar[Dialing | None] = None
     """The connection of the worker that runs in this process, if any."""
+    _with_tasks: ClassVar[weakref.WeakKeyDictionary[App, None]] = weakref.WeakKeyDictionary()
+    """The Apps that have tasks, oldest first."""
     commit_hook: ClassVar[Callable[[App, Prepared[Any]], None] | None] = None
     """Submits a call if the current database transaction commits. Set by a framework integration."""
 
@@ -316,6 +320,17 @@ class App:
             if name in self._definitions:
                 raise BadRequest(f"task {name!r} is already registered; pass a different name=")
             self._definitions[name] = definition
+        App._with_tasks[self] = None
+
+    @staticmethod
+    def newest() -> App:
+        """Return the newest App that has tasks or, without one, an App with the default connection."""
+        return next(reversed(list(App._with_tasks)), None) or App()
+
+    @property
+    def value_types(self) -> ValueTypes:
+        """The application classes that any of its tasks may send."""
+        return self._types
 
     @property
     def definitions(self) -> list[Definition]:
@@ -409,7 +424,7 @@ class App:
         return self._handles(prepared, await self.asubmit_specs(self._specs(prepared)))
 
     def submit_specs(self, specs: list[TaskSpec]) -> list[str]:
-        """Submit validated tasks and return the broker's ids for them. Every way to send ends here."""
+        """Submit validated tasks and return the broker's ids for them. Every send of a task ends here."""
         try:
             task_ids = self.client.submit_tasks(specs, call_timeout=self._send_timeout_s)
         except BrokerUnavailable as error:
@@ -434,6 +449,22 @@ class App:
                 _warn_if_other_type(name, matched.task_type)
         return task_ids
 
+    def submit_workflow(self, root: Node) -> str:
+        """Submit a workflow's tree and return its id. `send` on a chain or group ends here."""
+        try:
+            return self.client.submit_workflow(root, call_timeout=self._send_timeout_s)
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+
+    async def asubmit_workflow(self, root: Node) -> str:
+        """`submit_workflow` for async code."""
+        try:
+            return await self.async_client.submit_workflow(root, call_timeout=self._send_timeout_s)
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+
     def submit_on_commit(self, call: Prepared[R]) -> Handle[R]:
         """Submit a call built with `.prepare(...)` if the current database transaction commits.
 
@@ -449,7 +480,7 @@ class App:
         return self._handles([call], [cast("str", call.task.task_id)])[0]
 
     def handle(self, task_id: str | UUID, *, is_raw: bool = False) -> Handle[Any]:
-        """Return a handle for an existing task. With `is_raw`, its result is returned as bytes."""
+        """Return a handle for a task or workflow. With `is_raw`, its result is returned as bytes."""
         return Handle(self, str(task_id), is_raw=is_raw, types=self._types)
 
     def new_id(self) -> str:

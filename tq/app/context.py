@@ -6,18 +6,31 @@ and in asyncio tasks that a handler creates.
 
 from __future__ import annotations
 
+import inspect
+import threading
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Protocol
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tq import ids
-from tq.app.control import Stopped
+from tq.app.control import Stopped, Suspended
 from tq.client.durations import Duration, duration_ms
 from tq.clock import Clock, SystemClock
 from tq.limits import PROGRESS_CHARS_MAX
 from tq.messages import Delivery
+from tq.messages.workflows import CALL, SIGNAL, SLEEP
 from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX, lease_ms
 from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
+
+if TYPE_CHECKING:
+    from tq.app.app import App
+    from tq.app.steps import Steps
+    from tq.app.value_types import ValueTypes
+    from tq.app.workflows import Workflow
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 WAITED_MS_MAX = 1_000
 """Longest wait for a child process that the lease's slack covers. After a longer one the lease is extended.
@@ -45,7 +58,16 @@ class NullReporter:
 class TaskContext:
     """A handler's view of the current attempt."""
 
-    __slots__ = ("_clock", "_deadline_ms", "_delivery", "_is_extended", "_reporter", "_stop_reason")
+    __slots__ = (
+        "_clock",
+        "_deadline_ms",
+        "_delivery",
+        "_is_extended",
+        "_origin",
+        "_reporter",
+        "_steps",
+        "_stop_reason",
+    )
 
     def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
         """The timeout counts from `now_ms` (monotonic time), or from a later call to `begin`."""
@@ -55,6 +77,8 @@ class TaskContext:
         self._deadline_ms = now_ms + delivery.timeout_ms
         self._is_extended = False
         self._stop_reason = ""
+        self._origin: tuple[App, ValueTypes] | None = None
+        self._steps: Steps | None = None
 
     @property
     def task_id(self) -> str:
@@ -148,7 +172,85 @@ class TaskContext:
             "task", {"task_id": self.task_id, "task_type": self.task_type, "attempt": self.attempt}
         )
 
+    # Durable steps. A name that is used again in one run is numbered by occurrence.
+
+    def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a function and save its result, or return the result that an earlier run saved.
+
+        The result must be serializable and at most 1 MiB. An exception is not saved. In a direct call outside
+        a worker, the function is only called.
+        """
+        if self._origin is None:
+            return function(*args, **kwargs)
+        return cast("R", self._durable().step(name, function, args, kwargs))
+
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    async def astep(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def astep(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """`step` for async code. A sync function runs on the event loop, so it must not block."""
+        if self._origin is None:
+            value = function(*args, **kwargs)
+            return await value if inspect.isawaitable(value) else value
+        return await self._durable().astep(name, function, args, kwargs)
+
+    def sleep(self, name: str, duration: Duration) -> None:
+        """Suspend the task until `duration`, at most a year, has passed since it first reached this point."""
+        self._durable().wait(SLEEP, name, duration)
+
+    async def asleep(self, name: str, duration: Duration) -> None:
+        """`sleep` for async code."""
+        await self._durable().await_(SLEEP, name, duration)
+
+    def call(self, name: str, workflow: Workflow[R]) -> R:
+        """Send a signature, chain or group once, suspend the task until it ends, and return its result.
+
+        Raises TaskFailed if it fails. Uncaught, that dead-letters this task without using its retries.
+        """
+        return cast("R", self._durable().wait(CALL, name, workflow))
+
+    async def acall(self, name: str, workflow: Workflow[R]) -> R:
+        """`call` for async code."""
+        return cast("R", await self._durable().await_(CALL, name, workflow))
+
+    def wait_for_signal(self, name: str, timeout: Duration | None = None) -> Any:
+        """Suspend the task until it has received the next signal of this name, and return its value.
+
+        Raises TimeoutError after `timeout`, which is at most a year. By default there is no timeout.
+        """
+        return self._durable().wait(SIGNAL, name, timeout)
+
+    async def await_signal(self, name: str, timeout: Duration | None = None) -> Any:
+        """`wait_for_signal` for async code."""
+        return await self._durable().await_(SIGNAL, name, timeout)
+
+    @property
+    def suspension(self) -> Suspended | None:
+        """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""
+        return None if self._steps is None else self._steps.suspension
+
+    def _durable(self) -> Steps:
+        if self._steps is not None:
+            return self._steps
+        if self._origin is None:
+            raise RuntimeError(
+                f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"
+                " signal; send it to a worker, or use the tq_app fixture in a test"
+            )
+        from tq.app.steps import Steps  # deferred: it imports this module, and most tasks have no steps
+
+        with _CREATING_STEPS:
+            self._steps = self._steps or Steps(self, *self._origin)
+        return self._steps
+
     # The remaining members are for the worker.
+
+    def enable_steps(self, app: App, types: ValueTypes) -> None:
+        """Let the handler save steps, with this App's clients and these application classes."""
+        self._origin = app, types
 
     @property
     def delivery(self) -> Delivery:
@@ -178,6 +280,7 @@ class TaskContext:
         self._stop_reason = reason or "stopped"
 
 
+_CREATING_STEPS = threading.Lock()
 CURRENT: ContextVar[TaskContext] = ContextVar("tq_current_task")
 """Set by the executors around each handler call."""
 DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")

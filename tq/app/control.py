@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from typing import TypeVar
+
 from tq.client.durations import Duration, duration_ms
 from tq.errors import BadRequest
 from tq.retry import DELAY_MS_MAX
+
+E = TypeVar("E", bound=BaseException)
 
 
 class Snooze(Exception):
@@ -16,7 +20,7 @@ class Snooze(Exception):
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(f"snoozed for {delay}")
-        self.delay_ms = _delay_ms(delay, "Snooze")
+        self.delay_ms = checked_delay_ms(delay, "Snooze")
 
 
 class RetryLater(Exception):
@@ -27,7 +31,7 @@ class RetryLater(Exception):
 
     def __init__(self, text: str = "", *, after: Duration | None = None) -> None:
         super().__init__(text or "the handler asked for another attempt")
-        self.delay_ms = -1 if after is None else _delay_ms(after, "RetryLater")
+        self.delay_ms = -1 if after is None else checked_delay_ms(after, "RetryLater")
 
 
 class Fatal(Exception):
@@ -41,7 +45,32 @@ class Stopped(BaseException):
     """
 
 
-def _delay_ms(delay: Duration, what: str) -> int:
+class Suspended(BaseException):
+    """Raised by `ctx.sleep`, `ctx.call` and `ctx.wait_for_signal` to end the run while the task waits.
+
+    It derives from BaseException so that `except Exception` does not swallow it.
+    """
+
+    def __init__(self, text: str, delay_ms: int = 0) -> None:
+        super().__init__(text)
+        self.delay_ms = delay_ms
+
+
+def mark_final(error: E) -> E:
+    """Mark an error that a replay would raise again. If the handler does not catch it, it is not retried."""
+    error.__dict__["_tq_is_final"] = True
+    return error
+
+
+def is_final(error: BaseException) -> bool:
+    """Whether `mark_final` marked the error, or any member of an exception group."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_final, error.exceptions))
+    return "_tq_is_final" in error.__dict__
+
+
+def checked_delay_ms(delay: Duration, what: str) -> int:
+    """Convert a delay to milliseconds. Raises BadRequest if it is invalid or longer than a year."""
     ms = duration_ms(delay, what)
     if ms > DELAY_MS_MAX:
         raise BadRequest(f"{what}: {delay!r} is longer than a year")

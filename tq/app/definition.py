@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -80,6 +80,19 @@ class Definition:
             if len(self._valid_shapes) < CALL_SHAPES_MAX:
                 self._valid_shapes.add(shape)
 
+    def call_problem(self, positional: int, keywords: Iterable[str]) -> str:
+        """Describe why a call of this shape does not match the signature, or return an empty string."""
+        shape = (positional, *keywords)
+        if (problem := self._call_problems.get(shape)) is None:
+            try:
+                self.check_call((None,) * positional, dict.fromkeys(keywords))
+                problem = ""
+            except BadRequest as error:
+                problem = error.text
+            if len(self._call_problems) < CALL_SHAPES_MAX:
+                self._call_problems[shape] = problem
+        return problem
+
     def decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
         """Decode a msgpack or JSON call. Raises BadRequest."""
         if payload[:1] in _MSGPACK_PREFIXES:
@@ -100,6 +113,10 @@ class Definition:
     @cached_property
     def _valid_shapes(self) -> set[object]:
         return set()
+
+    @cached_property
+    def _call_problems(self) -> dict[tuple[object, ...], str]:
+        return {}
 
     @cached_property
     def _json_arguments(self) -> JsonArguments:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from tq.app.context import CURRENT
 from tq.app.hints import missing_attribute, warn_once
-from tq.app.serialization import STANDARD_TYPES, unpack_result
+from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
 from tq.client.durations import Duration
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from tq.client.aio import AsyncClient
     from tq.client.info import TaskInfo
     from tq.client.sync import Client
+    from tq.messages import WorkflowTree
 
 R = TypeVar("R")
 
@@ -28,8 +29,15 @@ class ClientProvider(Protocol):
     def async_client(self) -> AsyncClient: ...
 
 
+class Progress(NamedTuple):
+    """The completed tasks of a chain or group, and all its tasks, at any depth. A single task counts as 1."""
+
+    done: int
+    total: int
+
+
 class Handle(Generic[R]):
-    """A reference to a task whose function returns R. `App.handle(id)` creates one in any process."""
+    """A reference to a task, chain or group with the result R. `App.handle(id)` creates one anywhere."""
 
     __slots__ = ("_app", "_id", "_is_raw", "_types")
 
@@ -77,12 +85,46 @@ class Handle(Generic[R]):
         return (await self.ainfo()).status
 
     def cancel(self, *, force: bool = False) -> None:
-        """Cancel the task. Raises InvalidStatus if it has finished, or is running and `force` is false."""
+        """Cancel the task, with its unfinished members or children.
+
+        Raises InvalidStatus if it has finished, or if a worker is running it and `force` is false.
+        """
         self._app.client.cancel_task(self._id, force=force)
 
     async def acancel(self, *, force: bool = False) -> None:
         """`cancel` for async code."""
         await self._app.async_client.cancel_task(self._id, force=force)
+
+    def retry(self) -> None:
+        """Resume a dead-lettered or cancelled task or workflow. Completed members and steps are not repeated.
+
+        Raises InvalidStatus in any other state.
+        """
+        self._app.client.retry_task(self._id)
+
+    async def aretry(self) -> None:
+        """`retry` for async code."""
+        await self._app.async_client.retry_task(self._id)
+
+    def progress(self) -> Progress:
+        """Count the completed tasks of a chain or group. For a task's own reports, see `info().progress`."""
+        return _progress(self._app.client.get_workflow(self._id, members_max=0))
+
+    async def aprogress(self) -> Progress:
+        """`progress` for async code."""
+        return _progress(await self._app.async_client.get_workflow(self._id, members_max=0))
+
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a value to the task's `ctx.wait_for_signal(name)`. It is kept until the task asks for it.
+
+        Raises InvalidStatus if the task has finished, BadRequest, or PayloadTooLarge above 1 MiB.
+        """
+        self._app.client.signal(self._id, name, pack_step_value(value, self._types, "the signal's value"))
+
+    async def asignal(self, name: str, value: object = None) -> None:
+        """`signal` for async code."""
+        packed = pack_step_value(value, self._types, "the signal's value")
+        await self._app.async_client.signal(self._id, name, packed)
 
     def _value(self, result: bytes) -> R:
         # R comes from the function's annotation and is not checked at run time.
@@ -103,9 +145,13 @@ class Handle(Generic[R]):
         return f"Handle({self._id})"
 
 
+def _progress(tree: WorkflowTree) -> Progress:
+    return Progress(tree.nodes[0].done, tree.nodes[0].total)
+
+
 def _warn_if_in_task() -> None:
     if (context := CURRENT.get(None)) is not None:
         warn_once(
             f"{context.task_type} holds a worker slot while it waits for another task's result, which "
-            "deadlocks when every slot does so; use dependencies= instead"
+            "deadlocks when every slot does so; use ctx.call(name, task.s(...)), which frees the slot"
         )

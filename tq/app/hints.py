@@ -26,7 +26,6 @@ CELERY_ATTRIBUTES = {
     "apply_async": "use .options(delay=..., queue=...).send(*args)",
     "delay_on_commit": "use .send_on_commit(*args)",
     "apply": "call the task directly",
-    "si": "use .s(*args) or .prepare(*args)",
     "retry": "raise tq.RetryLater",
     "request": "use tq.current()",
     "get": "use .result(timeout)",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from string import Formatter
 from typing import Any
 
@@ -51,6 +52,19 @@ class KeyTemplates:
         return spec._replace(
             flow=flow, unique_key=fit_key(f"{self._name}({self._format(self._unique, values)})")
         )
+
+    @cached_property
+    def input_problem(self) -> str:
+        """Why the first argument cannot be a previous result, which the sender does not know; or empty."""
+        first = next(iter(self._signature.parameters), "")
+        for template in (*self._templates.values(), self._unique or ""):
+            if first in _field_names(template):
+                return (
+                    f"{self._name}: the key {template!r} uses {first!r}, which is the previous task's result"
+                    " and so unknown when the workflow is sent; pass the key's value as another argument,"
+                    " or send this task with ctx.call"
+                )
+        return ""
 
     def _arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Mapping[str, object]:
         # Binding is slow, and not needed if every parameter is given by position.

@@ -9,7 +9,8 @@
             ctx.logger.info("took", seconds=time.monotonic() - started)
 
 An `async def` wraps async handlers and a `def` wraps sync handlers; add one of each to cover both. A
-middleware's exception becomes the task's error, and its return value the task's result.
+middleware's exception becomes the task's error, and its return value the task's result. When a
+durable wait suspends the task, `call()` returns a `Snooze`.
 """
 
 from __future__ import annotations

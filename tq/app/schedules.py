@@ -11,7 +11,7 @@ from tq.app.cron import Cron
 from tq.app.definition import TRIAL_ID, Definition
 from tq.app.key_templates import key_templates
 from tq.app.serialization import pack_arguments
-from tq.app.signature import Signature
+from tq.app.workflows import Signature
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
 from tq.client.task import Task
 from tq.clock import SystemClock
@@ -34,11 +34,11 @@ class AppSchedules:
     def set(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         """Create or replace a schedule that sends `call`, built with `f.s(...)`. See `ScheduleOptions`."""
         options = _with_defaults(call, options)
-        return self._app.client.schedules.set(name, call.call.task, **options)
+        return self._app.client.schedules.set(name, call.to_template(), **options)
 
     async def aset(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         options = _with_defaults(call, options)
-        return await self._app.async_client.schedules.set(name, call.call.task, **options)
+        return await self._app.async_client.schedules.set(name, call.to_template(), **options)
 
     def get(self, name: str) -> ScheduleInfo:
         """Raises ScheduleNotFound, as do `pause`, `resume` and `trigger`."""

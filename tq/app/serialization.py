@@ -17,6 +17,7 @@ from msgpack import ExtType
 from tq.app.hints import warn_once
 from tq.app.value_types import ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
+from tq.limits import STEP_BYTES_MAX
 from tq.payloads import SCALAR_OF_CODE, SCALARS, TAGS, Tag
 from tq.task import PAYLOAD_BYTES_MAX
 
@@ -89,6 +90,25 @@ def pack_result(value: object, types: ValueTypes = STANDARD_TYPES) -> bytes:
     except Exception as error:  # a registered encoder may raise anything
         raise BadRequest(f"{_first_problem([('the result', value)], types) or error}") from error
     return packed if len(packed) <= PAYLOAD_BYTES_MAX else checked_result(packed)
+
+
+def pack_step_value(value: object, types: ValueTypes, what: str) -> bytes:
+    """Encode a step's result or a signal's value. Tuples stay tuples, as they would without the step.
+
+    Raises BadRequest if it is unserializable, or PayloadTooLarge above 1 MiB.
+    """
+    try:
+        packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(
+            _keep_tuples(value)
+        )
+    except Exception as error:  # a registered encoder may raise anything
+        raise BadRequest(f"{_first_problem([(what, value)], types) or error}") from error
+    if len(packed) > STEP_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"{what} takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; "
+            "store the data elsewhere and pass a reference"
+        )
+    return packed
 
 
 def checked_result(result: object) -> bytes:

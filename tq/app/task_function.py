@@ -8,7 +8,18 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from tq import ids
 from tq.app.context import DIRECT_CALL
@@ -18,14 +29,16 @@ from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.serialization import STANDARD_TYPES, pack_arguments
-from tq.app.signature import Signature
 from tq.app.value_types import ValueTypes
+from tq.app.workflows import Signature, Target
 from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.task import TaskSpec
+from tq.workflow import Node
 
 P = ParamSpec("P")
+Rest = ParamSpec("Rest")
 C = TypeVar("C")
 R = TypeVar("R")
 
@@ -56,6 +69,10 @@ class Submitter(ClientProvider, Protocol):
 
     def submit_on_commit(self, call: Prepared[R]) -> Handle[R]: ...
 
+    def submit_workflow(self, root: Node) -> str: ...
+
+    async def asubmit_workflow(self, root: Node) -> str: ...
+
 
 class Sender(Generic[P, R]):
     """Sends calls of one function with fixed options. Immutable."""
@@ -66,6 +83,7 @@ class Sender(Generic[P, R]):
         self._options = options
         self._constant_fields: tuple[Any, ...] | None = None
         self._keys = key_templates(definition.name, definition.function, options)
+        self._target: Target | None = None
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
@@ -103,9 +121,22 @@ class Sender(Generic[P, R]):
             task = Task.from_spec(self._keys.apply(task.spec_with(b""), args, kwargs))
         return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
 
-    def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
-        """Validate and serialize a call for `app.schedules.set`. Raises BadRequest or PayloadTooLarge."""
-        return Signature(self.options(expires=None).prepare(*args, **kwargs), self._options.expires)
+    @overload
+    def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]: ...
+    @overload
+    def s(
+        self: Sender[Concatenate[Any, Rest], R], /, *args: Rest.args, **kwargs: Rest.kwargs
+    ) -> Signature[R]: ...
+    def s(self, /, *args: Any, **kwargs: Any) -> Signature[R]:
+        """Serialize a call for a chain, group, `ctx.call` or schedule. Raises BadRequest or PayloadTooLarge.
+
+        If a task comes before it, that task's result is inserted as the first positional argument.
+        """
+        return self._signature(args, kwargs, takes_input=True)
+
+    def si(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
+        """Like `s`, but the call ignores the previous result."""
+        return self._signature(args, kwargs, takes_input=False)
 
     def send_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
         """Submit one task per tuple of positional arguments, as one batch.
@@ -117,6 +148,15 @@ class Sender(Generic[P, R]):
     async def asend_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
         return list(map(self._handle, await self._app.asubmit_specs(self._batch(calls))))
+
+    def _signature(
+        self, args: Sequence[object], kwargs: dict[str, object], *, takes_input: bool
+    ) -> Signature[R]:
+        if self._target is None:
+            self._fields()  # validates the options
+            self._target = Target(self._app, self._definition, self._options, self._keys, self._fields)
+        payload = self._payload(args, kwargs, is_complete=not takes_input)
+        return Signature(self._target, args, kwargs, payload, takes_input=takes_input)
 
     def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
         specs = self._specs([self._payload(args, kwargs)])
@@ -135,9 +175,12 @@ class Sender(Generic[P, R]):
             return specs
         return [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
 
-    def _payload(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
+    def _payload(
+        self, args: Sequence[object], kwargs: dict[str, object], *, is_complete: bool = True
+    ) -> bytes:
         definition = self._definition
-        definition.check_call(args, kwargs)
+        if is_complete:
+            definition.check_call(args, kwargs)
         if definition.is_raw:
             payload = next(iter(args or kwargs.values()), b"")
             return Task(definition.name, cast("bytes", payload)).payload
@@ -150,14 +193,18 @@ class Sender(Generic[P, R]):
             warn_once(f"{name} is sent to the queue {queue!r}, whose name starts or ends with a space")
         return task
 
-    def _specs(self, payloads: list[bytes]) -> list[TaskSpec]:
-        """Validate the options once, instead of once per call."""
+    def _fields(self) -> tuple[Any, ...]:
+        """Validate the options once, instead of once per call, and return them as TaskSpec fields."""
         options, fields = self._options, self._constant_fields
         if fields is None:
             fields = self._task(b"", TRIAL_ID).spec_with(b"")[3:]  # after the id, type and payload
             # An expiry moves with the clock, and the caller may change a dict or list between sends.
             if options.expires is None and options.metadata is None and options.dependencies == ():
                 self._constant_fields = fields
+        return fields
+
+    def _specs(self, payloads: list[bytes]) -> list[TaskSpec]:
+        options, fields = self._options, self._constant_fields or self._fields()
         count, name = len(payloads), self._definition.name
         task_ids = [ids.from_text(options.task_id)] * count if options.task_id else self._app.new_ids(count)
         return [

@@ -9,7 +9,8 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
@@ -20,6 +21,9 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hint
 from msgpack import ExtType
 
 from tq.payloads import Tag
+
+EXTENSIONS_MAX = 1_024
+"""Step functions whose classes are remembered per task."""
 
 
 class Converter(NamedTuple):
@@ -40,10 +44,31 @@ class ValueTypes:
         self.registered = registered
         self._encoders: dict[type, tuple[ExtType, Callable[[Any], Any]] | None] = {}
         self._decoders: dict[bytes, Callable[[Any], Any]] = {}
+        self._extensions: dict[object, ValueTypes] = {}
+
+    @staticmethod
+    def union(parts: Collection[ValueTypes]) -> ValueTypes:
+        """Return the classes that are available in any of the parts."""
+        if len(parts) == 1:
+            return next(iter(parts))
+        registries: dict[int, Any] = {id(part.registered): part.registered for part in parts}
+        functions = [function for part in parts for function in part._functions]
+        return ValueTypes(functions, ChainMap(*registries.values()))
+
+    def extended(self, function: Callable[..., object]) -> ValueTypes:
+        """Return these classes and those of another function."""
+        # A lambda or nested function is a new object in each run, but its code is not.
+        inner = function if _is_class(function) else underlying(function)
+        key = id(getattr(inner, "__code__", inner))  # the entry keeps it alive
+        if (found := self._extensions.get(key)) is None:
+            found = ValueTypes([*self._functions, inner], self.registered)
+            if len(self._extensions) < EXTENSIONS_MAX:
+                self._extensions[key] = found
+        return found
 
     def reset(self) -> None:
         """Clear the caches after a registration."""
-        self._encoders, self._decoders = {}, {}
+        self._encoders, self._decoders, self._extensions = {}, {}, {}
 
     def encoder(self, kind: type) -> tuple[ExtType, Callable[[Any], Any]] | None:
         """Return the tag and encoder of a class, or None if it is not available."""
@@ -79,6 +104,9 @@ class ValueTypes:
     def _classes(self) -> dict[type, None]:
         pending: list[Any] = []
         for function in self._functions:
+            if _is_class(function):  # a step that calls a constructor
+                pending.append(function)
+                continue
             # A NamedTuple that no annotation names is sent as a list, like any tuple.
             visible = _namespace(function).values()
             pending += [

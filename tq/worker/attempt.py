@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from tq.app.context import TaskContext
-from tq.app.control import Fatal, RetryLater, Snooze, Stopped
+from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final
 from tq.app.definition import Definition
 from tq.app.serialization import checked_result, pack_result
 from tq.errors import TqError
@@ -62,7 +62,8 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
     if isinstance(error, RetryLater):
         return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms)
     sentry.report_exception(error)
-    is_fatal = isinstance(error, Fatal) or (definition is not None and not definition.is_retryable(error))
+    is_retryable = definition is None or definition.is_retryable(error)
+    is_fatal = isinstance(error, Fatal) or is_final(error) or not is_retryable
     return AttemptResult(FATAL if is_fatal else ERROR, error=text)
 
 

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.context import CURRENT, TaskContext
-from tq.app.control import Fatal
-from tq.app.middleware import wrap_async, wrap_sync
+from tq.app.control import Fatal, Snooze
+from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
 from tq.errors import BadRequest
 from tq.telemetry.tracing import run_span
 from tq.worker import sentry
-from tq.worker.attempt import AttemptResult, result_from_exception, result_from_value
+from tq.worker.attempt import SNOOZED, AttemptResult, result_from_exception, result_from_value
 from tq.worker.deferred import DeferredResult
 from tq.worker.output import flush_task_output
 
@@ -34,6 +34,7 @@ async def invoke_async(
     CancelledError also becomes a result. The consumer then replaces its cause with the reason for the stop.
     """
     CURRENT.set(context)
+    context.enable_steps(app, definition.types)
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
@@ -47,15 +48,16 @@ async def invoke_async(
 
 async def _run_async(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
     try:
-        call = cast("Callable[[], Awaitable[object]]", _bound(definition, payload))
+        call = cast("AsyncCall", _bound(definition, payload))
         if app.async_middleware:
-            call = wrap_async(app.async_middleware, call, context)
-        result = result_from_value(definition, await call())
+            call = wrap_async(app.async_middleware, partial(_asnooze_if_suspended, call, context), context)
+        value = await call()
+        result = _suspended(context) or result_from_value(definition, value)
         if isinstance(result, DeferredResult):
             return await asyncio.shield(asyncio.wrap_future(result.final))
         return result
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
-        return result_from_exception(error, definition)
+        return _suspended(context) or result_from_exception(error, definition)
 
 
 def invoke_sync(
@@ -71,6 +73,7 @@ def invoke_sync(
         except BaseException as error:  # noqa: BLE001  a Stopped that hits the loop instead of the handler
             return result_from_exception(error)
     CURRENT.set(context)
+    context.enable_steps(app, definition.types)
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
@@ -88,11 +91,37 @@ def _run_sync(
     try:
         call: Callable[[], object] = partial(_call_to_completion, _bound(definition, payload))
         if app.sync_middleware:
-            call = wrap_sync(app.sync_middleware, call, context)
-        result = result_from_value(definition, call())
+            call = wrap_sync(app.sync_middleware, partial(_snooze_if_suspended, call, context), context)
+        value = call()
+        result = _suspended(context) or result_from_value(definition, value)
         return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
-        return result_from_exception(error, definition)
+        return _suspended(context) or result_from_exception(error, definition)
+
+
+def _suspended(context: TaskContext) -> AttemptResult | None:
+    """A suspension decides the result, whatever wrapped or swallowed its exception."""
+    suspension = context.suspension
+    return None if suspension is None else AttemptResult(SNOOZED, delay_ms=suspension.delay_ms)
+
+
+def _snooze_if_suspended(call: SyncCall, context: TaskContext) -> object:
+    """Show middleware a suspension as a returned Snooze, so that it commits and counts no failure."""
+    try:
+        value = call()
+    except BaseException:
+        if context.suspension is None:
+            raise
+    return value if context.suspension is None else Snooze(0)
+
+
+async def _asnooze_if_suspended(call: AsyncCall, context: TaskContext) -> object:
+    try:
+        value = await call()
+    except BaseException:
+        if context.suspension is None:
+            raise
+    return value if context.suspension is None else Snooze(0)
 
 
 def _call_to_completion(call: Callable[[], object]) -> object:

@@ -1,0 +1,363 @@
+"""Signatures, chains and groups: immutable descriptions of work that can be sent any number of times.
+
+handle = (fetch.s(url) | parse.s() | store.s(table="pages")).send()
+handle = (group(resize.s(path) for path in paths) | make_album.s()).send()
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, overload
+from uuid import UUID
+
+from tq import ids, limits
+from tq.app.handle import Handle
+from tq.app.value_types import ValueTypes
+from tq.client.task import Task
+from tq.errors import BadRequest
+from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
+from tq.task import FlowSpec, TaskSpec
+from tq.workflow import NAME_OF_ROLE, Call, Composite, Node, too_deep_error, too_wide_error
+
+if TYPE_CHECKING:
+    from tq.app.definition import Definition
+    from tq.app.key_templates import KeyTemplates
+    from tq.app.options import SubmitOptions
+    from tq.app.task_function import Submitter
+    from tq.client.durations import Duration, Timestamp
+
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+
+class Target:
+    """What the signatures of one sender share. `fields` returns the TaskSpec fields after the payload."""
+
+    __slots__ = ("app", "definition", "fields", "keys", "options")
+
+    def __init__(
+        self,
+        app: Submitter,
+        definition: Definition,
+        options: SubmitOptions,
+        keys: KeyTemplates | None,
+        fields: Callable[[], tuple[Any, ...]],
+    ) -> None:
+        self.app = app
+        self.definition = definition
+        self.options = options
+        self.keys = keys
+        self.fields = fields
+
+
+class _Keys(NamedTuple):
+    """The evaluated key templates of a call."""
+
+    flow: FlowSpec | None = None
+    unique_key: str = ""
+
+
+_NO_KEYS = _Keys()
+_BLANK = TaskSpec(b"", "")
+_Fields = dict[Target, tuple[Any, ...]]
+"""The result of `Target.fields`, kept for the duration of one send."""
+
+
+class Workflow(ABC, Generic[R_co]):
+    """A signature, chain or group whose result is R."""
+
+    __slots__ = ()
+
+    def __or__(self, other: Workflow[R]) -> Composition[R]:
+        """Return the chain of both."""
+        return chain(self, other)
+
+    def on_error(self, handler: Signature[Any]) -> Composition[R_co]:
+        """Return a workflow that sends `handler` each time it fails. Its input is the failed task's id."""
+        return Composition(CHAIN, (self,), _checked_handler(handler))
+
+    def send(self) -> Handle[R_co]:
+        """Submit the workflow, whole or not at all. Raises the same errors as a task's `send`."""
+        app = self._app()
+        return self._handle(app, app.submit_workflow(self.to_node()))
+
+    async def asend(self) -> Handle[R_co]:
+        """`send` for async code."""
+        app = self._app()
+        return self._handle(app, await app.asubmit_workflow(self.to_node()))
+
+    def to_node(self) -> Node:
+        """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit."""
+        return self._node({}, has_input=False)
+
+    @property
+    @abstractmethod
+    def has_raw_result(self) -> bool:
+        """Whether the result is a raw handler's bytes."""
+
+    def result_types(self) -> ValueTypes:
+        """Return the application classes that the result may contain."""
+        return ValueTypes.union({target.definition.types: None for target in self._result_targets()})
+
+    @abstractmethod
+    def _node(self, fields: _Fields, *, has_input: bool) -> Node: ...
+
+    @abstractmethod
+    def _targets(self) -> Iterator[Target]: ...
+
+    @abstractmethod
+    def _result_targets(self) -> Iterator[Target]: ...
+
+    def _app(self) -> Submitter:
+        """Return the App of the first task. An empty group has none, so it uses the newest App."""
+        if (first := next(self._targets(), None)) is not None:
+            return first.app
+        from tq.app.app import App  # deferred: it imports this module
+
+        return App.newest()
+
+    def _handle(self, app: Submitter, task_id: str) -> Handle[R_co]:
+        return Handle(app, task_id, is_raw=self.has_raw_result, types=self.result_types())
+
+
+class Signature(Workflow[R_co]):
+    """A serialized call that has not been sent. `f.s(...)` and `f.si(...)` create one."""
+
+    __slots__ = ("_alone", "_payload", "_takes_input", "_target", "_with_input")
+
+    def __init__(
+        self,
+        target: Target,
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        payload: bytes,
+        *,
+        takes_input: bool,
+    ) -> None:
+        """Raises BadRequest if the arguments fit neither with a previous result nor without one."""
+        self._target = target
+        self._payload = payload
+        self._takes_input = takes_input
+        # Both uses are evaluated now, because the caller may change the arguments before the send.
+        self._alone = self._with_input = _evaluate(target, args, kwargs, has_input=False)
+        if takes_input:
+            self._with_input = _evaluate(target, args, kwargs, has_input=True)
+        if isinstance(self._alone, str) and isinstance(self._with_input, str):
+            fits_input = takes_input and not target.definition.call_problem(len(args) + 1, kwargs)
+            raise BadRequest(self._with_input if fits_input else self._alone)
+
+    def send(self) -> Handle[R_co]:
+        """Submit the call as an ordinary task."""
+        (task_id,) = self._target.app.submit_specs([self._new_spec()])
+        return self._handle(self._target.app, task_id)
+
+    async def asend(self) -> Handle[R_co]:
+        """`send` for async code."""
+        (task_id,) = await self._target.app.asubmit_specs([self._new_spec()])
+        return self._handle(self._target.app, task_id)
+
+    def send_on_commit(self) -> Handle[R_co]:
+        """Submit the call if the current database transaction commits; see `App.submit_on_commit`."""
+        from tq.app.task_function import Prepared  # deferred: it imports this module
+
+        definition = self._target.definition
+        task = Task.from_spec(self._new_spec())
+        return self._target.app.submit_on_commit(
+            Prepared(task, is_raw=definition.is_raw, types=definition.types)
+        )
+
+    @property
+    def expires(self) -> Duration | Timestamp | None:
+        """The `expires` option that it is sent with."""
+        return self._target.options.expires
+
+    @property
+    def has_raw_result(self) -> bool:
+        return self._target.definition.is_raw
+
+    def to_template(self) -> Task:
+        """Return the task for a schedule, without the expiry, which counts from each due time."""
+        return Task.from_spec(self._new_spec()._replace(expires_at_ms=0))
+
+    def _new_spec(self) -> TaskSpec:
+        spec = self._node({}, has_input=False).task
+        return spec if spec.task_id else spec._replace(task_id=self._target.app.new_ids(1)[0])
+
+    def _node(self, fields: _Fields, *, has_input: bool) -> Call:
+        target, definition = self._target, self._target.definition
+        keys = self._with_input if has_input else self._alone
+        if isinstance(keys, str):
+            is_first = not has_input and isinstance(self._with_input, _Keys)
+            raise BadRequest(f"{keys}; no task before it passes a result" if is_first else keys)
+        if (rest := fields.get(target)) is None:
+            rest = fields[target] = target.fields()
+        task_id = ids.from_text(target.options.task_id) if target.options.task_id else b""
+        spec = TaskSpec._make((task_id, definition.name, self._payload, *rest))
+        if keys is not _NO_KEYS:
+            spec = spec._replace(flow=keys.flow, unique_key=keys.unique_key or spec.unique_key)
+        if not (has_input and self._takes_input):
+            return Call(spec, NO_INPUT, definition.is_raw)
+        return Call(spec, AS_PAYLOAD if definition.is_raw else AS_ARGUMENT, definition.is_raw)
+
+    def _targets(self) -> Iterator[Target]:
+        yield self._target
+
+    _result_targets = _targets
+
+    def __repr__(self) -> str:
+        return f"{self._target.definition.name}.{'s' if self._takes_input else 'si'}(...)"
+
+
+class Composition(Workflow[R_co]):
+    """A chain or group. `chain`, `group` and `|` create one."""
+
+    __slots__ = ("_depth", "_handler", "_members", "_result_ttl_ms", "_role", "_task_id")
+
+    def __init__(
+        self,
+        role: int,
+        members: tuple[Workflow[Any], ...],
+        handler: Signature[Any] | None = None,
+        task_id: bytes = b"",
+        result_ttl_ms: int = 0,
+    ) -> None:
+        """Raises BadRequest if it is too wide or too deep."""
+        if len(members) > limits.GROUP_MEMBERS_MAX:
+            raise too_wide_error(role)
+        self._depth: int = 1 + max((one._depth for one in members if type(one) is Composition), default=0)
+        if self._depth > limits.WORKFLOW_DEPTH_MAX:
+            raise too_deep_error()
+        self._role = role
+        self._members = members
+        self._handler = handler
+        self._task_id = task_id
+        self._result_ttl_ms = result_ttl_ms
+
+    def on_error(self, handler: Signature[Any]) -> Composition[R_co]:
+        if self._handler is None:
+            members, role = self._members, self._role
+        else:  # both handlers run
+            members, role = (Composition(self._role, self._members, self._handler),), CHAIN
+        return Composition(role, members, _checked_handler(handler), self._task_id, self._result_ttl_ms)
+
+    def options(
+        self, *, task_id: str | UUID | None = None, result_ttl: Duration | None = None
+    ) -> Composition[R_co]:
+        """Return a copy with these options.
+
+        task_id: the id of the chain or group. Sending the same id again returns the existing one.
+        result_ttl: how long the workflow is kept after it completes. Applies only to the outermost one.
+        """
+        ttl_ms = Task("workflow", result_ttl=result_ttl).spec_with(b"").result_ttl_ms
+        own_id = self._task_id if task_id is None else ids.from_text(task_id)
+        return Composition(self._role, self._members, self._handler, own_id, ttl_ms or self._result_ttl_ms)
+
+    @property
+    def has_raw_result(self) -> bool:
+        return self._role == CHAIN and self._members[-1].has_raw_result
+
+    def _links(self) -> tuple[Workflow[Any], ...]:
+        """Return what it adds to an enclosing chain. A plain chain adds its members, and so no depth."""
+        is_plain = self._handler is None and not self._task_id and not self._result_ttl_ms
+        return self._members if self._role == CHAIN and is_plain else (self,)
+
+    def _node(self, fields: _Fields, *, has_input: bool) -> Composite:
+        is_chain = self._role == CHAIN
+        members = tuple(
+            member._node(fields, has_input=has_input or (is_chain and position > 0))
+            for position, member in enumerate(self._members)
+        )
+        handler = None if self._handler is None else self._handler._node(fields, has_input=True)
+        return Composite(self._role, members, handler, self._task_id, self._result_ttl_ms)
+
+    def _targets(self) -> Iterator[Target]:
+        for member in self._members:
+            yield from member._targets()
+        if self._handler is not None:
+            yield from self._handler._targets()
+
+    def _result_targets(self) -> Iterator[Target]:
+        for member in self._members[-1:] if self._role == CHAIN else self._members:
+            yield from member._result_targets()
+
+    def __repr__(self) -> str:
+        shown = ", ".join(map(repr, self._members[:3]))
+        more = f", and {len(self._members) - 3:,} more" if len(self._members) > 3 else ""
+        return f"{NAME_OF_ROLE[self._role]}({shown}{more})"
+
+
+@overload
+def chain(members: Iterable[Workflow[Any]], /) -> Composition[Any]: ...
+@overload
+def chain(*members: *tuple[*tuple[Workflow[Any], ...], Workflow[R]]) -> Composition[R]: ...
+def chain(*members: Any) -> Composition[Any]:  # type: ignore[misc]  # mypy cannot match the unpacked tuple
+    """Run the members in order, passing each result to the next. The result is that of the last.
+
+    Takes several members or one iterable. Raises BadRequest if there are none.
+    """
+    links = tuple(
+        link
+        for member in _checked_members(CHAIN, members)
+        for link in (member._links() if isinstance(member, Composition) else (member,))
+    )
+    if not links:
+        raise BadRequest("a chain needs at least one member")
+    return Composition(CHAIN, links)
+
+
+@overload
+def group(members: Iterable[Workflow[R]], /) -> Composition[list[R]]: ...
+@overload
+def group(*members: Workflow[R]) -> Composition[list[R]]: ...
+def group(*members: Any) -> Composition[list[Any]]:
+    """Run the members in parallel, each with the previous result. The result is a list in member order.
+
+    Takes several members or one iterable.
+    """
+    return Composition(GROUP, _checked_members(GROUP, members))
+
+
+def check_workflow(value: object, what: str) -> None:
+    """Raise BadRequest unless the value is a signature, chain or group."""
+    if not isinstance(value, Workflow):
+        raise BadRequest(f"{what} is {value!r:.80}; it must be a chain, a group or a call such as f.s(...)")
+
+
+def _checked_members(role: int, given: tuple[Any, ...]) -> tuple[Workflow[Any], ...]:
+    is_iterable = len(given) == 1 and isinstance(given[0], Iterable)
+    members = tuple(islice(given[0], limits.GROUP_MEMBERS_MAX + 1)) if is_iterable else given
+    for position, member in enumerate(members):
+        if type(member) is not Signature:
+            check_workflow(member, f"member {position + 1} of the {NAME_OF_ROLE[role]}")
+    return members
+
+
+def _checked_handler(handler: object) -> Signature[Any]:
+    if not isinstance(handler, Signature):
+        raise BadRequest(f"on_error needs one call, such as alert.s(), not {handler!r:.80}")
+    return handler
+
+
+def _evaluate(
+    target: Target, args: Sequence[object], kwargs: Mapping[str, object], *, has_input: bool
+) -> _Keys | str:
+    """Return the keys of a call with or without a previous result, or the reason why it is invalid."""
+    definition, keys = target.definition, target.keys
+    if problem := definition.call_problem(len(args) + has_input, kwargs):
+        return problem + _CANNOT_TAKE_INPUT if has_input else problem
+    if keys is None:
+        return _NO_KEYS
+    if has_input and keys.input_problem:
+        return keys.input_problem
+    try:
+        spec = keys.apply(_BLANK, (None, *args) if has_input else args, kwargs)
+    except BadRequest as error:
+        return error.text
+    return _Keys(spec.flow, spec.unique_key)
+
+
+_CANNOT_TAKE_INPUT = (
+    "; .s(...) receives the previous result as its first positional argument, and .si(...) ignores it"
+)
