@@ -63,6 +63,15 @@ def shared_app() -> App:
         return _shared
 
 
+def local_broker_address() -> str | None:
+    """Return the address in the first tq backend's URL, if that names just one, on this machine."""
+    url = next((params.get("OPTIONS", {}).get("URL") for params in _tq_backends()), None)
+    match _connection(url).get("broker_addr"):
+        case (str(address),) if address.rpartition(":")[0] in ("127.0.0.1", "localhost"):
+            return address
+    return None
+
+
 def app_for(url: str | None) -> App:
     """Return the process's App for a backend's URL. Backends are created per thread and per task."""
     shared_app()

@@ -1,6 +1,7 @@
 """Set-up, discovery and database connections in a worker."""
 
 import json
+import socket
 import textwrap
 import uuid
 
@@ -9,6 +10,7 @@ import pytest
 from lab.processes import program
 from tests.support.waiting import wait_until
 from tests.system.integrations.django.conftest import PROJECT
+from tq import Client
 
 pytestmark = pytest.mark.usefixtures("without_outbox")
 
@@ -85,6 +87,21 @@ def test_the_command_exits_with_the_code_of_tq_worker(servers, store):
     with servers.manage("tq_worker", "--settings", "store.settings", "--concurrency", "0") as process:
         assert process.wait() == 2
         assert "concurrency" in process.log_tail()
+
+
+def test_dev_starts_its_broker_at_the_url_in_tasks(servers, store, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        address, elsewhere = (f"127.0.0.1:{each.getsockname()[1]}" for each in (first, second))
+    # If the URL were ignored, this file would keep the broker off the default port.
+    (tmp_path / "tq.yaml").write_text(json.dumps({"worker": {"broker_addrs": [elsewhere]}}))
+    env = {"STORE_BROKER": address, "TQ_REST_PORT": "0"}
+
+    with servers.manage("tq_worker", "--dev", "--config", str(tmp_path / "tq.yaml"), env=env) as process:
+        wait_until(lambda: "broker at" in process.log_path.read_text(), 90, what=process.log_tail)
+        assert f"broker at {address}," in process.log_path.read_text()
+        with Client(address) as client:
+            task_id = client.submit_task("billing.invoice")
+            assert client.wait_for_tasks([task_id], 90)[0].succeeded
 
 
 def run_plain_worker(servers, tmp_path, source, settings, task_type):

@@ -11,7 +11,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-from tq.integrations.django.project import app_path
+from tq.integrations.django.project import SHARED_APP_PATH, app_path, local_broker_address
 from tq.worker.main import main
 
 
@@ -32,6 +32,12 @@ class Command(BaseCommand):
 
     def handle(self, *args: str, **options: Any) -> None:
         os.environ.setdefault("TQ_APP", app_path())
+        if (
+            "--dev" in args
+            and os.environ["TQ_APP"] == SHARED_APP_PATH
+            and (address := local_broker_address())
+        ):
+            os.environ.setdefault("TQ_BROKER_ADDR", address)  # the broker starts before any App is loaded
         # Child processes do not start through manage.py, which put the project on the path.
         os.environ["PYTHONPATH"] = os.pathsep.join(_project_paths())
         if exit_code := main(args):
