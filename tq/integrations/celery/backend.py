@@ -9,12 +9,13 @@ from typing import Any
 from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import ImproperlyConfigured, TaskRevokedError
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from tq import BadRequest, Outcome, PayloadTooLarge, QueueFull, TqError
 from tq.integrations.celery.background_result import BACKGROUND_RESULT, VALUE_BYTES_MAX
+from tq.integrations.celery.cancellations import Cancellations
 from tq.integrations.celery.chords import Chords
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
 from tq.integrations.celery.result_consumer import ResultConsumer
@@ -72,6 +73,23 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     def delete(self, key: str) -> None:
         self.client.kv.delete(key)
+
+    @cached_property
+    def cancellations(self) -> Cancellations:
+        return Cancellations(self.app)
+
+    def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
+        meta: dict[str, Any] = super()._get_task_meta_for(task_id)
+        if meta["status"] in states.READY_STATES or not self.cancellations.covers(task_id):
+            return meta
+        error = TaskRevokedError("cancelled through tq")
+        return {
+            "task_id": task_id,
+            "status": states.REVOKED,
+            "result": error,
+            "traceback": None,
+            "children": [],
+        }
 
     def mark_as_done(self, task_id: str, *args: Any, **kwargs: Any) -> None:
         if (background := BACKGROUND_RESULT.get()) is not None and background.task_id == task_id:

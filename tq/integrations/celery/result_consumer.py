@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,6 +20,10 @@ WATCHED_MAX = 20_000
 """Keys watched at a time by one backend. The rest of a larger group follows as results arrive."""
 WATCH_SECONDS = 5.0
 """Timeout of one try to start watching. The caller's timeout decides how many tries there are."""
+CHECK_SECONDS = 0.9
+"""How often a waiting caller looks for cancelled tasks. Just under Celery's one-second poll."""
+CHECKED_MAX = 10
+"""Tasks checked each time, in turn. It keeps a large group well below the default request rate limit."""
 
 
 class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
@@ -29,6 +34,8 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
         self._watch: Watch | None = None
         self._pid = os.getpid()
         self._unwatched: OrderedDict[str, None] = OrderedDict()
+        self._unchecked: set[str] = set()
+        self._check_at_s = time.monotonic() + CHECK_SECONDS
 
     def start(self, initial_task_id: str, **_: Any) -> None:
         self.consume_from(initial_task_id)
@@ -61,7 +68,29 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
             self._drain(watch, 0)
 
     def drain_events(self, timeout: float | None = None) -> None:
-        self._drain(self._watch_more(), timeout)
+        watch = self._watch_more()
+        self._drain(watch, timeout)
+        if time.monotonic() >= self._check_at_s:
+            self._report_cancelled(watch)
+            self._check_at_s = time.monotonic() + CHECK_SECONDS
+
+    def _report_cancelled(self, watch: Watch) -> None:
+        """A cancel through tq writes no result, so the watch cannot report it."""
+        self._unchecked = self._unchecked & watch.names or set(watch.names)
+        deadline_s = time.monotonic() + CHECK_SECONDS
+        for _ in range(min(CHECKED_MAX, len(self._unchecked))):
+            key = self._unchecked.pop()
+            task_id = key.removeprefix(self.backend.task_keyprefix)
+            if self.backend.cancellations.covers(task_id):
+                with suppress(BrokerUnavailable):  # the next round tries again
+                    self._report(watch, key, self.backend.get_task_meta(task_id))  # a stored result wins
+            if time.monotonic() >= deadline_s:
+                return
+
+    def _report(self, watch: Watch, key: str, meta: dict[str, Any]) -> None:
+        if meta["status"] in states.READY_STATES:
+            watch.remove(key)
+        self.on_state_change(meta, None)
 
     def _drain(self, watch: Watch, timeout: float | None) -> None:
         with suppress(TimeoutError):
@@ -69,10 +98,7 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
                 key, _, value = watch.get(timeout)
                 timeout = 0
                 if value is not None and key in watch.names:
-                    meta = self.backend.decode_result(value)
-                    if meta["status"] in states.READY_STATES:
-                        watch.remove(key)
-                    self.on_state_change(meta, None)
+                    self._report(watch, key, self.backend.decode_result(value))
 
     def _watch_more(self) -> Watch:
         if self._watch is None or self._pid != os.getpid():

@@ -57,6 +57,10 @@ def add_quick_tasks(app, task):
             raise self.retry()
         return self.request.retries
 
+    @task(bind=True)
+    def retry_later(self):
+        raise self.retry(countdown=FOREVER_S)
+
     @task(bind=True, acks_late=True)
     def requeue_once(self):
         if not self.request.delivery_info["redelivered"]:

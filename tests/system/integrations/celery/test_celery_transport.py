@@ -7,9 +7,9 @@ import uuid
 from types import SimpleNamespace
 
 import pytest
-from celery import Celery, chord, states
+from celery import Celery, chord, group, states
 from celery.app.task import Context
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import ImproperlyConfigured, TaskRevokedError
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import EncodeError, OperationalError
 
@@ -82,6 +82,39 @@ def test_a_wrong_key_is_not_retried(site, monkeypatch):
 
     with Connection(site.url.replace(KEY, "wrong")) as connection, pytest.raises(AuthenticationFailed):
         connection.ensure_connection()
+
+
+@pytest.mark.parametrize("task_id", [None, "not-a-uuid"])
+def test_a_waiting_task_cancelled_through_tq_is_revoked_until_it_is_retried(site, app, task_id):
+    result = app.tasks["add"].apply_async((1, 1), task_id=task_id)
+    (task,) = waiting(site, app)
+    assert result.state == states.PENDING
+
+    site.admin.cancel_task(task.task_id)
+
+    with pytest.raises(TaskRevokedError, match="cancelled through tq"):
+        result.get(TIMEOUT_S)
+    assert app.AsyncResult(result.id).state == states.REVOKED
+    site.admin.retry_task(task.task_id)
+    assert app.AsyncResult(result.id).state == states.PENDING
+
+
+def test_an_id_that_is_sent_again_after_a_cancel_is_pending(site, app):
+    task_id = app.tasks["add"].delay(1, 1).id
+    site.admin.cancel_task(task_id)
+
+    assert app.tasks["add"].apply_async((1, 1), task_id=task_id).state == states.PENDING
+
+
+@pytest.mark.parametrize("is_chord", [False, True])
+def test_a_cancelled_member_fails_its_group_or_chord(site, app, is_chord):
+    members = group(app.tasks["add"].s(n, n) for n in range(3))
+    result = (chord(members, app.tasks["total"].s()) if is_chord else members).delay()
+
+    site.admin.cancel_task(waiting(site, app)[1].task_id)
+
+    with pytest.raises(TaskRevokedError):
+        result.get(TIMEOUT_S)
 
 
 def test_unsupported_settings_are_named(app, caplog):

@@ -144,6 +144,26 @@ def test_a_running_task_is_listed_and_can_be_terminated(shop, tmp_path):
         result.get(TIMEOUT_S)
 
 
+def test_a_running_task_cancelled_through_tq_is_revoked(shop, tmp_path):
+    result = shop.start_blocking("block", tmp_path / "runs")
+
+    shop.admin.cancel_task(result.id, force=True)
+
+    with pytest.raises(TaskRevokedError):
+        result.get(TIMEOUT_S)
+
+
+def test_a_retry_cancelled_through_tq_is_revoked(shop):
+    result = shop.send("retry_later")
+    shop.ended(result)
+    (retry,) = shop.admin.list_tasks(task_type="retry_later", queue=shop.queue, status="scheduled").tasks
+
+    shop.admin.cancel_task(retry.task_id)
+
+    with pytest.raises(TaskRevokedError):
+        result.get(TIMEOUT_S)
+
+
 def test_time_limits(shop, tmp_path):
     soft = shop.send("catch_soft_limit", str(tmp_path / "soft"), soft_time_limit=0.5)
     hard = shop.send("block", str(tmp_path / "hard"), time_limit=0.5)
@@ -287,6 +307,15 @@ def test_a_task_whose_result_is_refused_becomes_a_dead_letter(site):
 
     assert task.status == "dead_letter"
     assert task.error.startswith("PermissionDenied") and "could not be stored" in task.error
+
+
+def test_tq_worker_names_max_tasks_per_child_as_it_starts(site):
+    env = {"SHOP_SETTINGS": json.dumps({"worker_max_tasks_per_child": 5})}
+
+    with site.start("limited", "tq-worker", f"{SHOP}:app", "--burst", env=env) as worker:
+        assert worker.wait(TIMEOUT_S) == 0
+
+    assert worker.log_path.read_text().count("tq-worker ignores worker_max_tasks_per_child") == 1
 
 
 def test_a_killed_worker_repeats_only_tasks_with_acks_late(site, tmp_path):
