@@ -29,9 +29,11 @@ from tq.messages import (
     QueueStats,
     SchedulePage,
     ScheduleView,
+    SearchPage,
     Series,
     Stats,
     TaskPage,
+    Timings,
     Workers,
     WorkerView,
 )
@@ -48,7 +50,7 @@ MINUTE_CACHE_SIZE = 2_048
 
 
 def of_task(task: TaskView) -> Document:
-    return {
+    document: Document = {
         "task_id": ids.to_text(task.task_id),
         "task_type": task.task_type,
         "queue": task.queue,
@@ -79,6 +81,9 @@ def of_task(task: TaskView) -> Document:
         "metadata": dict(task.metadata),
         "result_ttl": seconds(task.result_ttl_ms) if task.result_ttl_ms else None,
     }
+    if task.arguments:
+        document["arguments"] = task.arguments
+    return document
 
 
 def of_attempt(attempt: Attempt) -> Document:
@@ -128,6 +133,29 @@ def of_page(page: TaskPage) -> Document:
         "offset": page.offset,
         "next_cursor": str(page.next_cursor) if page.next_cursor else None,
     }
+
+
+def of_search(page: SearchPage) -> Document:
+    """`next_cursor` is an opaque string, or null once the scan is complete."""
+    return {
+        "tasks": [of_task(task) for task in page.tasks],
+        "scanned": page.scanned,
+        "next_cursor": str(page.next_cursor) if page.next_cursor else None,
+    }
+
+
+def of_timings(timings: Timings) -> Document:
+    types = [
+        {
+            **one._asdict(),
+            "mean_ms": _known(one.mean_ms),
+            "p50_ms": _known(one.p50_ms),
+            "p99_ms": _known(one.p99_ms),
+            "error_rate": one.error_rate,
+        }
+        for one in timings.types
+    ]
+    return {"task_types": types, "window_seconds": seconds(timings.window_ms)}
 
 
 def of_purged(purged: Purged) -> Document:
@@ -387,6 +415,7 @@ def _group(group: DeadLetterGroup) -> Document:
         "task_type": group.task_type,
         "queue": group.queue,
         "error": group.error,
+        "location": group.location or None,
         "count": group.tasks,
         "first_seen": iso_timestamp(group.first_ms),
         "last_seen": iso_timestamp(group.last_ms),

@@ -263,6 +263,7 @@ class TaskView(NamedTuple):
     progress: the latest report of a running task.
     metadata: empty in lists.
     result_ttl_ms: 0 if the broker's retention applies.
+    arguments: a one-line summary of the payload, in search results and in lists that ask for it.
     """
 
     task_id: Uuid
@@ -295,6 +296,7 @@ class TaskView(NamedTuple):
     progress: Annotated[tuple[int, LongText], Columns("permille", "text")] | None = None
     result_bytes: IntOrUnset = -1
     result_ttl_ms: int = 0
+    arguments: str = ""
 
     @property
     def status(self) -> str:

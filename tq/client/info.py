@@ -66,6 +66,11 @@ class TaskInfo(NamedTuple):
         return self.view.payload
 
     @property
+    def arguments(self) -> str:
+        """A one-line summary of the payload. Only search results have it."""
+        return self.view.arguments
+
+    @property
     def error(self) -> str:
         """The latest error, including its traceback, or an empty string."""
         return self.view.error
@@ -164,6 +169,14 @@ class TaskList(NamedTuple):
 
     tasks: tuple[TaskInfo, ...]
     total: int
+    next_cursor: int
+
+
+class SearchResult(NamedTuple):
+    """The matches among `scanned` tasks. `next_cursor` is 0 once the scan is complete."""
+
+    tasks: tuple[TaskInfo, ...]
+    scanned: int
     next_cursor: int
 
 

@@ -18,7 +18,7 @@ from tq import ids, messages
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
-from tq.client.info import TaskInfo, TaskList, state_of
+from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
 from tq.client.sync_kv import KeyValue
 from tq.client.sync_schedules import Schedules
@@ -32,6 +32,7 @@ from tq.client.transport.sync_waits import clock, current_scope, is_scope_closed
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
+from tq.parsing import to_epoch_ms
 from tq.protocol.validate import check_request
 from tq.task import (
     CANCELLED,
@@ -353,6 +354,43 @@ class Client:
             call_timeout,
         )
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
+
+    def search_tasks(
+        self,
+        text: str = "",
+        *,
+        task_type: str = "",
+        argument: str = "",
+        metadata: str = "",
+        status: str = "",
+        queue: str = "",
+        since: Timestamp | None = None,
+        until: Timestamp | None = None,
+        limit: int = 50,
+        cursor: int = 0,
+        call_timeout: Duration | None = None,
+    ) -> SearchResult:
+        """Scan for about a second for up to `limit` (1-100) tasks that match every filter, newest first.
+
+        Repeat with `next_cursor` until it is 0: even an empty page need not be the last.
+
+        text: part of the type, the arguments or the metadata. Like the next two, it ignores case.
+        task_type, argument: part of the type, and of the arguments.
+        metadata: an exact `key` or `key=value`.
+        since, until: the range of creation times.
+        """
+        state = state_of(status) if status else 0
+        since_ms = 0 if since is None else to_epoch_ms(since, "since")
+        until_ms = 0 if until is None else to_epoch_ms(until, "until")
+        request = messages.SearchTasks(
+            text, task_type, argument, metadata, state, queue, since_ms, until_ms, limit, cursor
+        )
+        page = self._call(request, messages.SearchPage, call_timeout)
+        return SearchResult(tuple(TaskInfo(view) for view in page.tasks), page.scanned, page.next_cursor)
+
+    def timings(self, minutes: int = 60, *, call_timeout: Duration | None = None) -> messages.Timings:
+        """Get the run times and error rate of each task type over the last `minutes` (1-60)."""
+        return self._call(messages.GetTimings(minutes), messages.Timings, call_timeout)
 
     # ------------------------------------------------------------ changing tasks and queues
 

@@ -114,6 +114,7 @@ from tq.messages.schedules import (
     SetSchedule,
     TriggerSchedule,
 )
+from tq.messages.search import GetTimings, SearchPage, SearchTasks, Timings, TypeTimings
 from tq.messages.topics import Publish, Published, Subscribe, TopicMessage, Unsubscribe
 from tq.messages.workflows import (
     AwaitStep,
@@ -141,6 +142,8 @@ Request: TypeAlias = (
     | Retry
     | UpdateTask
     | ListTasks
+    | SearchTasks
+    | GetTimings
     | Purge
     | PauseQueue
     | ResumeQueue
@@ -201,6 +204,8 @@ Reply: TypeAlias = (
     | TaskView
     | Watching
     | TaskPage
+    | SearchPage
+    | Timings
     | Purged
     | Stats
     | Workers
@@ -291,6 +296,11 @@ __all__ = [
     "ListSchedules",
     "ListSteps",
     "ListTasks",
+    "GetTimings",
+    "SearchPage",
+    "SearchTasks",
+    "Timings",
+    "TypeTimings",
     "ListWorkers",
     "LoadSteps",
     "LOCAL",

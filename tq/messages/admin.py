@@ -44,7 +44,7 @@ class ListFailures(NamedTuple):
 
 
 class GroupDeadLetters(NamedTuple):
-    """Group dead letters by queue, task type and error."""
+    """Group dead letters by queue, task type, error and where it was raised."""
 
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
@@ -69,6 +69,8 @@ class CancelMany(NamedTuple):
 
 class RetryMany(NamedTuple):
     """Retry tasks, selected as in CancelMany. State 0 matches dead letters and cancelled tasks.
+
+    Tasks are retried oldest first, so one pass revives a selected task and then its selected dependents.
 
     fingerprint: only dead letters of this group.
     max_retries: -1 keeps each task's value.
@@ -199,6 +201,7 @@ class DeadLetterGroup(NamedTuple):
     """Dead letters of one type and queue whose errors differ only in numbers, ids and quoted strings.
 
     `tasks` is the size of the group. `error` is a one-line sample, taken from `task_id`.
+    location: where all of them were raised, such as `billing.py:42 in charge`; empty without a traceback.
     """
 
     fingerprint: str
@@ -209,6 +212,7 @@ class DeadLetterGroup(NamedTuple):
     first_ms: int
     last_ms: int
     task_id: Uuid
+    location: str = ""
 
 
 class DeadLetters(NamedTuple):

@@ -100,6 +100,7 @@ class ListTasks(NamedTuple):
     worker_id: only tasks running on this worker.
     fingerprint: only dead letters of this group; a short page need not be the last.
     oldest_first: reverse the order. A cursor is valid for one order only.
+    with_arguments: set `TaskView.arguments`, at the cost of reading each payload.
     """
 
     state: StateFilter = 0
@@ -113,6 +114,7 @@ class ListTasks(NamedTuple):
     fingerprint: Fingerprint = ""
     oldest_first: bool = False
     with_result: bool = True
+    with_arguments: Annotated[bool, Since(2)] = False
 
 
 class Purge(NamedTuple):

@@ -27,6 +27,8 @@ _ROWS_OF: dict[type[Any], Record] = {
     messages.Claimed: schema_of(messages.Delivery),
     messages.TaskEnded: _VIEW,
     messages.TaskPage: _VIEW,
+    messages.SearchPage: _VIEW,
+    messages.DeadLetters: schema_of(messages.DeadLetterGroup),
     messages.Watching: _VIEW,
 }
 """Messages whose first field is a list of rows that are worth trimming."""

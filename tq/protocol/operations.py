@@ -83,6 +83,8 @@ class FrameType(IntEnum):
     PAUSE_SCHEDULE = 76
     TRIGGER_SCHEDULE = 77
     DELETE_SCHEDULE = 78
+    SEARCH_TASKS = 83
+    GET_TIMINGS = 84
     SUBMIT_WORKFLOW = 90
     GET_WORKFLOW = 91
     SAVE_STEP = 92
@@ -218,6 +220,24 @@ _TABLE = (
         permission=Permission.READ_TASKS,
         idempotency=Idempotency.READ,
         route=Route.BY_CONSISTENCY,
+    ),
+    Operation(
+        messages.SearchTasks,
+        reply=messages.SearchPage,
+        frame=FrameType.SEARCH_TASKS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
+    ),
+    Operation(
+        messages.GetTimings,
+        reply=messages.Timings,
+        frame=FrameType.GET_TIMINGS,
+        permission=Permission.READ_TASKS,
+        idempotency=Idempotency.READ,
+        route=Route.LEADER,
+        since=2,
     ),
     Operation(
         messages.Purge,

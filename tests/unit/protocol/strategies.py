@@ -29,6 +29,7 @@ from tq.messages import (
     GetSeries,
     GetStats,
     GetTask,
+    GetTimings,
     GroupDeadLetters,
     Heartbeat,
     Import,
@@ -51,6 +52,7 @@ from tq.messages import (
     ResumeQueue,
     Retry,
     RetryMany,
+    SearchTasks,
     SetCapacity,
     SetLimit,
     Settle,
@@ -59,6 +61,7 @@ from tq.messages import (
     TaskEnded,
     TransferLeadership,
     TypeStats,
+    TypeTimings,
     UpdateTask,
     Watch,
     WorkerView,
@@ -177,6 +180,7 @@ views = st.builds(
     progress=st.none() | st.tuples(numbers, texts),
     result_bytes=st.integers(-1, 2**63 - 1),
     result_ttl_ms=numbers,
+    arguments=lines,
 )
 deliveries = st.builds(
     Delivery, ids, tokens, lines, blobs, numbers, numbers, lines, numbers, numbers, numbers, maps
@@ -217,8 +221,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         st.builds(Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts)
     ),
     "tuple[DeadLetterGroup, ...]": listed(
-        st.builds(DeadLetterGroup, lines, lines, lines, texts, numbers, numbers, numbers, ids)
+        st.builds(DeadLetterGroup, lines, lines, lines, texts, numbers, numbers, numbers, ids, lines)
     ),
+    "tuple[TypeTimings, ...]": listed(st.builds(TypeTimings, lines, *[numbers] * 7)),
     "Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]": blobs,
     "int": numbers,
     "str": lines,
@@ -311,8 +316,19 @@ requests = st.one_of(
         st.text("0123456789abcdef", max_size=64),
         flags,
         flags,
+        flags,
     ),
     st.builds(DrainWorker, names),
+    st.builds(
+        SearchTasks,
+        *[names] * 4,
+        st.integers(0, 9),
+        names,
+        *[st.integers(0, 2**47)] * 2,
+        st.integers(1, 100),
+        numbers,
+    ),
+    st.builds(GetTimings, st.integers(1, 60)),
     st.builds(ListFailures, st.integers(1, 100)),
     st.builds(GroupDeadLetters, lines, lines),
     st.builds(CancelMany, *many, flags),

@@ -22,7 +22,15 @@ from tq.protocol.events import (
 )
 from tq.protocol.operations import FrameType
 
-SHORTENED = ("NoneType", "TaskView-to-GetTask", "Register", "Health", "ListQueues", "Queues-to-ListQueues")
+SHORTENED = (
+    "NoneType",
+    "ListTasks",
+    "TaskView-to-GetTask",
+    "Register",
+    "Health",
+    "ListQueues",
+    "Queues-to-ListQueues",
+)
 """Cases that omit trailing fields, so an appended value would be read as a known field."""
 EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 

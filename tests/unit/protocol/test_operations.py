@@ -83,6 +83,8 @@ GOLDEN = {
     76: "PAUSE_SCHEDULE",
     77: "TRIGGER_SCHEDULE",
     78: "DELETE_SCHEDULE",
+    83: "SEARCH_TASKS",
+    84: "GET_TIMINGS",
 }
 """Append only: a released number is never reused."""
 

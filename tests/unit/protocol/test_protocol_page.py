@@ -30,6 +30,7 @@ from tq.messages import (
     SettleItem,
     Submit,
     TypeStats,
+    TypeTimings,
     WorkerView,
 )
 from tq.protocol.connection import Connection
@@ -67,6 +68,7 @@ NESTED: tuple[Any, ...] = (
     Latency,
     Failure,
     DeadLetterGroup,
+    TypeTimings,
     KvItem,
     KvChange,
     ScheduleSpec,

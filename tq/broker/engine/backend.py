@@ -22,6 +22,7 @@ from tq.broker.engine.primitives import Primitives
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
+from tq.broker.engine.queries.search import TaskSearcher
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
 from tq.broker.engine.reporting.publisher import EventPublisher
@@ -203,6 +204,7 @@ class NativeBackend:
         self._reader = TaskReader(
             loop, store, reads, self._applier.machine, self._waiters, self._registry, dead_letters
         )
+        self._searcher = TaskSearcher(store, self._admin.throttle, self._applier.machine, clock)
         self._purger = Purger(
             store,
             reads,
@@ -228,6 +230,7 @@ class NativeBackend:
             **FlowHandlers(self._state, self._proposer).handlers(),
             **self._workers.handlers(),
             **self._reader.handlers(),
+            **self._searcher.handlers(),
             **self._admin.handlers(),
             **self._purger.handlers(),
             **self._backups.handlers(),
@@ -336,6 +339,7 @@ class NativeBackend:
         self._dispatcher.stop()
         self._primitives.stop()
         self._reader.end_waits()
+        await self._searcher.close()
         await self._backups.close()
         await self._proposer.drain()
         await self._reads.close()

@@ -34,6 +34,7 @@ from tq.broker.api.rest.routes.events import KEY_CHECK_S, add_event_routes
 from tq.broker.api.rest.routes.health import RenderMetrics, add_health_routes
 from tq.broker.api.rest.routes.limits import add_limit_routes
 from tq.broker.api.rest.routes.schedules import add_schedule_routes
+from tq.broker.api.rest.routes.search import add_search_routes
 from tq.broker.api.rest.routes.tasks import (
     SubmitHandlers,
     TaskListHandler,
@@ -117,6 +118,7 @@ def make_fastapi(
     add_limit_routes(api, dispatcher, context.bodies)
     add_overview_routes(api, dispatcher, context.node_id)
     add_schedule_routes(api, dispatcher, context.bodies, context.new_id)
+    add_search_routes(api, dispatcher)
     add_task_routes(api, dispatcher, context.bodies, submits)
     add_read_routes(api, dispatcher, pages, context.stopping)
     add_event_routes(api, dispatcher, context.feed, responder, context.stopping, context.check_s)

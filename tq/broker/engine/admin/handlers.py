@@ -11,11 +11,13 @@ from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
+from tq.broker.engine.queries.throttle import ReadThrottle
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import RecentFailures
 from tq.broker.engine.reporting.slices import Job, SliceRunner
 from tq.broker.engine.reporting.statistics import build_queue_list, build_stats, build_worker_list
 from tq.broker.engine.reporting.time_series import TimeSeries
+from tq.broker.engine.reporting.timings import TimingHistory
 from tq.broker.machine.commands import ImportTasks, SetPause
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
@@ -28,6 +30,7 @@ from tq.messages import (
     ForgetMany,
     GetSeries,
     GetStats,
+    GetTimings,
     GroupDeadLetters,
     Import,
     ListFailures,
@@ -66,6 +69,9 @@ class AdminHandlers:
         self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
         self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters)
         self._time_series = TimeSeries(state, counters, now_ms)
+        self._timings = TimingHistory(counters, now_ms)
+        self.throttle = ReadThrottle(reads, clock.monotonic_ns)
+        self._counted_seq = 0
         self._failures = RecentFailures()
         self._counters = counters
         self._slices = SliceRunner()
@@ -77,6 +83,7 @@ class AdminHandlers:
             ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._registry)),
             ListQueues: self._list_queues,
             GetSeries: lambda peer, request, answer: answer(self._time_series.series()),
+            GetTimings: lambda peer, request, answer: answer(self._timings.timings(request.minutes)),
             ListFailures: lambda peer, request, answer: answer(self._failures.latest(request.limit)),
             GroupDeadLetters: self.dead_letters.groups,
             CancelMany: self._bulk.cancel,
@@ -91,15 +98,22 @@ class AdminHandlers:
         """Start reporting. Call after `TaskCounters.finish_replay`."""
         self._failures.load(self._store, self._state)
         self._time_series.finish_replay()
+        self._timings.sample()
+        self._counted_seq = self._state.sequence
 
     def on_applied(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
         """notable: finished tasks, including all dead letters."""
+        # Each submitted task takes a seq. An entry that changes no task still costs a commit.
+        seqs, self._counted_seq = self._state.sequence - self._counted_seq, self._state.sequence
+        self.throttle.count_changes(1 + seqs + len(outcome.leased) + len(outcome.ended))
         if notable or outcome.attempts:
             self._failures.record(outcome, notable, self._state.clock_ms)
 
     def sample(self) -> None:
         """Call about once a second."""
         self._time_series.sample()
+        self._timings.sample()
+        self.throttle.sample()
         self._counters.refresh(self._now_ms())
 
     def poll_stats(self, done: Callable[[Stats], None]) -> None:

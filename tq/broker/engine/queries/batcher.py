@@ -12,7 +12,7 @@ from asyncio import Future, TimerHandle, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from tq.broker.backend import holds_up_reads
 from tq.broker.storage.disk import DiskThread
@@ -31,6 +31,14 @@ CLOSE_NS_MAX = 500_000_000
 STOPPING = "the broker is stopping; try again"
 
 Result = TypeVar("Result")
+
+
+class Reads(Protocol):
+    """A `ReadBatcher`, or a wrapper of one."""
+
+    def call(
+        self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
+    ) -> None: ...
 
 
 class _Read(NamedTuple):

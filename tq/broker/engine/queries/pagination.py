@@ -15,7 +15,7 @@ from heapq import merge
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
-from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.batcher import Reads
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
@@ -53,12 +53,15 @@ class PageSearch:
     def __init__(
         self,
         store: Store,
-        reads: ReadBatcher,
+        reads: Reads,
         state: MachineState,
         request: ListTasks,
         states: tuple[int, ...] = STATES,
+        *,
+        type_part: str = "",
     ) -> None:
-        """states: the states to list if the request names none."""
+        """states: the states to list if the request names none. type_part: case-folded part of the type."""
+        self._type_part = type_part
         self._store = store
         self._reads = reads
         self._state = state
@@ -103,7 +106,7 @@ class PageSearch:
         buckets: dict[Bucket, int] = {}
         for _ in range(min(STEP_KINDS, len(self._kinds))):
             kind = self._kinds.pop()
-            if self._request.task_type not in ("", kind.task_type):
+            if not self._has_type(kind):
                 continue
             for one in self._states:
                 if count := kind.counts[one]:
@@ -113,6 +116,11 @@ class PageSearch:
                 break
         self._total += sum(buckets.values())
         return buckets
+
+    def _has_type(self, kind: ReadyQueue) -> bool:
+        if self._type_part:
+            return self._type_part in kind.task_type.casefold()
+        return self._request.task_type in ("", kind.task_type)
 
     def _find_running(self) -> None:
         """Running tasks are listed from the sessions, because the index counts them as pending."""
@@ -126,7 +134,7 @@ class PageSearch:
                 kind = task.policy.kind
                 if (
                     request.queue in ("", kind.queue)
-                    and request.task_type in ("", kind.task_type)
+                    and self._has_type(kind)
                     and request.worker_id in ("", task.lease.worker_id)
                 ):
                     found.append((task.seq, task_id))

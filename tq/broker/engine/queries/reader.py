@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.queries.arguments import PageArguments
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import IndexPage, PageBudget, PageSearch
@@ -210,7 +211,8 @@ class TaskReader:
             for _, task_id in rows
             if (task := tasks.get(task_id)) is not None
         }
-        if len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
+        arguments = PageArguments(self._store) if request.with_arguments else None
+        if arguments is None and len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
             # Nothing is needed from the store.
             answer(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
             return
@@ -225,6 +227,8 @@ class TaskReader:
                     may_read = with_result and budget.may_read
                     view = self._views.ended(task_id, whole=False, with_result=may_read)
                 if view is not None:
+                    if arguments is not None:
+                        view = view._replace(arguments=arguments.of(seq))
                     views.append(budget.fit(view))
             return views
 

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from tq.broker.engine.reporting.failures import INTENTIONAL
 from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit
 from tq.broker.engine.reporting.statistics import oldest_age_ms
 from tq.broker.machine.effects import ApplyResult
@@ -34,14 +35,15 @@ class _TypeCounters:
     """The counters of one task type label.
 
     ended: tasks per final state. failed: attempts that were retried. freed: tasks submitted to freed kinds.
+    errors: attempts that failed, whatever followed.
     """
 
-    __slots__ = ("ended", "failed", "freed", "label", "runs")
+    __slots__ = ("ended", "errors", "failed", "freed", "label", "runs")
 
     def __init__(self, label: str) -> None:
         self.label = label
         self.ended = [0] * (max(ENDED_STATES) + 1)
-        self.failed = self.freed = 0
+        self.errors = self.failed = self.freed = 0
         self.runs = Histogram(TASK_BOUNDS_MS)
 
 
@@ -79,6 +81,16 @@ class CounterTotals(NamedTuple):
     runs: list[int]
 
 
+class TypeTotals(NamedTuple):
+    """One task type label's totals since start. runs: histogram buckets, which sum to `run_ms`."""
+
+    completed: int
+    errors: int
+    dead_lettered: int
+    run_ms: int
+    runs: tuple[int, ...]
+
+
 class TaskCounters:
     def __init__(self, state: MachineState) -> None:
         self._state = state
@@ -111,6 +123,7 @@ class TaskCounters:
             counters = self._counters_for(task.policy.kind).of_type
             counters.runs.observe(attempt.ended_ms - attempt.started_ms)
             counters.failed += task.state == RETRYING
+            counters.errors += attempt.cause not in INTENTIONAL
         return notable
 
     # An entry's tasks mostly share a kind and a duration, so these loops cache the last look-up.
@@ -229,6 +242,18 @@ class TaskCounters:
             waits=_sum(self._waits.values()),
             runs=_sum(one.runs for one in types),
         )
+
+    def by_type(self) -> dict[str, TypeTotals]:
+        return {
+            label: TypeTotals(
+                one.ended[COMPLETED],
+                one.errors,
+                one.ended[DEAD_LETTER],
+                one.runs.total,
+                tuple(one.runs.counts),
+            )
+            for label, one in self._by_type.items()
+        }
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Return queue -> (submitted, finished) since start."""

@@ -23,7 +23,7 @@ NO_ATTEMPT = -1
 """The cause reported for a task whose dependency failed."""
 LINE_CHARS_MAX = 500
 
-_INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
+INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 """Intentional outcomes, which are not failures."""
 
 
@@ -35,7 +35,7 @@ class RecentFailures:
         """Record an entry's failures. notable: finished tasks, including all dead letters."""
         attempted = {task.seq for task, _ in outcome.attempts}
         for task, attempt in outcome.attempts[-FAILURES_MAX:]:
-            if attempt.cause not in _INTENTIONAL:
+            if attempt.cause not in INTENTIONAL:
                 self._add(
                     task.task_id,
                     task.policy.kind,

@@ -127,6 +127,7 @@ class TaskListQuery(ReadQuery):
         Literal["newest", "oldest"], Field(description="Submission order. Ignored with fingerprint.")
     ] = "newest"
     with_result: Annotated[Flag, Field(description="Show results.")] = True
+    with_arguments: Annotated[Flag, Field(description="Add a one-line summary of each payload.")] = False
 
 
 class FailuresQuery(NoQuery):

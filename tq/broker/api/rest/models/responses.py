@@ -133,6 +133,7 @@ class TaskShown(BaseModel):
     result_ttl: float | None = None
     payload_decoded: DecodedValue | None = None
     result_decoded: DecodedValue | None = None
+    arguments: Annotated[str, Field(description="A summary, in searches and with `with_arguments`.")] = ""
 
 
 class TaskList(BaseModel):
@@ -300,7 +301,7 @@ class FailureList(BaseModel):
 
 
 class DeadLetterGroupShown(BaseModel):
-    """Tasks of one type and queue whose errors differ in numbers, ids and quoted words only."""
+    """Tasks of one type, queue and location whose errors differ in numbers, ids and quoted words only."""
 
     fingerprint: str
     task_type: str
@@ -310,6 +311,7 @@ class DeadLetterGroupShown(BaseModel):
     first_seen: Time
     last_seen: Time
     sample_task_id: Id
+    location: str | None = None
 
 
 class DeadLetterGroups(BaseModel):

@@ -153,7 +153,7 @@ def add_overview_routes(router: APIRouter, dispatcher: RestDispatcher, node_id: 
         **route_spec(GroupDeadLetters, response=DeadLetterGroups, text="Groups of dead letters"),
     )
     async def dead_letters(request: Request, query: Annotated[DeadLettersQuery, Query()]) -> Response:
-        """Group dead letters by type, queue and error, largest first. Large sets are scanned gradually."""
+        """Group dead letters by type, queue, error and location. Large sets are scanned gradually."""
         message = GroupDeadLetters(query.task_type, query.queue)
         return json_response(json_views.of_dead_letters(await dispatcher.call(request, message, DeadLetters)))
 

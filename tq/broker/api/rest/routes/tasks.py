@@ -295,6 +295,7 @@ class TaskListHandler:
             fingerprint=query.fingerprint,
             oldest_first=query.order == "oldest",
             with_result=query.with_result,
+            with_arguments=query.with_arguments,
         )
         return json_response(json_views.of_page(await self._dispatcher.call(request, message, TaskPage)))
 

@@ -1,0 +1,79 @@
+"""Run times and error rates per task type."""
+
+from __future__ import annotations
+
+from tests.integration.broker.engine.harness import spec, with_engine
+from tq.broker.engine.reporting.counters import TaskCounters
+from tq.broker.engine.reporting.timings import TimingHistory
+from tq.broker.machine.state import MachineState
+from tq.broker.metrics.samples import LABELS_MAX
+from tq.messages import GetTimings, Settle, SettleItem
+from tq.task import Cause
+
+
+async def attempt(engine, task_type, ms, *causes):
+    """Run one task per cause for `ms`."""
+    ids = await engine.submit(*(spec(task_type, max_retries=0) for _ in causes))
+    worker = await engine.worker(capacity=len(causes), types=(task_type,))
+    tasks = await worker.delivered(len(causes))
+    engine.clock.advance(ms)
+    items = (
+        SettleItem(task.task_id, task.token, int(cause)) for task, cause in zip(tasks, causes, strict=True)
+    )
+    await engine.call(Settle(tuple(items)), worker)
+    engine.backend.disconnected(worker)
+    return ids
+
+
+def test_types_are_ordered_by_total_time_and_only_real_failures_count():
+    async def scenario(engine):
+        await attempt(engine, "quick", 8, Cause.DONE, Cause.DONE, Cause.DONE, Cause.ERROR, Cause.SNOOZED)
+        (parent,) = await attempt(engine, "slow", 700, Cause.FATAL)
+        await engine.submit(spec("dependent", dependencies=(parent,)), spec("waiting"))
+        return await engine.call(GetTimings())
+
+    found = with_engine(scenario)
+
+    assert [(*one[:6], one.error_rate) for one in found.types] == [
+        ("slow", 0, 1, 1, 700, 700, 1.0),
+        ("quick", 3, 1, 1, 40, 8, 0.25),
+        ("dependent", 0, 0, 1, 0, -1, None),
+    ]
+    assert 500 <= found.types[0].p50_ms <= found.types[0].p99_ms <= 1000
+    assert found.window_ms == 708
+
+
+def test_the_window_leaves_out_earlier_attempts():
+    async def scenario(engine):
+        await attempt(engine, "early", 5, Cause.DONE)
+        for _ in range(3):
+            engine.clock.advance(60_000)
+            engine.backend._admin.sample()
+        await attempt(engine, "late", 1, Cause.DONE)
+        return [await engine.call(GetTimings(minutes)) for minutes in (1, 60)]
+
+    minute, hour = with_engine(scenario)
+
+    assert ([one.task_type for one in minute.types], minute.window_ms) == (["late"], 60_001)
+    assert [one.task_type for one in hour.types] == ["early", "late"]
+
+
+def test_types_beyond_the_limit_share_a_row():
+    async def scenario(engine):
+        for number in range(LABELS_MAX + 5):
+            await attempt(engine, f"type-{number}", 1, Cause.DONE)
+        return (await engine.call(GetTimings())).types
+
+    types = with_engine(scenario)
+
+    assert (len(types), types[0].task_type, types[0].completed) == (LABELS_MAX + 1, "other", 5)
+
+
+def test_the_window_never_grows_beyond_an_hour():
+    now_ms = 0
+    history = TimingHistory(TaskCounters(MachineState(lambda task_id: None)), lambda: now_ms)
+    for _ in range(200):
+        now_ms += 60_000
+        history.sample()
+
+    assert history.timings(1_000).window_ms == 3_600_000

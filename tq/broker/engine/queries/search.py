@@ -1,0 +1,248 @@
+"""Searches tasks by scanning the index newest first. There is no search index, so writes cost nothing more.
+
+Status, queue and type select index buckets. A time range selects seqs, because tasks are created in seq
+order; only imported tasks, up to `MachineState.imported_seq`, break that order. Arguments and metadata are
+read task by task, in short steps that `ReadThrottle` spaces out. The cursor is the last seq examined, so the
+broker keeps nothing between requests and a search can continue on another leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.engine.codec import unpack_ended, unpack_metadata
+from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.queries.arguments import read_payload, searchable_text, summarize
+from tq.broker.engine.queries.batcher import STOPPING, as_error
+from tq.broker.engine.queries.pagination import IndexPage, PageSearch
+from tq.broker.engine.queries.throttle import ReadThrottle
+from tq.broker.engine.queries.views import PageViews, ViewReader
+from tq.broker.machine.machine import Machine
+from tq.broker.machine.records import LiveTask
+from tq.broker.storage import keys
+from tq.broker.storage.store import Store
+from tq.broker.tables import Table
+from tq.clock import Clock
+from tq.errors import BadRequest, BrokerUnavailable
+from tq.limits import TEXT_CHARS_MAX
+from tq.messages import ListTasks, SearchPage, SearchTasks
+from tq.task import TaskView
+
+INDEX_ROWS = 1_000
+"""Rows per read of the index."""
+STEP_NS_MAX = 4_000_000
+"""A step examines no more tasks after this long."""
+REQUEST_ROWS_MAX = 50_000
+REQUEST_MS_MAX = 1_000
+"""A request starts no more steps after this many tasks or this long, and replies with a cursor."""
+SEARCHES_MAX = 8
+"""Requests in progress. More would only wait longer for the same share of the broker."""
+BUSY_RETRY_MS = 1_000
+
+Result = TypeVar("Result")
+
+
+class _Match(NamedTuple):
+    seq: int
+    task_id: bytes
+    arguments: str
+
+
+class TaskSearcher:
+    def __init__(self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock) -> None:
+        self._new_scan = partial(_Scan, store, throttle, machine, clock)
+        self._running: set[asyncio.Task[SearchPage]] = set()
+
+    def handlers(self) -> HandlerTable:
+        return {SearchTasks: self._search}
+
+    async def close(self) -> None:
+        """Fail the searches in progress with BrokerUnavailable."""
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+    def _search(self, peer: Peer, request: SearchTasks, answer: ReplyCallback) -> None:
+        def ended(task: asyncio.Task[SearchPage]) -> None:
+            self._running.remove(task)
+            if task.cancelled():
+                answer(BrokerUnavailable(STOPPING))
+            else:
+                error = task.exception()
+                answer(as_error(error) if isinstance(error, Exception) else task.result())
+
+        if 0 < request.until_ms <= request.since_ms:
+            answer(BadRequest("the time range is empty: since must be earlier than until"))
+        elif len(self._running) >= SEARCHES_MAX:
+            text = f"{SEARCHES_MAX} searches are already running; try again"
+            answer(BrokerUnavailable(text, retry_after_ms=BUSY_RETRY_MS))
+        else:
+            task = asyncio.create_task(self._new_scan(request).run())
+            self._running.add(task)
+            task.add_done_callback(ended)
+
+
+class _Scan:
+    """One request. The loop owns it between reads, and the disk thread during one."""
+
+    def __init__(
+        self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock, request: SearchTasks
+    ) -> None:
+        self._store = store
+        self._throttle = throttle
+        self._machine = machine
+        self._state = machine.state
+        self._clock = clock
+        self._request = request
+        self._text = request.text.casefold()
+        self._task_type = request.task_type.casefold()
+        self._argument = request.argument.casefold()
+        self._cursor = request.cursor
+        self._rows: deque[tuple[int, bytes]] = deque()
+        """Read from the index and not yet examined."""
+        self._has_more_rows = True
+        self._scanned = 0
+
+    async def run(self) -> SearchPage:
+        request = self._request
+        if request.until_ms and not self._cursor:
+            self._cursor = await self._skip_newer_tasks()
+        deadline_ms = self._clock.monotonic_ms() + REQUEST_MS_MAX
+        found: list[TaskView] = []
+        while True:
+            async with self._throttle.turn():
+                found += await self._step(request.limit - len(found))
+            if not self._rows and not self._has_more_rows:
+                return SearchPage(tuple(found), self._scanned, 0)
+            is_spent = self._scanned >= REQUEST_ROWS_MAX or self._clock.monotonic_ms() >= deadline_ms
+            if is_spent or len(found) >= request.limit:
+                return SearchPage(tuple(found), self._scanned, self._cursor)
+
+    async def _step(self, wanted: int) -> list[TaskView]:
+        if not self._rows:
+            page = await self._read_index(self._cursor, INDEX_ROWS)
+            self._rows.extend(page.rows)
+            self._has_more_rows = bool(page.next_cursor)
+        matches = await self._read(partial(self._examine, self._live_tasks(self._rows), wanted))
+        return await self._views(matches) if matches else []
+
+    async def _skip_newer_tasks(self) -> int:
+        """Bisect for a cursor above which every task was created at or after `until_ms`."""
+        low, high = self._state.imported_seq, self._state.sequence + 1
+        while high - low > INDEX_ROWS:
+            middle = (low + high) // 2
+            async with self._throttle.turn():
+                rows = (await self._read_index(middle, 1)).rows
+                facts = None
+                if rows and rows[0][0] > low:
+                    facts = await self._read(partial(self._facts, self._live_tasks(rows), rows[0][1]))
+            if facts is not None and facts[1] >= self._request.until_ms:
+                high = rows[0][0]
+            else:
+                low = middle
+        return high
+
+    def _live_tasks(self, rows: deque[tuple[int, bytes]] | list[tuple[int, bytes]]) -> dict[bytes, LiveTask]:
+        """Take these before a read: a task that finishes during it is in neither memory nor the store."""
+        tasks = self._state.live_tasks
+        return {task_id: tasks[task_id] for _, task_id in rows if task_id in tasks}
+
+    async def _views(self, matches: list[_Match]) -> list[TaskView]:
+        """Leave out tasks that were deleted, or have left the wanted state, since the index was read."""
+        tasks, pages = self._state.live_tasks, PageViews(self._machine)
+        live = {one.task_id: pages.of(tasks[one.task_id]) for one in matches if one.task_id in tasks}
+        stored = ViewReader(self._store, self._state.kinds_by_number, count=lambda size: None)
+
+        def read() -> list[TaskView]:
+            views = []
+            for seq, task_id, arguments in matches:
+                if task_id in live:
+                    view: TaskView | None = stored.complete(live[task_id], seq, whole=False)
+                else:
+                    view = stored.ended(task_id, whole=False, with_result=False)
+                if view is not None and self._request.state in (0, view.state):
+                    error = view.error[:TEXT_CHARS_MAX]
+                    views.append(view._replace(arguments=arguments, attempts=(), error=error))
+            return views
+
+        return await self._read(read)
+
+    async def _read_index(self, cursor: int, limit: int) -> IndexPage:
+        request = ListTasks(self._request.state, queue=self._request.queue, limit=limit, cursor=cursor)
+        search = PageSearch(self._store, self._throttle, self._state, request, type_part=self._task_type)
+        return await _result_of(search.run)
+
+    async def _read(self, job: Callable[[], Result]) -> Result:
+        return await _result_of(partial(self._throttle.call, job))
+
+    # ------------------------------------------------------------ on the disk thread
+
+    def _examine(self, live: dict[bytes, LiveTask], wanted: int) -> list[_Match]:
+        """Examine rows, at least one, until `wanted` have matched or the step's time is up."""
+        request, now_ns = self._request, self._clock.monotonic_ns
+        end_ns = now_ns() + STEP_NS_MAX
+        matches: list[_Match] = []
+        while self._rows and len(matches) < wanted:
+            seq, task_id = self._rows.popleft()
+            self._cursor = seq
+            self._scanned += 1
+            facts = self._facts(live, task_id)
+            if facts is not None:
+                task_type, created_ms = facts
+                if created_ms < request.since_ms:
+                    if seq > self._state.imported_seq:
+                        self._rows.clear()
+                        self._has_more_rows = False
+                elif not 0 < request.until_ms <= created_ms and self._matches(seq, task_type):
+                    matches.append(_Match(seq, task_id, summarize(read_payload(self._store, seq))))
+            if now_ns() >= end_ns:
+                break
+        return matches
+
+    def _facts(self, live: dict[bytes, LiveTask], task_id: bytes) -> tuple[str, int] | None:
+        """Return (type, creation time), or None if the task was deleted."""
+        task = live.get(task_id) or self._state.live_tasks.get(task_id)
+        if task is not None:
+            return task.policy.kind.task_type, task.created_ms
+        value = self._store.get(Table.ENDED, task_id)
+        if value is None:
+            return None
+        record = unpack_ended(value)
+        kind = self._state.kinds_by_number.get(record.kind)
+        return None if kind is None else (kind.task_type, record.created_ms)
+
+    def _matches(self, seq: int, task_type: str) -> bool:
+        """Read only what the filters need."""
+        wanted = self._request.metadata
+        needs_text = self._text not in task_type.casefold()
+        if wanted or needs_text:
+            metadata = unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
+            pairs = [f"{key}={value}" for key, value in metadata.items()]
+            if wanted and wanted not in metadata and wanted not in pairs:
+                return False
+            needs_text = needs_text and not any(self._text in pair.casefold() for pair in pairs)
+        if not needs_text and not self._argument:
+            return True
+        arguments = searchable_text(read_payload(self._store, seq)).casefold()
+        return self._argument in arguments and (not needs_text or self._text in arguments)
+
+
+async def _result_of(start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:
+    """Await a read that reports to a callback."""
+    future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+
+    def done(result: Result | Exception) -> None:
+        if future.cancelled():
+            return
+        if isinstance(result, Exception):
+            future.set_exception(result)
+        else:
+            future.set_result(result)
+
+    start(done)
+    return await future

@@ -1,0 +1,68 @@
+"""Limits the share of the broker's time that searches take, according to how busy it is.
+
+Searches take turns. The time of each turn's reads is measured, and the next turn starts after a multiple of
+that time, so the limit holds for all searches together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+from tq.broker.engine.queries.batcher import ReadBatcher
+
+PAUSE_FACTOR_MAX = 32
+"""On a busy broker, searches get about 3 % of the time."""
+BUSY_CHANGES_PER_SECOND = 1_000
+"""Task state changes at which the pause is longest. Below this it is proportional."""
+PAUSE_SECONDS_MAX = 2.0
+
+Result = TypeVar("Result")
+
+
+class ReadThrottle:
+    def __init__(self, reads: ReadBatcher, elapsed_ns: Callable[[], int]) -> None:
+        """elapsed_ns: a monotonic clock."""
+        self._reads = reads
+        self._elapsed_ns = elapsed_ns
+        self._lock = asyncio.Lock()
+        self._spent_ns = 0
+        self._changes = self._earlier_changes = 0
+
+    def count_changes(self, changes: int) -> None:
+        """Count tasks that a log entry submitted, leased or finished."""
+        self._changes += changes
+
+    def sample(self) -> None:
+        """Call about once a second."""
+        self._earlier_changes, self._changes = self._changes, 0
+
+    @property
+    def pause_s(self) -> float:
+        """The pause that the reads since the last one have earned."""
+        load = min(max(self._changes, self._earlier_changes) / BUSY_CHANGES_PER_SECOND, 1)
+        return min(self._spent_ns / 1e9 * PAUSE_FACTOR_MAX * load, PAUSE_SECONDS_MAX)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Wait for earlier turns and for the pause. Read only inside this block."""
+        async with self._lock:
+            await asyncio.sleep(self.pause_s)
+            self._spent_ns = 0
+            yield
+
+    def call(
+        self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
+    ) -> None:
+        """Like `ReadBatcher.call`, and measure the job."""
+
+        def timed() -> Result:
+            began_ns = self._elapsed_ns()
+            try:
+                return job()
+            finally:
+                self._spent_ns += self._elapsed_ns() - began_ns
+
+        self._reads.call(timed, done, requester)
