@@ -141,7 +141,7 @@ class NativeBackend:
             elapsed_ns=clock.monotonic_ns,
         )
         self._counters = TaskCounters(self._state)
-        self._ticker = Ticker(loop, next_due_ms=self._next_due_ms, now_ms=self._now_ms, tick=self._tick)
+        self._ticker = Ticker(loop, next_due_ms=self.next_due_ms, now_ms=self._now_ms, tick=self._tick)
         self._periodic_jobs: list[TimerHandle] = []
         self._is_stopped = self._is_started = self._is_leader = False
         self.versions = VersionManager(self._state, self._proposer, limit=settings.max_cluster_version)
@@ -390,8 +390,8 @@ class NativeBackend:
         if self._is_leader:
             self._purger.enforce_retention()
 
-    def _next_due_ms(self) -> int | None:
-        """Followers wait for the leader's ticks."""
+    def next_due_ms(self) -> int | None:
+        """Return the time of the next tick that has work, if any. Followers wait for the leader's ticks."""
         return self._applier.machine.next_due_ms() if self._is_leader else None
 
     def _sweep(self) -> None:

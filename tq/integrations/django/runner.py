@@ -39,6 +39,8 @@ def run_task(payload: bytes) -> bytes:
     except Snooze:
         raise
     except BaseException as error:
+        if context.suspension is not None:  # a durable wait
+            raise
         _mark_failed(result, error)
         # Inside the handler, because Django's receiver logs the exception that is being handled.
         send_signal("task_finished", sender, result)
@@ -52,6 +54,8 @@ def _call(result: TaskResult) -> bytes:
     task = result.task
     leading: list[Any] = [base.TaskContext(task_result=result)] if task.takes_context else []
     value = task.call(*leading, *result.args, **result.kwargs)
+    if (suspension := current().suspension) is not None:  # the task swallowed it
+        raise suspension
     if isinstance(value, Snooze):
         raise value
     try:
