@@ -2,6 +2,9 @@
 
 Each request selects up to 1,000 tasks, proposes their commands and counts the results. The cursor follows
 submission order, so iteration ends even if tasks change state or are skipped.
+
+A task can be retried only after its dependencies, which have lower seqs, so a retry goes oldest first. It
+ends at the newest task that existed when it began, or it would chase tasks that keep failing.
 """
 
 from __future__ import annotations
@@ -10,13 +13,15 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import PageSearch
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
 from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
+from tq.broker.tables import Table
 from tq.errors import BadRequest, Outcome, TqError
 from tq.messages import CancelMany, Changed, ForgetMany, GroupDeadLetters, ListTasks, Purged, Reply, RetryMany
 from tq.task import (
@@ -34,6 +39,8 @@ BulkRequest: TypeAlias = CancelMany | RetryMany | ForgetMany
 
 LIVE_STATES = (SCHEDULED, BLOCKED, PENDING, IN_PROGRESS, RETRYING)
 RETRIABLE_STATES = (DEAD_LETTER, CANCELLED)
+RETRY_ENDS_MAX = 1_000
+"""Retries in progress whose end is remembered. One that is not, as after a failover, gets a new end."""
 
 
 class BulkOperations:
@@ -50,6 +57,8 @@ class BulkOperations:
         self._state = state
         self._proposer = proposer
         self._dead_letters = dead_letters
+        self._retry_ends: dict[RetryMany, int] = {}
+        """A retry's next request, without its limit -> the last seq to retry."""
 
     def cancel(self, peer: Peer, request: CancelMany, answer: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
@@ -63,7 +72,16 @@ class BulkOperations:
             commands = [RetryTask(task_id, request.max_retries) for task_id in task_ids]
             self._propose(commands, next_cursor, self._updating_groups(request, answer))
 
-        self._select(peer, request, RETRIABLE_STATES, change, answer)
+        def ordered(task_ids: list[bytes] | Exception) -> None:
+            if isinstance(task_ids, Exception):
+                answer(as_error(task_ids))
+            else:
+                change(task_ids, 0)
+
+        if request.task_ids:
+            self._reads.call(lambda: self._in_seq_order(request.task_ids), ordered, peer)
+        else:
+            self._select(peer, request, RETRIABLE_STATES, change, answer)
 
     def delete(self, peer: Peer, request: ForgetMany, answer: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
@@ -105,13 +123,20 @@ class BulkOperations:
                 answer(result if isinstance(result, TqError) else TqError(f"reading failed: {result}"))
                 return
             rows, next_cursor, _ = result
+            if isinstance(request, RetryMany):
+                rows, next_cursor = self._up_to_end(request, rows, next_cursor)
             change([task_id for _, task_id in rows], next_cursor)
 
         if not isinstance(request, CancelMany) and request.fingerprint:
             self._select_from_group(peer, request, found)
             return
         wanted = ListTasks(
-            request.state, request.task_type, request.queue, request.limit, cursor=request.cursor
+            request.state,
+            request.task_type,
+            request.queue,
+            request.limit,
+            cursor=request.cursor,
+            oldest_first=isinstance(request, RetryMany),
         )
         PageSearch(self._store, self._reads, self._state, wanted, states).run(found, peer)
 
@@ -123,8 +148,32 @@ class BulkOperations:
     ) -> None:
         chosen = GroupDeadLetters(request.task_type, request.queue)
         self._dead_letters.page(
-            peer, chosen, request.fingerprint, limit=request.limit, cursor=request.cursor, done=found
+            peer,
+            chosen,
+            request.fingerprint,
+            limit=request.limit,
+            cursor=request.cursor,
+            done=found,
+            oldest_first=isinstance(request, RetryMany),
         )
+
+    def _up_to_end(
+        self, request: RetryMany, rows: list[tuple[int, bytes]], next_cursor: int
+    ) -> tuple[list[tuple[int, bytes]], int]:
+        """Cut a retry's page at its end, and remember the end for the next request."""
+        end = self._retry_ends.pop(request._replace(limit=0), self._state.sequence)
+        if not 0 < next_cursor < end:
+            return [row for row in rows if row[0] <= end], 0
+        if len(self._retry_ends) >= RETRY_ENDS_MAX:
+            del self._retry_ends[next(iter(self._retry_ends))]
+        self._retry_ends[request._replace(limit=0, cursor=next_cursor)] = end
+        return rows, next_cursor
+
+    def _in_seq_order(self, task_ids: Sequence[bytes]) -> list[bytes]:
+        """Runs on the disk thread. Ids of tasks that have not finished come first."""
+        values = self._store.get_many(Table.ENDED, task_ids)
+        seqs = [0 if value is None else unpack_ended(value).seq for value in values]
+        return [task_id for _, task_id in sorted(zip(seqs, task_ids, strict=True))]
 
     def _updating_groups(self, request: RetryMany | ForgetMany, answer: ReplyCallback) -> ReplyCallback:
         """Wrap the callback so that the cached dead-letter groups are updated before the reply."""

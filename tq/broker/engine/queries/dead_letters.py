@@ -1,4 +1,4 @@
-"""Groups dead letters by error and lists the tasks of a group, by scanning on demand.
+"""Groups dead letters by error and location, and lists the tasks of a group, by scanning on demand.
 
 - The first reply covers the newest QUICK_ROWS. If there are more, a throttled full scan starts in the
   background, one at a time, and its result is served until the next one finishes.
@@ -18,12 +18,15 @@ from itertools import islice
 from typing import NamedTuple
 
 from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.codec import unpack_attempt, unpack_ended
 from tq.broker.engine.queries.batcher import ReadBatcher
-from tq.broker.engine.queries.pagination import SEQ_MAX, scan_newest_first
+from tq.broker.engine.queries.error_location import error_location
+from tq.broker.engine.queries.pagination import SEQ_MAX, bucket_rows, scan_newest_first
 from tq.broker.engine.reporting.failures import summary_line
 from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import INDEX_CLASS, MachineState
+from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import TqError
@@ -52,6 +55,7 @@ class DeadLetterRow(NamedTuple):
     ended_ms: int
     fingerprint: str
     error: str
+    location: str = ""
 
 
 class DeadLetterScanner:
@@ -60,7 +64,7 @@ class DeadLetterScanner:
         self._reads = reads
         self._state = state
         # Only the disk thread touches it.
-        self._fingerprints: dict[tuple[int, str], tuple[str, str]] = {}
+        self._fingerprints: dict[tuple[int, str, str], tuple[str, str, str]] = {}
 
     def kinds(self, task_type: str, queue: str) -> tuple[list[int], int]:
         """Return the numbers of the matching kinds that have dead letters, and their total count."""
@@ -79,8 +83,10 @@ class DeadLetterScanner:
         cursor: int,
         done: Callable[[list[DeadLetterRow] | TqError], None],
         peer: Peer | None,
+        *,
+        oldest_first: bool = False,
     ) -> None:
-        """Pass `done` the next STEP_ROWS rows below the cursor (0 for the newest); fewer means the end.
+        """Pass `done` the next STEP_ROWS rows after the cursor (0 to start); fewer means the end.
 
         peer: the requester, or None for a background read that no disconnect cancels.
         """
@@ -90,7 +96,7 @@ class DeadLetterScanner:
                 rows = TqError(f"reading the store failed: {rows}")
             done(rows)
 
-        self._reads.call(lambda: self._read(kinds, cursor or SEQ_MAX), read, peer)
+        self._reads.call(lambda: self._read(kinds, cursor, oldest_first), read, peer)
 
     def walk(
         self,
@@ -98,46 +104,61 @@ class DeadLetterScanner:
         cursor: int,
         take: Callable[[list[DeadLetterRow] | TqError], bool],
         peer: Peer | None,
+        *,
+        oldest_first: bool = False,
     ) -> None:
-        """Pass batches of rows below the cursor to `take` until it returns False."""
+        """Pass batches of rows after the cursor to `take` until it returns False."""
 
         def stepped(rows: list[DeadLetterRow] | TqError) -> None:
             if take(rows) and isinstance(rows, list):
-                self.walk(kinds, rows[-1].seq, take, peer)
+                self.walk(kinds, rows[-1].seq, take, peer, oldest_first=oldest_first)
 
-        self.step(kinds, cursor, stepped, peer)
+        self.step(kinds, cursor, stepped, peer, oldest_first=oldest_first)
 
-    def _read(self, kinds: Sequence[int], below: int) -> list[DeadLetterRow]:
+    def _read(self, kinds: Sequence[int], cursor: int, oldest_first: bool) -> list[DeadLetterRow]:
         """Runs on the disk thread."""
         state_class = INDEX_CLASS[DEAD_LETTER]
         existing = filter(None, map(self._state.kinds_by_number.get, kinds))
         buckets = [((state_class, kind.number), kind.counts[DEAD_LETTER]) for kind in existing]
-        scans = scan_newest_first(self._store, self._state, buckets, below, wanted=STEP_ROWS)
-        index = list(islice(merge(*scans, reverse=True), STEP_ROWS))
+        if oldest_first:
+            scans = [
+                bucket_rows(self._store, *bucket, SEQ_MAX, above=cursor, oldest_first=True)
+                for bucket, _ in buckets
+            ]
+        else:
+            scans = scan_newest_first(self._store, self._state, buckets, cursor or SEQ_MAX, wanted=STEP_ROWS)
+        index = list(islice(merge(*scans, reverse=not oldest_first), STEP_ROWS))
         values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
         rows = []
         for (seq, task_id), value in zip(index, values, strict=True):
             # The index row and the record are written atomically.
             assert value is not None, f"an index row without a record: task number {seq}"
             record = unpack_ended(value)
-            details = self._fingerprint(record.kind, record.reason)
+            details = self._fingerprint(record.kind, record.reason, self._location(record))
             rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *details))
         return rows
 
-    def _fingerprint(self, kind: int, reason: str) -> tuple[str, str]:
-        """Return (fingerprint, one-line error)."""
-        known = self._fingerprints.get((kind, reason))
+    def _location(self, record: EndedRecord) -> str:
+        """A task that failed for its dependency has no token, and its attempts are from an earlier run."""
+        key = keys.attempt_key(record.seq, record.attempts)
+        value = self._store.get(Table.ATTEMPT, key) if record.token else None
+        return "" if value is None else error_location(unpack_attempt(value).error)
+
+    def _fingerprint(self, kind: int, reason: str, location: str) -> tuple[str, str, str]:
+        """Return (fingerprint, one-line error, location)."""
+        known = self._fingerprints.get((kind, reason, location))
         if known is None:
             if len(self._fingerprints) >= REASONS_MAX:
                 self._fingerprints.clear()
             error = summary_line(reason.partition(_LAST_TIME)[2] or reason)[:ERROR_CHARS_MAX]
-            known = self._fingerprints[kind, reason] = (fingerprint_of(kind, error), error)
+            known = (fingerprint_of(kind, error, location), error, location)
+            self._fingerprints[kind, reason, location] = known
         return known
 
 
-def fingerprint_of(kind: int, error: str) -> str:
-    """Return 16 hex digits, equal for a kind's errors that differ only in their variable parts."""
-    text = f"{kind} {_VARYING.sub('#', error)}"
+def fingerprint_of(kind: int, error: str, location: str = "") -> str:
+    """Return 16 hex digits, equal for errors of one kind and location that differ only in variable parts."""
+    text = f"{kind} {_VARYING.sub('#', error)}{location}"
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
@@ -357,6 +378,7 @@ def _group_view(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
         group.first_ms,
         group.last_ms,
         row.task_id,
+        row.location,
     )
 
 
@@ -401,8 +423,9 @@ class DeadLetterReader:
         limit: int,
         cursor: int,
         done: Callable[[GroupPage | TqError], None],
+        oldest_first: bool = False,
     ) -> None:
-        """Find the next page of a group, newest first. A short page is not necessarily the last."""
+        """Find the next page of a group. A short page is not necessarily the last."""
 
         def counted(reply: object) -> None:
             if isinstance(reply, TqError):
@@ -413,7 +436,16 @@ class DeadLetterReader:
             # A group has one type and queue, which narrows the scan.
             within = scope if group is None else GroupDeadLetters(group.task_type, group.queue)
             total = 0 if group is None else group.tasks
-            self._search(peer, within, fingerprint, limit=limit, cursor=cursor, total=total, done=done)
+            self._search(
+                peer,
+                within,
+                fingerprint,
+                limit=limit,
+                cursor=cursor,
+                total=total,
+                done=done,
+                oldest_first=oldest_first,
+            )
 
         self.groups(peer, scope, counted)
 
@@ -427,6 +459,7 @@ class DeadLetterReader:
         cursor: int,
         total: int,
         done: Callable[[GroupPage | TqError], None],
+        oldest_first: bool,
     ) -> None:
         found: list[tuple[int, bytes]] = []
         scanned = 0
@@ -450,4 +483,4 @@ class DeadLetterReader:
             return False
 
         kinds = self._rows.kinds(scope.task_type, scope.queue)[0]
-        self._rows.walk(kinds, cursor, take, peer)
+        self._rows.walk(kinds, cursor, take, peer, oldest_first=oldest_first)
