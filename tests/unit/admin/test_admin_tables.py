@@ -150,3 +150,15 @@ def test_workers_and_members_are_shown_with_what_matters() -> None:
 
 def test_styled_text_and_text_blocks_render_alone() -> None:
     assert text_of([Styled("a"), TextBlock("b\tc")]).split() == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("width", [100, 120, 200])
+def test_a_task_list_keeps_one_line_per_task_with_its_arguments_and_duration(width: int) -> None:
+    running = task(arguments="4017, " + "x" * 190, started_ms=NOW_MS - 42_000)
+
+    header, row, _, _ = text_of(
+        tables.of_page(TaskPage((running,), 1, 100, 0, 0), NOW_MS), width=width
+    ).splitlines()
+
+    assert all(part in row for part in (ID_TEXT, "42s", "4017, x", "…"))
+    assert ("PRIO" in header) == (width == 200)

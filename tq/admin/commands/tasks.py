@@ -25,7 +25,7 @@ from tq.admin.session import (
     print_message,
 )
 from tq.clock import SystemClock
-from tq.errors import OutcomeUnknown, TqError
+from tq.errors import OutcomeUnknown, TqError, Unsupported
 from tq.task import (
     COMPLETED,
     DEFAULT_MAX_RETRIES,
@@ -76,10 +76,18 @@ def list_tasks(
             metavar="CURSOR", min=0, help="Cursor from the previous page; stable while tasks change."
         ),
     ] = 0,
+    group: Annotated[str, typer.Option(metavar="GROUP", help="Only this group of `dead-letters`.")] = "",
 ) -> None:
     """List tasks, newest first."""
-    request = messages.ListTasks(status or 0, task_type, queue, limit, offset, cursor)
-    run_query(options_of(context), lambda client: _page(call(client, request, messages.TaskPage)))
+    request = messages.ListTasks(status or 0, task_type, queue, limit, offset, cursor, fingerprint=group)
+
+    def query(client: Client) -> Result:
+        try:
+            return _page(call(client, request._replace(with_arguments=True), messages.TaskPage))
+        except Unsupported:  # a broker of release 0.1.0
+            return _page(call(client, request, messages.TaskPage))
+
+    run_query(options_of(context), query)
 
 
 def cancel(
@@ -320,7 +328,7 @@ def purge(
     with connected_for_write(options) as client:
         count = call(client, messages.ListTasks(status, task_type, queue, limit=1), messages.TaskPage).total
         if count and not yes:
-            _confirm(_question(request, count))
+            confirm(_question(request, count), "nothing was purged")
         purged = _purge(client, request, count) if count else 0
     document = {"status": STATUS_OF_STATE[status], "purged": purged}
     show(
@@ -347,12 +355,13 @@ def _question(request: messages.Purge, count: int) -> str:
     return f"Of {tasks}{where}{kind}, permanently delete those unchanged for {since}?"
 
 
-def _confirm(question: str) -> None:
+def confirm(question: str, refusal: str) -> None:
+    """Ask on the terminal, and fail with `refusal` unless the answer is yes."""
     if not sys.stdin.isatty():
         print_message(question)
         raise typer.BadParameter("cannot confirm without a terminal; add --yes")
     if not typer.confirm(question, err=True):
-        raise failure("nothing was purged")
+        raise failure(refusal)
 
 
 def _purge(client: Client, request: messages.Purge, count: int) -> int:

@@ -23,10 +23,16 @@ class KeyValues(NamedTuple):
 
 
 class Grid(NamedTuple):
-    """A table. A header starting with `>` right-aligns its column. The first column never wraps."""
+    """A table. A header starting with `>` right-aligns its column. The first column never wraps.
+
+    To fit a narrow terminal, the `shortened` columns are cut instead of wrapped, and then the `optional` ones
+    are left out, in that order. Both are given by header.
+    """
 
     headers: Sequence[str]
     rows: Sequence[Sequence[Cell]]
+    shortened: Sequence[str] = ()
+    optional: Sequence[str] = ()
 
 
 class TextBlock(NamedTuple):

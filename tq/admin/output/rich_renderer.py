@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from rich.console import Group, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.table import Table
 from rich.text import Text
 
 from tq.admin.output.humanize import escape_line, escape_lines
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, View
+
+SHORTENED_CELLS_MIN = 20
+GAP_CELLS = 2
 
 
 def render(view: View) -> RenderableType:
@@ -21,7 +24,7 @@ def _part(part: Part) -> RenderableType:
     if isinstance(part, KeyValues):
         return _key_values(part)
     if isinstance(part, Grid):
-        return _grid(part)
+        return _FittedGrid(part) if part.shortened else _grid(part)
     if isinstance(part, Styled):
         return _text(part)
     body = Text(escape_lines(part.text), overflow="fold")
@@ -46,6 +49,46 @@ def _grid(part: Grid) -> Table:
     for row in part.rows:
         table.add_row(*(_text(cell) for cell in row))
     return table
+
+
+class _FittedGrid:
+    """A grid with one line per row, as far as the terminal's width allows."""
+
+    def __init__(self, grid: Grid) -> None:
+        self._grid = grid
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        grid = self._grid
+        columns = {header: [_text(row[at]) for row in grid.rows] for at, header in enumerate(grid.headers)}
+        widths = _fit(grid, columns, options.max_width)
+        for header, width in widths.items():
+            for text in columns[header]:
+                text.truncate(width, overflow="ellipsis")
+        table = _grid(Grid(list(widths), ()))
+        for row in zip(*(columns[header] for header in widths), strict=True):
+            table.add_row(*row)
+        yield table
+
+
+def _fit(grid: Grid, columns: dict[str, list[Text]], cells: int) -> dict[str, int]:
+    """Return the width of each column that is shown."""
+    widths = {
+        header: max([len(header.lstrip(">")), *(text.cell_len for text in texts)])
+        for header, texts in columns.items()
+    }
+
+    def fits(cap: int) -> bool:
+        capped = (min(width, cap) if header in grid.shortened else width for header, width in widths.items())
+        return sum(capped) + GAP_CELLS * (len(widths) - 1) <= cells
+
+    for header in grid.optional:
+        if not fits(SHORTENED_CELLS_MIN):
+            del widths[header]
+    caps = range(min(max(widths.values()), cells), SHORTENED_CELLS_MIN, -1)
+    cap = next(filter(fits, caps), SHORTENED_CELLS_MIN)
+    return {
+        header: min(width, cap) if header in grid.shortened else width for header, width in widths.items()
+    }
 
 
 def _text(cell: Cell) -> Text:

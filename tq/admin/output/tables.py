@@ -8,7 +8,18 @@ from tq import ids
 from tq.admin.output.humanize import age, bar, decoded, duration, number, size
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, View
 from tq.json_views import cause_name, iso_timestamp
-from tq.messages import BackedUp, Cluster, Health, QueueStats, Stats, TaskPage, Workers
+from tq.messages import (
+    BackedUp,
+    Cluster,
+    DeadLetters,
+    Health,
+    QueueStats,
+    SearchPage,
+    Stats,
+    TaskPage,
+    Timings,
+    Workers,
+)
 from tq.payloads import readable_payload, readable_result
 from tq.task import Attempt, TaskView
 
@@ -50,6 +61,18 @@ def of_task(task: TaskView, now_ms: int) -> View:
 
 
 def of_page(page: TaskPage, now_ms: int) -> View:
+    more = f"; next page: --cursor {page.next_cursor}" if page.next_cursor else ""
+    return _task_list(page.tasks, now_ms, f"{len(page.tasks)} of {number(page.total)} tasks{more}")
+
+
+def of_search(page: SearchPage, now_ms: int) -> View:
+    more = f"continue with --cursor {page.next_cursor}" if page.next_cursor else "the search is complete"
+    return _task_list(
+        page.tasks, now_ms, f"{len(page.tasks)} found in {number(page.scanned)} scanned; {more}"
+    )
+
+
+def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
     rows = [
         (
             ids.to_text(task.task_id),
@@ -59,14 +82,74 @@ def of_page(page: TaskPage, now_ms: int) -> View:
             str(task.priority),
             age(task.created_ms, now_ms),
             f"{task.retry_count}/{task.max_retries}",
+            duration((task.ended_ms or now_ms) - task.started_ms) if task.started_ms else "-",
+            task.arguments or "-",
             task.worker_id or task.state_reason,
         )
-        for task in page.tasks
+        for task in tasks
     ]
-    headers = ("TASK", "TYPE", "QUEUE", "STATUS", ">PRIO", ">AGE", ">RETRIES", "WORKER OR REASON")
-    more = f"; next page: --cursor {page.next_cursor}" if page.next_cursor else ""
-    summary = Styled(f"{len(rows)} of {number(page.total)} tasks{more}", "dim")
-    return [Grid(headers, rows), summary] if rows else [summary]
+    grid = Grid(
+        (
+            "TASK",
+            "TYPE",
+            "QUEUE",
+            "STATUS",
+            ">PRIO",
+            ">AGE",
+            ">RETRIES",
+            ">DURATION",
+            "ARGUMENTS",
+            "WORKER OR REASON",
+        ),
+        rows,
+        shortened=("TYPE", "QUEUE", "ARGUMENTS", "WORKER OR REASON"),
+        optional=(">PRIO", ">RETRIES", "QUEUE", "WORKER OR REASON", ">AGE", ">DURATION", "ARGUMENTS"),
+    )
+    return [grid, Styled(summary, "dim")] if rows else [Styled(summary, "dim")]
+
+
+def of_timings(timings: Timings) -> View:
+    rows = [
+        (
+            one.task_type,
+            number(one.completed),
+            number(one.failed),
+            "-" if one.error_rate is None else Styled(f"{one.error_rate:.1%}", "red" if one.failed else ""),
+            number(one.dead_lettered),
+            *("-" if ms < 0 else duration(ms) for ms in (one.mean_ms, one.p50_ms, one.p99_ms, one.total_ms)),
+        )
+        for one in timings.types
+    ]
+    window = f"the last {duration(timings.window_ms)}"
+    if not rows:
+        return [Styled(f"no attempt ended in {window}")]
+    headers = ("TYPE", ">COMPLETED", ">FAILED", ">ERROR RATE", ">DEAD", ">MEAN", ">P50", ">P99", ">TOTAL")
+    grid = Grid(headers, rows, shortened=("TYPE",), optional=(">DEAD", ">P50", ">FAILED"))
+    return [grid, Styled(f"attempts of {window}; percentiles are estimates", "dim")]
+
+
+def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
+    rows = [
+        (
+            group.fingerprint,
+            number(group.tasks),
+            group.task_type,
+            group.queue,
+            age(group.last_ms, now_ms),
+            group.location or "-",
+            Styled(group.error, "red"),
+        )
+        for group in found.groups
+    ]
+    grid = Grid(
+        ("GROUP", ">TASKS", "TYPE", "QUEUE", ">LAST", "RAISED AT", "ERROR"),
+        rows,
+        shortened=("TYPE", "QUEUE", "RAISED AT", "ERROR"),
+        optional=("QUEUE", ">LAST", "TYPE"),
+    )
+    more = f"; grouped the newest {number(found.scanned)} so far" if found.scanned < found.total else ""
+    summary = Styled(f"dead letters: {number(found.total)}{more}", "dim")
+    return [grid, summary] if rows else [summary]
 
 
 def of_workers(workers: Workers, now_ms: int) -> View:

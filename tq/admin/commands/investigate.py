@@ -1,0 +1,182 @@
+"""Commands that find tasks, compare task types, and group and retry dead letters."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tq import json_views, messages, parsing
+from tq.admin import values
+from tq.admin.commands import Command
+from tq.admin.commands.tasks import confirm
+from tq.admin.output import tables
+from tq.admin.output.humanize import number
+from tq.admin.output.model import KeyValues
+from tq.admin.output.printer import Result, run_query, show
+from tq.admin.output.progress import progress
+from tq.admin.session import call, connected_for_write, options_of, print_message
+from tq.clock import SystemClock
+from tq.errors import BadRequest, TqError
+from tq.limits import PAGE_TASKS_MAX
+from tq.messages.search import SEARCH_TASKS_MAX, TIMING_MINUTES_MAX
+from tq.protocol.validate import check_request
+from tq.task import DEAD_LETTER, RETRIES_MAX
+
+if TYPE_CHECKING:
+    from tq.client.sync import Client
+
+SCAN_SECONDS = 30.0
+TIME_HELP = "a duration before now, such as 2h, or an ISO 8601 time."
+
+Queue = Annotated[str, typer.Option("--queue", metavar="QUEUE", help="Filter by queue.")]
+TaskType = Annotated[str, typer.Option("--task-type", "--type", metavar="TYPE", help="Filter by task type.")]
+
+
+def _time_ms(text: str) -> int:
+    """Parse a time, local unless it has a zone, or a duration before now."""
+    with suppress(BadRequest, ValueError, OverflowError):
+        return max(round(parsing.parse_timestamp(text, "time", allow_naive=True).timestamp() * 1000), 1)
+    with suppress(BadRequest):
+        return max(SystemClock().now_ms() - parsing.duration_ms(text, "time"), 1)
+    raise typer.BadParameter(f"{text!r} is neither a duration such as 2h nor an ISO 8601 time")
+
+
+def search(
+    context: typer.Context,
+    text: Annotated[str, typer.Argument(help="Part of the type, the arguments or the metadata.")] = "",
+    task_type: Annotated[
+        str, typer.Option("--task-type", "--type", metavar="TEXT", help="Part of the task type.")
+    ] = "",
+    argument: Annotated[str, typer.Option(metavar="TEXT", help="Part of the arguments.")] = "",
+    metadata: Annotated[str, typer.Option(metavar="KEY[=VALUE]", help="An exact metadata entry.")] = "",
+    status: Annotated[
+        int | None, typer.Option(metavar="STATUS", parser=values.status, help="Filter by status.")
+    ] = None,
+    queue: Queue = "",
+    since: Annotated[
+        int | None, typer.Option(metavar="TIME", parser=_time_ms, help=f"Created at or after {TIME_HELP}")
+    ] = None,
+    until: Annotated[
+        int | None, typer.Option(metavar="TIME", parser=_time_ms, help=f"Created before {TIME_HELP}")
+    ] = None,
+    limit: Annotated[
+        int, typer.Option(metavar="N", min=1, max=PAGE_TASKS_MAX, help="Maximum tasks to list.")
+    ] = 50,
+    cursor: Annotated[int, typer.Option(metavar="CURSOR", min=0, help="Resume an earlier search.")] = 0,
+    scan_time: Annotated[
+        float,
+        typer.Option(
+            metavar="DURATION", parser=values.interval_s, help="Stop and print a cursor after this."
+        ),
+    ] = SCAN_SECONDS,
+) -> None:
+    """Search tasks, newest first.
+
+    Text is literal and ignores case. A task must match every filter.
+    """
+    request = messages.SearchTasks(
+        text, task_type, argument, metadata, status or 0, queue, since or 0, until or 0, cursor=cursor
+    )
+    with values.usage_errors():
+        check_request(request)
+
+    def query(client: Client) -> Result:
+        page = _scan(client, request, limit, scan_time)
+        return Result(json_views.of_search(page), tables.of_search(page, SystemClock().now_ms()))
+
+    run_query(options_of(context), query)
+
+
+def _scan(client: Client, request: messages.SearchTasks, limit: int, seconds: float) -> messages.SearchPage:
+    """Join pages until there are `limit` matches, the scan is complete or the time is up."""
+    clock = SystemClock()
+    deadline_ms = clock.monotonic_ms() + seconds * 1000
+    found = messages.SearchPage((), 0, request.cursor)
+    while True:
+        wanted = min(limit - len(found.tasks), SEARCH_TASKS_MAX)
+        page = call(client, request._replace(limit=wanted, cursor=found.next_cursor), messages.SearchPage)
+        found = messages.SearchPage(found.tasks + page.tasks, found.scanned + page.scanned, page.next_cursor)
+        if not found.next_cursor or len(found.tasks) >= limit or clock.monotonic_ms() >= deadline_ms:
+            return found
+
+
+def timings(
+    context: typer.Context,
+    minutes: Annotated[
+        int, typer.Option(metavar="N", min=1, max=TIMING_MINUTES_MAX, help="How far back to look.")
+    ] = TIMING_MINUTES_MAX,
+) -> None:
+    """Show run times and error rate per task type."""
+
+    def query(client: Client) -> Result:
+        found = client.timings(minutes)
+        return Result(json_views.of_timings(found), tables.of_timings(found))
+
+    run_query(options_of(context), query)
+
+
+def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue = "") -> None:
+    """Group dead letters by error and where it was raised."""
+
+    def query(client: Client) -> Result:
+        found = call(client, messages.GroupDeadLetters(task_type, queue), messages.DeadLetters)
+        return Result(
+            json_views.of_dead_letters(found), tables.of_dead_letters(found, SystemClock().now_ms())
+        )
+
+    run_query(options_of(context), query)
+
+
+def retry_all(
+    context: typer.Context,
+    task_type: TaskType = "",
+    queue: Queue = "",
+    group: Annotated[str, typer.Option(metavar="GROUP", help="Only this group of `dead-letters`.")] = "",
+    max_retries: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
+) -> None:
+    """Requeue all matching dead letters.
+
+    Dependencies are retried before their dependents, so one pass revives both.
+    """
+    options = options_of(context)
+    retries = -1 if max_retries is None else max_retries
+    request = messages.RetryMany((), DEAD_LETTER, task_type, queue, fingerprint=group, max_retries=retries)
+    with connected_for_write(options) as client:
+        counted = messages.ListTasks(DEAD_LETTER, task_type, queue, 1, fingerprint=group, with_result=False)
+        count = call(client, counted, messages.TaskPage).total
+        if not yes:
+            confirm(f"Retry {number(count)} dead letter{'s' if count != 1 else ''}?", "nothing was retried")
+        done, skipped = _retry(client, request, count)
+    facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
+    show(Result({"done": done, "skipped": skipped}, [facts]), options)
+
+
+def _retry(client: Client, request: messages.RetryMany, count: int) -> tuple[int, int]:
+    """Return (retried, skipped). On failure, report how many tasks were already retried."""
+    done = skipped = 0
+    with progress("retrying", count) as advance:
+        while True:
+            try:
+                step = call(client, request, messages.Changed)
+            except (TqError, KeyboardInterrupt):
+                print_message(f"tq-admin: {number(done)} tasks were retried before the failure")
+                raise
+            done, skipped = done + step.done, skipped + step.skipped
+            advance(step.done + step.skipped)
+            if not step.next_cursor:
+                return done, skipped
+            request = request._replace(cursor=step.next_cursor)
+
+
+COMMANDS = (
+    Command("search", search, ["4017", "--type receipt --since 2h", "--metadata tenant=acme"]),
+    Command("timings", timings, ["--minutes 5"]),
+    Command("dead-letters", dead_letters, ["--queue mail"]),
+    Command("retry-all", retry_all, ["--queue mail --yes"]),
+)
