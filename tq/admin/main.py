@@ -13,7 +13,19 @@ import typer
 
 from tq.admin import values
 from tq.admin.arguments import hoist_global_options
-from tq.admin.commands import Command, backup, brokers, init, keys, limits, rustq, schedules, stackduck, tasks
+from tq.admin.commands import (
+    Command,
+    backup,
+    brokers,
+    init,
+    investigate,
+    keys,
+    limits,
+    rustq,
+    schedules,
+    stackduck,
+    tasks,
+)
 from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
 from tq.errors import TqError
@@ -28,7 +40,14 @@ Exit codes: 0 success, 1 rejected, 2 usage error, 3 broker unreachable, 4 outcom
 """
 
 
-COMMANDS = (*tasks.COMMANDS, *brokers.COMMANDS, *backup.COMMANDS, *keys.COMMANDS, *init.COMMANDS)
+COMMANDS = (
+    *tasks.COMMANDS,
+    *investigate.COMMANDS,
+    *brokers.COMMANDS,
+    *backup.COMMANDS,
+    *keys.COMMANDS,
+    *init.COMMANDS,
+)
 GROUPS = {
     "limits": ("List concurrency and rate limits, or override them.", limits.COMMANDS),
     "schedules": ("List and change cron and interval schedules.", schedules.COMMANDS),

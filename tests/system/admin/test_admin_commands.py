@@ -300,3 +300,44 @@ def test_a_json_file_calls_an_app_task_and_values_are_readable(admin: Admin, tmp
     with start_worker(tmp_path, admin.address, "prices:app", "--queues", "prices", python_path=tmp_path):
         assert '"total": "2.50"' in admin.run("submit", *submit, str(tmp_path / "json"), "--wait").out
     assert '"price": 21' in admin.run("status", admin.submit(*submit, str(tmp_path / "msgpack"))).out
+
+
+# ---------------------------------------------------------------- investigation
+
+
+def test_search_finds_arguments_and_resumes(admin: Admin) -> None:
+    payloads = ['{"args": [904017], "kwargs": {}}', "other", "order 904017"]
+    first, _, last = (
+        admin.submit("--type", "shop.send_receipt", "--queue", "find", "--payload", one) for one in payloads
+    )
+
+    page = admin.document("search", "904017", "--type", "receipt", "--since", "1h", "--limit", "1")
+    rest = admin.run("search", "--argument", "904017", "--cursor", page["next_cursor"]).out
+
+    assert [task["task_id"] for task in page["tasks"]] == [last]
+    assert first in rest and last not in rest and "the search is complete" in rest
+    assert admin.document("search", "904017", "--until", "2001-01-01T08:00")["tasks"] == []
+    assert "order 904017" in admin.run("list", "--queue", "find").out
+    with Client(admin.address) as client:
+        found = client.search_tasks(argument="904017", status="pending", since="2001-01-01T00:00Z")
+    assert [task.arguments for task in found.tasks] == ["order 904017", "904017"]
+
+
+@pytest.mark.parametrize(("arguments", "cause"), [(["--since", "soon"], "neither"), (["x" * 256], "text")])
+def test_search_names_an_invalid_filter(admin: Admin, arguments: list[str], cause: str) -> None:
+    done = admin.run("search", *arguments)
+    assert (done.exit_code, cause in done.errors) == (2, True)
+
+
+def test_a_failure_is_timed_grouped_and_retried(admin: Admin) -> None:
+    admin.run("submit", "--type", "fail", "--payload", "out of paper", "--max-retries", "0", "--wait")
+
+    (group,) = (one for one in admin.document("dead-letters")["groups"] if "out of paper" in one["error"])
+    (timings,) = (one for one in admin.document("timings")["task_types"] if one["task_type"] == "fail")
+
+    assert re.fullmatch(r"\w+\.py:\d+ in \w+", group["location"])
+    assert group["location"] in admin.run("dead-letters", "--type", "fail").out
+    assert timings["error_rate"] == 1 and "100.0%" in admin.run("timings").out
+    assert admin.document("list", "--group", group["fingerprint"])["total"] == 1
+    assert admin.run("retry-all", "--group", group["fingerprint"]).exit_code == 2
+    assert admin.document("retry-all", "--group", group["fingerprint"], "--yes") == {"done": 1, "skipped": 0}
