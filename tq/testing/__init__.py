@@ -7,8 +7,8 @@
         tq_app.drain()                               # runs the task in this process
         tq_app.assert_done(send_receipt, order_id=1)
 
-Installing tq registers the fixtures. Validation, serialization, retries, schedules, dependencies and unique
-keys behave as in production.
+Installing tq registers the fixtures. Validation, serialization, retries, schedules, dependencies, unique
+keys and workflows behave as in production.
 """
 
 from __future__ import annotations

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
+from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from tq import ids
 from tq.app.app import App
 from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
+from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
-from tq.client.durations import Duration
+from tq.client.durations import Duration, duration_ms
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.client.transport.aio_connection import ClientConnection
@@ -29,9 +31,14 @@ from tq.testing.memory_broker import MemoryBroker
 from tq.version import VERSION
 from tq.worker.attempt import AttemptResult
 from tq.worker.invoke import invoke_async, invoke_sync
+from tq.workflow import WORKFLOW_QUEUE
+
+R = TypeVar("R")
 
 RUNS_MAX = 10_000
 """`drain` assumes an infinite loop after this many tasks."""
+TIMERS_MAX = 10_000
+"""`finish` assumes an infinite loop after moving the clock this many times."""
 PAGE = 1_000
 
 AnyTask = TaskFunction[Any, Any, Any]
@@ -52,7 +59,7 @@ class Sent(NamedTuple):
 
 
 class AppUnderTest:
-    """Sends tasks to an in-memory broker. Tasks run only in `drain`, and time moves only in `advance`."""
+    """Sends tasks to an in-memory broker. Tasks run and time moves only when the test says so."""
 
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
@@ -135,6 +142,35 @@ class AppUnderTest:
         """`drain` for async tests. Sync handlers run in another thread."""
         return await self._drain(asyncio.to_thread)
 
+    def finish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
+        """Drain, and move the clock from timer to timer, until a task or workflow ends. Return its result.
+
+        Raises TaskFailed, or AssertionError if it does not end `within` this much virtual time.
+        """
+        for _ in self._timers(handle, within):
+            self.drain()
+        return handle.result()
+
+    async def afinish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
+        """`finish` for async tests."""
+        for _ in self._timers(handle, within):
+            await self.adrain()
+        return handle.result()
+
+    def _timers(self, handle: Handle[Any], within: Duration) -> Iterator[None]:
+        """Yield now, and then at each timer until the task has ended."""
+        limit_ms = self.clock.now_ms() + duration_ms(within, "within")
+        for _ in range(TIMERS_MAX):
+            yield
+            if (info := handle.info()).has_ended:
+                return
+            due_ms = self._broker.next_timer_ms()
+            if due_ms is None or due_ms > limit_ms:
+                when = "and no timer is set" if due_ms is None else f"within {within}"
+                raise AssertionError(f"{info.task_type} has not ended {when}: {info.state_reason}")
+            self.advance(timedelta(milliseconds=max(0, due_ms - self.clock.now_ms())))
+        raise RuntimeError(f"{TIMERS_MAX} timers have fired and the task has not ended: does it loop?")
+
     async def _drain(self, call_sync: CallPlain) -> list[Sent]:
         async with AsyncExitStack() as stack:
             for app in self._apps.values():
@@ -149,7 +185,10 @@ class AppUnderTest:
     # Inspecting tasks
 
     def tasks(self, task: AnyTask | str = "", *, status: str = "") -> list[Sent]:
-        """List submitted tasks, oldest first, optionally filtered by function or task type and status."""
+        """List submitted tasks, oldest first, optionally filtered by function or task type and status.
+
+        The members of chains and groups are listed, but the chains and groups are not.
+        """
         name = task if isinstance(task, str) else task.name
         found: list[TaskInfo] = []
         cursor = 0
@@ -159,7 +198,7 @@ class AppUnderTest:
             cursor = page.next_cursor
             if not cursor:
                 break
-        return [self._sent(each.task_id) for each in reversed(found)]
+        return [self._sent(each.task_id) for each in reversed(found) if each.queue != WORKFLOW_QUEUE]
 
     def assert_sent(self, task: AnyTask, /, *args: object, **kwargs: object) -> Sent:
         """Return the first task sent with these arguments, or fail. Omitted arguments match anything."""
@@ -215,8 +254,7 @@ class AppUnderTest:
             if not registry:
                 return ran
             await connection.request(_registration(registry))
-            claimed = await connection.request(Claim(1))
-            assert isinstance(claimed, Claimed)
+            claimed = await self._claim(connection)
             if claimed.tasks:
                 delivery = claimed.tasks[0]
                 entry = registry.get(delivery.task_type) or registry[FALLBACK_NAME]
@@ -228,6 +266,17 @@ class AppUnderTest:
                 return ran
             ran.append(self._sent(ids.to_text(delivery.task_id)))
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
+
+    async def _claim(self, connection: ClientConnection) -> Claimed:
+        claimed = await connection.request(Claim(1))
+        assert isinstance(claimed, Claimed)
+        due_ms = None if claimed.tasks else self._broker.next_timer_ms()
+        if due_ms is not None and due_ms <= self.clock.now_ms():
+            # The broker releases a large group over several ticks.
+            self.advance(0)
+            claimed = await connection.request(Claim(1))
+            assert isinstance(claimed, Claimed)
+        return claimed
 
     def _registry(self) -> dict[str, tuple[App, Definition]]:
         """Map each task type to its App and definition."""

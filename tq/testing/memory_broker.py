@@ -83,6 +83,14 @@ class MemoryBroker:
 
         self._in_thread(pass_time())
 
+    def next_timer_ms(self) -> int | None:
+        """Return the clock time of the next delay, retry, sleep, rate limit or timeout, if there is one."""
+
+        async def read() -> int | None:
+            return self._backend.next_due_ms()
+
+        return self._in_thread(read())
+
     # Internals
 
     def _run(self) -> None:
