@@ -15,6 +15,7 @@ nav:
       - Task lifecycle: lifecycle.md
   - How-to:
       - Write tasks: tasks.md
+      - Build workflows: workflows.md
       - Run workers: worker.md
       - Use FastAPI and SQLAlchemy: fastapi.md
       - Use Django: django.md
