@@ -95,9 +95,9 @@ STATE_OF_STATUS: dict[str, int] = {word: state for state, word in STATUS_OF_STAT
 
 LEGAL_TRANSITIONS: dict[int, frozenset[int]] = {
     SCHEDULED: frozenset({SCHEDULED, PENDING, BLOCKED, CANCELLED, EXPIRED, DEAD_LETTER}),
-    BLOCKED: frozenset({PENDING, SCHEDULED, CANCELLED, EXPIRED, DEAD_LETTER}),
+    BLOCKED: frozenset({PENDING, SCHEDULED, COMPLETED, CANCELLED, EXPIRED, DEAD_LETTER}),
     PENDING: frozenset({IN_PROGRESS, SCHEDULED, CANCELLED, EXPIRED}),
-    IN_PROGRESS: frozenset({PENDING, SCHEDULED, RETRYING, COMPLETED, DEAD_LETTER, CANCELLED}),
+    IN_PROGRESS: frozenset({PENDING, SCHEDULED, BLOCKED, RETRYING, COMPLETED, DEAD_LETTER, CANCELLED}),
     RETRYING: frozenset({PENDING, CANCELLED, EXPIRED}),
     COMPLETED: frozenset(),
     DEAD_LETTER: frozenset({PENDING}),
@@ -106,7 +106,8 @@ LEGAL_TRANSITIONS: dict[int, frozenset[int]] = {
 }
 """Allowed successors of each state. Only a manual retry leaves a final state.
 
-A debounced send postpones a scheduled or pending task.
+A debounced send postpones a scheduled or pending task. A chain or group is blocked until it ends, and so is a
+task that waits for a call or signal.
 """
 
 

@@ -39,6 +39,12 @@ def with_input(payload: bytes, input_mode: int, result: bytes, *, is_raw: bool) 
     return b"".join((bytes((_PAIR,)), array_header(arguments + 1), as_value(result, is_raw=is_raw), rest))
 
 
+def with_text_input(payload: bytes, input_mode: int, text: str) -> bytes:
+    """Like `with_input`, for a string: a msgpack `str` as an argument, or UTF-8 as the payload."""
+    value = msgpack.packb(text) if input_mode == AS_ARGUMENT else text.encode()
+    return with_input(payload, input_mode, value, is_raw=False)
+
+
 def _split_call(payload: bytes) -> tuple[int, bytes] | None:
     """Return the number of positional arguments and the bytes after their array's header."""
     payload = payload or _EMPTY_CALL

@@ -30,7 +30,9 @@ from tq.messages import (
     Push,
     Reply,
     Request,
+    Signal,
     Submit,
+    SubmitWorkflow,
 )
 from tq.protocol.operations import requests_where
 
@@ -38,7 +40,7 @@ STOPPING_RETRY_MS = 2_000
 """Roughly the duration of a restart."""
 
 _WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
-_RESOURCE_CHECKED = frozenset({GetTask, ListTasks, GetHealth, Import, KvGet, KvPut})
+_RESOURCE_CHECKED = frozenset({GetTask, ListTasks, GetHealth, Import, KvGet, KvPut, Signal, SubmitWorkflow})
 
 
 class Caller(NamedTuple):
@@ -159,8 +161,12 @@ class Service:
             self._on_fatal(error)
 
     def _handle_checked(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
-        """Start a request that the reply budget or the disk reserve affects."""
-        if isinstance(request, (GetTask, ListTasks, KvGet)):
+        """Start a request that the reply budget, the disk reserve or the depth limit affects."""
+        if isinstance(request, SubmitWorkflow):
+            if rejection := self._check_workflow(request):
+                answer(rejection)
+                return
+        elif isinstance(request, (GetTask, ListTasks, KvGet)):
             if self._replies is not None:
                 answer = partial(
                     self._replies.deliver, peer, partial(self._repeat_read, peer, request), answer
@@ -169,8 +175,9 @@ class Service:
             if isinstance(request, GetHealth):
                 answer = partial(_report_disk, self._disk, answer)
             elif rejection := self._disk.refuse_tasks():
-                if isinstance(request, KvPut):
-                    text = f"puts are rejected while {rejection.text}"
+                if isinstance(request, KvPut | Signal):
+                    refused = "puts" if isinstance(request, KvPut) else "signals"
+                    text = f"{refused} are rejected while {rejection.text}"
                     rejection = BrokerUnavailable(text, retry_after_ms=rejection.retry_after_ms)
                 answer(rejection)
                 return
@@ -193,6 +200,14 @@ class Service:
             return None
         # Duplicates add no tasks, and a client that resends must learn that they were accepted.
         return self._admission.refuse_submit(self._backend.count_new(tasks), depth)
+
+    def _check_workflow(self, request: SubmitWorkflow) -> TqError | None:
+        """Admit the whole workflow with its first part, so that it is never left waiting for space."""
+        if request.offset:
+            return None
+        rejection: TqError | None = None if self._disk is None else self._disk.refuse_tasks()
+        rejection = rejection or self._admission.refuse_submit(request.total, self._backend.depth)
+        return rejection if rejection and self._backend.count_new((request.nodes[0].task,)) else None
 
     async def call(self, caller: Caller, request: Request) -> Reply:
         """Await the reply to a request, or raise its TqError. Cancelling does not undo the request."""

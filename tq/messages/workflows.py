@@ -30,7 +30,7 @@ _Value: TypeAlias = Annotated[bytes, Bounds(0, limits.STEP_BYTES_MAX)]
 class ErrorHandler(NamedTuple):
     """A task to submit each time a chain or group fails. Its input is the failed task's id, as text.
 
-    Each run gets an id derived from `task.task_id`.
+    The first run has `task.task_id`, and later ones have ids derived from it.
     """
 
     task: TaskSpec

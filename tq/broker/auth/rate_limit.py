@@ -18,6 +18,7 @@ from tq.errors import RateLimited
 from tq.messages import (
     Request,
     Submit,
+    SubmitWorkflow,
 )
 from tq.protocol.operations import requests_where
 from tq.telemetry.logs import get_logger
@@ -93,6 +94,8 @@ class RateLimiter:
         if type(request) in UNMETERED:
             return None
         cost = max(1, len(request.tasks)) if isinstance(request, Submit) else 1
+        if isinstance(request, SubmitWorkflow):
+            cost = len(request.nodes)
         return self.charge(cost, name=name, rate_per_s=rate_per_s, address=address)
 
     def charge(self, cost: int, *, name: str, rate_per_s: float | None, address: str) -> RateLimited | None:

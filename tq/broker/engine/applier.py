@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
@@ -57,6 +57,7 @@ class _Batch(NamedTuple):
     metadata: dict[int, dict[str, str]]
     archived: dict[bytes, EndedRecord | None]
     kv_rows: dict[bytes, bytes | None]
+    member_results: dict[int, bytes]
 
 
 class WriteBuffer:
@@ -74,16 +75,23 @@ class WriteBuffer:
         """Start buffering. The store is up to date, and `sequence` is the last number assigned."""
         self._flushed_seq = sequence
 
-    def add(self, outcome: ApplyResult, kv_rows: Mapping[bytes, bytes | None]) -> None:
-        """Buffer the writes of an applied entry, of which `kv_rows` are the key-value store's."""
+    def add(self, outcome: ApplyResult, kv_rows: dict[bytes, bytes | None]) -> None:
+        """Buffer the writes of an applied entry. `kv_rows` is a new map of those that `kv_row` must see."""
         if not self._is_open:
             self._is_open = True
             # No copy is needed: nothing else mutates these containers.
             self._batches.append(
-                _Batch(outcome.writes, outcome.payloads, outcome.metadata, outcome.archived, dict(kv_rows))
+                _Batch(
+                    outcome.writes,
+                    outcome.payloads,
+                    outcome.metadata,
+                    outcome.archived,
+                    kv_rows,
+                    outcome.member_results,
+                )
             )
             return
-        rows, payloads, metadata, archived, buffered_kv_rows = self._batches[-1]
+        rows, payloads, metadata, archived, buffered_kv_rows, member_results = self._batches[-1]
         self._is_compactable = self._is_compactable or bool(outcome.ended)
         rows.pop()  # the previous META row, which this entry supersedes
         rows += outcome.writes
@@ -91,6 +99,7 @@ class WriteBuffer:
         metadata.update(outcome.metadata)
         archived.update(outcome.archived)
         buffered_kv_rows.update(kv_rows)
+        member_results.update(outcome.member_results)
 
     @property
     def buffered_rows(self) -> int:
@@ -140,6 +149,16 @@ class WriteBuffer:
             if row_key in batch.kv_rows:
                 return batch.kv_rows[row_key]
         return self._store.get(KV_TABLE, row_key)
+
+    def member_result(self, seq: int) -> bytes:
+        """Implements `Archive.member_result`."""
+        for batch in self._batches:
+            if seq in batch.member_results:
+                return batch.member_results[seq]
+        result = self._store.get(Table.RESULT, keys.seq_key(seq))
+        if result is None:
+            raise StoreDamaged(f"the result of task number {seq} is missing; run `tq-admin verify`")
+        return result
 
     def payloads(self, seqs: list[int]) -> dict[int, bytes]:
         """seq -> payload of live tasks."""
@@ -246,7 +265,7 @@ class Applier:
             self._buffered_since = self._loop.time()
             if self._timer is None:
                 self._timer = self._loop.call_later(FLUSH_DELAY_SECONDS_MAX, self._on_flush_timer)
-        self.buffer.add(outcome, self.machine.kv.rows)
+        self.buffer.add(outcome, self.machine.kv.rows | self.machine.state.workflows.rows)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
         return outcome

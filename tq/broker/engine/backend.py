@@ -32,6 +32,8 @@ from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.engine.worker_handlers import WorkerHandlers
+from tq.broker.engine.workflows.handlers import WorkflowHandlers
+from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.events import EventBus
 from tq.broker.machine.commands import (
     Tick,
@@ -228,6 +230,8 @@ class NativeBackend:
         return {
             **TaskHandlers(self._loop, self._proposer, self._limits, self._state).handlers(),
             **FlowHandlers(self._state, self._proposer).handlers(),
+            **WorkflowHandlers(self._proposer, self._limits).handlers(),
+            **WorkflowReader(self._applier.machine).handlers(),
             **self._workers.handlers(),
             **self._reader.handlers(),
             **self._searcher.handlers(),

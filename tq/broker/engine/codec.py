@@ -14,6 +14,7 @@ import msgpack
 
 from tq.broker.machine.commands import (
     COMMAND_CODES,
+    AddNodes,
     Command,
     DeleteTasks,
     ExpireFields,
@@ -25,10 +26,12 @@ from tq.broker.machine.commands import (
     PutSchedule,
     RaiseVersion,
     ReclaimFields,
+    RecordStep,
     SetQueueWeights,
     SettleTasks,
     SubmitTasks,
     UpdatePrefetch,
+    WaitForStep,
 )
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
@@ -37,7 +40,7 @@ from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
-from tq.messages import SettleItem
+from tq.messages import ErrorHandler, SettleItem, StepRef, WorkflowNode
 from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec
 
 ENTRY_FORMAT = 1
@@ -46,6 +49,7 @@ _SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "depende
 _SPEC_FLOW = TaskSpec._fields.index("flow")
 _SPEC_BASE_WIDTH = TaskSpec._fields.index("metadata") + 1
 _SPEC_ADDED_DEFAULTS = TaskSpec(b"", "")[_SPEC_BASE_WIDTH:]
+_NODE_ON_ERROR = WorkflowNode._fields.index("on_error")
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
 
 _pack = msgpack.Packer(autoreset=True).pack
@@ -106,6 +110,18 @@ def _decode_task_spec(row: list[Any]) -> TaskSpec:
     return TaskSpec(*row)
 
 
+def _decode_add_nodes(fields: list[Any]) -> AddNodes:
+    command = AddNodes(*fields)
+    caller = None if command.caller is None else StepRef(*command.caller)
+    return command._replace(nodes=tuple(map(_decode_node, fields[1])), caller=caller)
+
+
+def _decode_node(row: list[Any]) -> WorkflowNode:
+    if len(row) > _NODE_ON_ERROR and (handler := row[_NODE_ON_ERROR]) is not None:
+        row[_NODE_ON_ERROR] = ErrorHandler(_decode_task_spec(handler[0]), *handler[1:])
+    return WorkflowNode(_decode_task_spec(row[0]), *row[1:])
+
+
 def _decode_import(fields: list[Any]) -> ImportTasks:
     return ImportTasks(tuple(_decode_imported_task(task) for task in fields[0]))
 
@@ -135,6 +151,9 @@ def _decode_leases(rows: Iterable[Any]) -> tuple[tuple[bytes, int], ...]:
 
 _DECODERS: dict[type[Command], Callable[[list[Any]], Command]] = {
     SubmitTasks: _decode_submit,
+    AddNodes: _decode_add_nodes,
+    RecordStep: lambda fields: RecordStep(StepRef(*fields[0]), *fields[1:]),
+    WaitForStep: lambda fields: WaitForStep(StepRef(*fields[0]), *fields[1:]),
     OpenSession: _decode_open_session,
     UpdatePrefetch: lambda fields: UpdatePrefetch(fields[0], fields[1], *map(_decode_leases, fields[2:])),
     SettleTasks: lambda fields: SettleTasks(fields[0], tuple(SettleItem(*item) for item in fields[1])),

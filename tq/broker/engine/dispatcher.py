@@ -11,10 +11,12 @@ from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
+from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask
+from tq.broker.machine.workflows.rows import WorkflowRows
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
 from tq.limits import PREFETCH_WAIT_MS_MAX
@@ -48,6 +50,7 @@ class TaskDispatcher:
         """propose: adds a command to the next entry and ignores its reply."""
         self._loop = loop
         self._buffer = buffer
+        self._workflows = WorkflowRows(buffer.kv_row)
         self._registry = registry
         self._clock = clock
         self._propose = propose
@@ -227,6 +230,8 @@ class TaskDispatcher:
             payloads = self._buffer.payloads([task.seq for task in batch])
             for task in batch:
                 payload = payloads[task.seq]
+                if task.extras is not None and task.extras.member is not None:
+                    payload = delivered_payload(task.extras.member, payload, self._buffer.member_result)
                 chunk.append(self._delivery(task, payload))
                 budget -= len(payload)
                 if budget <= 0:
@@ -251,6 +256,7 @@ class TaskDispatcher:
             policy.max_retries,
             self._buffer.metadata(task.seq) if extras is not None and extras.has_metadata else {},
             lease.mode == PREFETCHED,
+            self._workflows.durable(task.seq).steps if extras is not None and extras.is_owner else 0,
         )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from tq.messages import ScheduleSpec, SettleItem
+from tq.messages import ScheduleSpec, SettleItem, StepRef, WorkflowNode
 from tq.task import EndedTask, TaskSpec
 
 
@@ -250,6 +250,40 @@ class SetQueueWeights(NamedTuple):
     weights: tuple[tuple[str, int], ...]
 
 
+class AddNodes(NamedTuple):
+    """See the SubmitWorkflow request. Reply: TaskRef, BadRequest or LeaseLost."""
+
+    workflow_id: bytes
+    nodes: tuple[WorkflowNode, ...]
+    offset: int
+    total: int
+    caller: StepRef | None = None
+
+
+class RecordStep(NamedTuple):
+    """See the SaveStep request. Reply: Step, BadRequest, PayloadTooLarge or LeaseLost."""
+
+    step: StepRef
+    value: bytes
+
+
+class WaitForStep(NamedTuple):
+    """See the AwaitStep request. Reply: Step, BadRequest or LeaseLost."""
+
+    step: StepRef
+    kind: int
+    timeout_ms: int = -1
+
+
+class AddSignal(NamedTuple):
+    """See the Signal request. Reply: TaskRef, TaskNotFound, InvalidStatus, BadRequest or PayloadTooLarge."""
+
+    task_id: bytes
+    name: str
+    signal_id: bytes
+    value: bytes
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -281,6 +315,10 @@ Command: TypeAlias = (
     | DeleteField
     | ExpireFields
     | ReclaimFields
+    | AddNodes
+    | RecordStep
+    | WaitForStep
+    | AddSignal
 )
 
 COMMAND_CODES: dict[type[Command], int] = {
@@ -314,6 +352,10 @@ COMMAND_CODES: dict[type[Command], int] = {
     RunSchedule: 38,
     RetireSchedule: 39,
     RemoveSchedule: 40,
+    AddNodes: 43,
+    RecordStep: 44,
+    WaitForStep: 45,
+    AddSignal: 46,
 }
 """Each command's code in the log. Codes are never reused."""
 
@@ -338,6 +380,10 @@ GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
     DeleteField: (KV_VERSION, "the key-value store"),
     ExpireFields: (KV_VERSION, "the key-value store"),
     ReclaimFields: (KV_VERSION, "the key-value store"),
+    AddNodes: (2, "a workflow"),
+    RecordStep: (2, "a durable step"),
+    WaitForStep: (2, "a durable step"),
+    AddSignal: (2, "a signal"),
 }
 """Commands added after version 1: the cluster version each needs, and the feature's name for errors."""
 

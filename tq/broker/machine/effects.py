@@ -57,6 +57,7 @@ class ApplyResult(NamedTuple):
     changed: every changed task, finished ones included, in order of first change.
     leased: (kind, milliseconds spent ready) for each new lease.
     attempts: unsuccessful attempts, with their tasks.
+    member_results: the results of tasks in workflows, by seq. They too serve reads.
     """
 
     replies: list[Reply | TqError]
@@ -69,3 +70,4 @@ class ApplyResult(NamedTuple):
     changed: list[LiveTask]
     leased: list[tuple[ReadyQueue, int]]
     attempts: list[tuple[LiveTask, Attempt]]
+    member_results: dict[int, bytes]

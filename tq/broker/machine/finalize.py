@@ -15,6 +15,7 @@ from tq.broker.machine.state import (
 )
 from tq.broker.machine.timers import UNIQUE
 from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.workflows.endings import on_task_ended
 from tq.broker.tables import Table
 from tq.ids import to_text
 from tq.task import (
@@ -57,7 +58,7 @@ def finish_task(
             state.dependents_budget -= len(dependents)
         for dependent in sorted(dependents.values(), key=_seq):
             if end == COMPLETED:
-                _on_dependency_completed(state, dependent)
+                on_dependency_completed(state, dependent)
             else:
                 stack.append((dependent, DEAD_LETTER, failed_dependency_reason(task.task_id, end), None))
 
@@ -86,7 +87,7 @@ def resolve_deferred(state: MachineState) -> None:
                 continue
             deferred.first_order = task.order + 1
             if deferred.end == COMPLETED:
-                _on_dependency_completed(state, task)
+                on_dependency_completed(state, task)
             else:
                 finish_task(state, task, DEAD_LETTER, reason=reason)
         state.write(Table.META, deferred.key, deferred.record() if deferred.tasks else None)
@@ -113,10 +114,12 @@ def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, leas
     state.ended.append(task)
     state.changed_counts[task.policy.kind.number] = task.policy.kind
     _archive(state, task, reason, lease)
-    if task.extras is not None:
-        _release_extras(state, task, task.extras, old)
-    if end == COMPLETED:
-        state.runs_ms.append(state.clock_ms - lease.started_ms if lease else 0)
+    if (extras := task.extras) is not None:
+        _release_extras(state, task, extras, old)
+        if extras.member is not None or extras.is_owner:
+            on_task_ended(state, task, extras)
+    if end == COMPLETED and lease is not None:  # a chain or group has none, and is not metered
+        state.runs_ms.append(state.clock_ms - lease.started_ms)
     elif end == DEAD_LETTER:
         state.failed_count += 1
 
@@ -146,7 +149,7 @@ def _archive(state: MachineState, task: LiveTask, reason: str, lease: Lease | No
         state.write(Table.INDEX, key, task.task_id)
 
 
-def _on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:
+def on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:
     extras = dependent.extras
     assert extras is not None, "a dependent has extras"
     extras.missing -= 1

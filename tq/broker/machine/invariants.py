@@ -67,7 +67,10 @@ def _check_task(state: MachineState, task: LiveTask) -> None:
         assert task.extras is not None, f"{name} is blocked by nothing"
         links = [one for one in state.dependents.values() if one.get(task.task_id) is task]
         deferred = sum(one.tasks.get(task.task_id) is task for one in state.deferred)
-        assert len(links) + deferred == task.extras.missing > 0, f"{name}: missing counts what it waits for"
+        missing = len(links) + deferred + task.extras.is_held
+        assert missing == task.extras.missing > 0, f"{name}: missing counts what it waits for"
+    else:
+        assert task.extras is None or not task.extras.is_held, f"{name}: a held task is blocked"
 
 
 def _check_ready(kind: ReadyQueue) -> None:

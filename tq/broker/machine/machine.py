@@ -7,7 +7,6 @@ clock. See `DESIGN.md`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 from tq.broker.machine.commands import (
     Command,
@@ -17,13 +16,15 @@ from tq.broker.machine.finalize import update_meter
 from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
-from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
 from tq.broker.machine.scheduler import assign_tasks
 from tq.broker.machine.schedules import SCHEDULE_PREFIX, ScheduleTable
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.wait_reason import wait_reason
+from tq.broker.machine.workflows import steps
+from tq.broker.machine.workflows import submit as workflow_submit
+from tq.broker.machine.workflows.passes import run_agenda
 from tq.broker.tables import Table
 from tq.task import COMPLETED
 
@@ -33,22 +34,20 @@ _HANDLERS = (
     | prefetch.HANDLERS
     | sessions.HANDLERS
     | settle.HANDLERS
+    | steps.HANDLERS
     | submit.HANDLERS
     | tick.HANDLERS
+    | workflow_submit.HANDLERS
 )
 
 MACHINE_KEY = "machine"
 """The key of the META row; see `MachineState.record`."""
 
 
-class StoredRows(Archive, KvRows, Protocol):
-    """What the machine reads on demand."""
-
-
 class Machine:
     """Only the applier mutates the machine. Others may read its state between entries, on the same thread."""
 
-    def __init__(self, stored: StoredRows) -> None:
+    def __init__(self, stored: Archive) -> None:
         self.state = MachineState(stored)
         self.kv = KeyValueStore(stored)
         self.schedules = ScheduleTable()
@@ -67,11 +66,15 @@ class Machine:
         state.begin_entry(index, now_ms)
         self.kv.begin_entry()
         replies = [self._handlers[type(command)](state, command) for command in commands]
+        if state.workflows.agenda:
+            run_agenda(state)
         assign_tasks(state)
         if state.runs_ms or state.failed_count:
             update_meter(state)
         changed = list(state.touched.values())
         self.kv.emit(state)
+        if state.workflows.has_changes:
+            state.workflows.emit(state.writes)
         _emit(state, changed)
         archived: dict[bytes, EndedRecord | None] = dict.fromkeys(state.deleted)
         archived.update(state.ended_records)
@@ -86,11 +89,12 @@ class Machine:
             changed,
             state.leased,
             state.attempts,
+            state.member_results,
         )
 
     def next_due_ms(self) -> int | None:
         """Return the log time at which a Tick next has work, or None if there are no timers."""
-        if self.state.deferred:
+        if self.state.deferred or self.state.workflows.agenda:
             return self.state.clock_ms
         timers, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
         if self.state.flow.timers and (keys := self.state.flow.next_due_ms()) is not None:

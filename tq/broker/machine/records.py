@@ -49,13 +49,39 @@ EXPIRY_SECOND_MAX = 2**32 - 1
 """The latest expiry that fits in an index key, in the year 2106."""
 
 
+class Member(NamedTuple):
+    """A task's place in a workflow; see "Workflows" in `DESIGN.md`.
+
+    parent_id, parent_seq: its chain, group or caller; empty and 0 for the root.
+    position: its number among the members of a chain or group, or the number of the call's step.
+    is_started: its turn has come. The task with `input_seq`, if not 0, then has its input.
+    """
+
+    role: int
+    parent_id: bytes
+    parent_seq: int
+    position: int
+    input_mode: int
+    is_result_used: bool
+    delay_ms: int
+    is_started: bool = False
+    input_seq: int = 0
+    is_input_raw: bool = False
+
+
+_MEMBER, _IS_OWNER = 8, 9
+"""Positions in an ExtrasRecord."""
+
+
 class TaskExtras:
     """Fields that most tasks do not use.
 
-    missing: the number of incomplete dependencies; recomputed on restore.
+    missing: the number of incomplete dependencies, plus one if it is held; recomputed on restore.
     has_metadata: whether delivery must read a metadata row from the store.
     is_suspect: it may have killed a worker; see "Prefetch" in `DESIGN.md`.
     keys: those that `flow` names, while the task is live; recomputed on restore.
+    is_owner: it has workflow rows; see `workflows.rows`.
+    is_held: it is blocked until its workflow releases it.
     """
 
     __slots__ = (
@@ -63,8 +89,11 @@ class TaskExtras:
         "expires_at_ms",
         "flow",
         "has_metadata",
+        "is_held",
+        "is_owner",
         "is_suspect",
         "keys",
+        "member",
         "missing",
         "result_ttl_ms",
         "schedule_at_ms",
@@ -81,6 +110,9 @@ class TaskExtras:
         result_ttl_ms: int = 0,
         is_suspect: bool = False,
         flow: Sequence[Any] | None = None,
+        member: Sequence[Any] | None = None,
+        is_owner: bool = False,
+        is_held: bool = False,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -90,11 +122,17 @@ class TaskExtras:
         self.result_ttl_ms = result_ttl_ms
         self.is_suspect = is_suspect
         self.flow = flow if flow is None or isinstance(flow, FlowSpec) else FlowSpec(*flow)
+        self.member = member if member is None or isinstance(member, Member) else Member(*member)
+        self.is_owner = is_owner
+        self.is_held = is_held
         self.keys: tuple[Key, ...] = ()
         self.missing = 0
 
     def record(self) -> ExtrasRecord:
         row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
+        if self.member is not None or self.is_owner:
+            workflow = (self.member, self.is_owner, self.is_held)
+            return (*row, self.result_ttl_ms, self.is_suspect, self.flow, *workflow)
         if self.flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, self.flow)  # noqa: RUF005  unpacking is slower
         return (*row, self.result_ttl_ms, self.is_suspect) if self.result_ttl_ms or self.is_suspect else row
@@ -217,6 +255,20 @@ class EndedRecord(NamedTuple):
     worker_id: str = ""
     token: int = 0
     started_ms: int = 0
+
+    @property
+    def member(self) -> Member | None:
+        row = self.extras[_MEMBER] if self.extras is not None and len(self.extras) > _MEMBER else None
+        return None if row is None else Member(*row)
+
+    @property
+    def is_owner(self) -> bool:
+        return self.extras is not None and len(self.extras) > _IS_OWNER and self.extras[_IS_OWNER]
+
+    @property
+    def has_parent(self) -> bool:
+        """Whether it is part of another task's workflow, with which it is kept and deleted."""
+        return (member := self.member) is not None and member.parent_seq != 0
 
     def expiry_key(self) -> tuple[int, int, int] | None:
         """Return the INDEX key that schedules this task's deletion, if it completed and has a result TTL.

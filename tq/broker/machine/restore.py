@@ -22,6 +22,7 @@ from tq.broker.machine.state import (
 )
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
 from tq.broker.machine.versions import BASE_VERSION, require_supported
+from tq.broker.machine.workflows.table import AGENDA_PREFIX
 from tq.broker.tables import Table
 from tq.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Counters
 
@@ -45,6 +46,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         state.add_deferred(DeferredDependents(*record))
     elif table is Table.META and key.startswith(FLOW_PREFIXES):
         restore_flow_row(state, key, record)
+    elif table is Table.META and key.startswith(AGENDA_PREFIX):
+        state.workflows.restore(*record)
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
@@ -190,6 +193,7 @@ def _parts(state: MachineState) -> Iterator[object]:
         yield session.session_id, session.record()
     for deferred in state.deferred:
         yield deferred.record(), list(deferred.tasks)
+    yield from state.workflows.agenda.items()
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())

@@ -17,11 +17,14 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.flow.control import FlowControl
+from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, TimerHeap
 from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.workflows.rows import RUNNING, Composite, Owner
+from tq.broker.machine.workflows.table import WorkflowTable
 from tq.broker.tables import Table
 from tq.errors import TqError
 from tq.messages import Reply
@@ -67,13 +70,17 @@ INDEX_CLASS: dict[int, int] = {
 """Task state -> the first byte of its index key."""
 
 
-class Archive(Protocol):
-    """The finished tasks, as of the previous entry."""
+class Archive(KvRows, Protocol):
+    """What the machine reads on demand, as of the previous entry: mainly the finished tasks."""
 
     def get(self, task_id: bytes) -> EndedRecord | None: ...
 
     def known(self, task_ids: Sequence[bytes]) -> Collection[bytes]:
         """Return the ids that `get` may find, using one batched look-up."""
+        ...
+
+    def member_result(self, seq: int) -> bytes:
+        """Return the result of a completed task that is part of a workflow."""
         ...
 
 
@@ -150,6 +157,7 @@ class MachineState:
         self.deferred: deque[DeferredDependents] = deque()
         self.deferred_by_dependency: dict[bytes, list[DeferredDependents]] = {}
         self.flow = FlowControl(self)
+        self.workflows = WorkflowTable(archive.kv_row)
         self.timers = TimerHeap()
         self.deadlines = LeaseDeadlines()
         self.meter: dict[int, MinuteCounts] = {}
@@ -175,6 +183,8 @@ class MachineState:
         self.effects: list[Effect] = []
         self.payloads: dict[int, bytes] = {}
         self.metadata: dict[int, dict[str, str]] = {}
+        self.member_results: dict[int, bytes] = {}
+        self.workflows.begin_entry()
         self.touched: dict[int, LiveTask] = {}
         self.ended: list[LiveTask] = []
         # For the meter: how long each completed task ran, and how many became dead letters.
@@ -371,6 +381,24 @@ class MachineState:
         if task_id not in self.archive_cache:
             self.archive_cache[task_id] = self.archive.get(task_id)
         return self.archive_cache[task_id]
+
+    # ------------------------------------------------------------ workflows
+
+    def store_member_result(self, task: LiveTask, result: bytes) -> None:
+        """Store a result that later commands may read."""
+        self.member_results[task.seq] = result
+        self.write(Table.RESULT, task.seq, result)
+
+    def find_result(self, seq: int) -> bytes:
+        return self.member_results[seq] if seq in self.member_results else self.archive.member_result(seq)
+
+    def begin_phase(self, owner: Owner, phase: int) -> None:
+        self.workflows.begin_phase(owner, phase, self.next_sequence())
+
+    def begin_run(self, composite: Composite) -> None:
+        """Start a chain or group, or make it look at all its members again."""
+        composite.failed_id, composite.failure = b"", ""
+        self.begin_phase(composite, RUNNING)
 
     @property
     def waiting(self) -> int:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from tq.broker.machine.flow.keys import Key
-from tq.broker.machine.records import PREFETCHED, LiveTask
+from tq.broker.machine.records import PREFETCHED, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
+from tq.broker.machine.workflows.waits import is_suspended
 from tq.ids import to_text
+from tq.messages.workflows import CALL, SLEEP
 from tq.parsing import format_rate
 from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED
 
@@ -20,6 +23,8 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     """Return the explanation. All pending tasks of one kind that use no flow control have the same one."""
     if task.state == PENDING:
         return _why_pending(state, task)
+    if task.extras is not None and (reason := _why_in_workflow(state, task, task.extras)):
+        return reason
     if task.state == SCHEDULED:
         return f"scheduled: due at {_format_time(task.due_ms)}"
     if task.state == RETRYING:
@@ -33,6 +38,32 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     if lease.mode == PREFETCHED:
         return f"prefetched by worker {lease.worker_id}, which starts or returns it within 0.1 s"
     return f"running on worker {lease.worker_id}, attempt {task.attempts}"
+
+
+def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) -> str:
+    """Return an empty string if no workflow is making the task wait."""
+    member, stored = extras.member, state.workflows.stored
+    owner = stored.owner(task.seq) if extras.is_owner else None
+    if isinstance(owner, Composite) and owner.missing:
+        return f"being submitted: {owner.staged:,} of {owner.staged + owner.missing:,} tasks have arrived"
+    if member is not None and not member.is_started:
+        return f"waiting for its turn in {to_text(member.parent_id)}"
+    if isinstance(owner, Composite):
+        failure = (
+            f"; it will fail, because {owner.failure}" if owner.phase == RUNNING and owner.failure else ""
+        )
+        return f"running: {owner.done:,} of {_pluralize(owner.total, 'task')} completed{failure}"
+    if not isinstance(owner, Durable) or not is_suspended(task, owner):
+        return ""
+    others = f", or for {_pluralize(len(owner.waits) - 1, 'other step')}" if len(owner.waits) > 1 else ""
+    return _describe_wait(stored.step(task.seq, owner.waits[0])) + others
+
+
+def _describe_wait(step: StepRecord) -> str:
+    if step.kind == CALL:
+        return f"waiting for the call {step.name!r}, task {to_text(step.child_id)}"
+    until = f" until {_format_time(step.due_ms)}" if step.due_ms else ""
+    return f"{'sleeping in' if step.kind == SLEEP else 'waiting for the signal'} {step.name!r}{until}"
 
 
 def _why_pending(state: MachineState, task: LiveTask) -> str:

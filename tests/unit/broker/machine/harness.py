@@ -43,6 +43,9 @@ class Rows:
     def kv_row(self, row_key: bytes) -> bytes | None:
         return self.tables[KV_TABLE].get(row_key)
 
+    def member_result(self, seq: int) -> bytes:
+        return self.tables[Table.RESULT][keys.seq_key(seq)]
+
     def copy(self) -> Rows:
         return Rows({table: dict(rows) for table, rows in self.tables.items()})
 

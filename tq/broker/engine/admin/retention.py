@@ -168,7 +168,7 @@ class OldTaskScanner:
         if value is None:
             return None
         record = unpack_ended(value)
-        is_skipped = self._honours_result_ttl and record.expiry_key() is not None
+        is_skipped = record.has_parent or (self._honours_result_ttl and record.expiry_key() is not None)
         return record.created_ms, max(search.now_ms, search.before_ms + 1) if is_skipped else record.ended_ms
 
 

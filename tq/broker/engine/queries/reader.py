@@ -75,8 +75,9 @@ class TaskReader:
             )
             return
         view, seq = live_view(self._machine, task, self._progress(task)), task.seq
+        member = None if task.extras is None else task.extras.member
         self._read(
-            lambda: self._views.complete(view, seq, whole=True, with_payload=with_payload),
+            lambda: self._views.complete(view, seq, whole=True, with_payload=with_payload, member=member),
             peer,
             task_id,
             answer,

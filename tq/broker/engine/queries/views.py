@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
+from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
+from tq.broker.machine.workflows.rows import WorkflowRows
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
-from tq.broker.tables import Table
+from tq.broker.tables import KV_TABLE, Table
+from tq.messages.workflows import TASK
 from tq.retry import DEFAULT_RETRY
-from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
+from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, DEAD_LETTER, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
 
 _NO_EXTRAS = TaskExtras()
 
@@ -105,13 +109,21 @@ class ViewReader:
         self._store = store
         self._kinds = kinds
 
-    def complete(self, view: TaskView, seq: int, *, whole: bool, with_payload: bool = False) -> TaskView:
+    def complete(
+        self,
+        view: TaskView,
+        seq: int,
+        *,
+        whole: bool,
+        with_payload: bool = False,
+        member: Member | None = None,
+    ) -> TaskView:
         """Add past attempts and the last error to a live view; `whole` adds metadata and payload size."""
         if has_past_attempts(view):
             past = self._attempts(seq)
             error = past[-1].error if past else ""
             view = view._replace(attempts=(past + view.attempts)[-ATTEMPTS_SHOWN_MAX:], error=error)
-        return self._with_body(view, seq, with_payload=with_payload) if whole else view
+        return self._with_body(view, seq, member, with_payload=with_payload) if whole else view
 
     def ended(
         self, task_id: bytes, *, whole: bool, with_payload: bool = False, with_result: bool = True
@@ -128,18 +140,34 @@ class ViewReader:
         past = self._attempts(record.seq) if record.counters is not None or record.state != COMPLETED else ()
         view = ended_view(task_id, record, kind, past)
         if record.state == COMPLETED and (with_result or whole):
-            result = self._store.get(Table.RESULT, keys.seq_key(record.seq)) or b""
+            result = self._result(record.seq)
             self._count(len(result))
             view = view._replace(result=result if with_result else None, result_bytes=len(result))
-        return self._with_body(view, record.seq, with_payload=with_payload) if whole else view
+        member = record.member
+        if record.state == DEAD_LETTER and member is not None and member.role != TASK:
+            view = view._replace(error=self._member_error(record.seq) or view.error)
+        return self._with_body(view, record.seq, member, with_payload=with_payload) if whole else view
+
+    def _member_error(self, seq: int) -> str:
+        """Return the last error of the task that made a chain or group fail, if it was dead-lettered."""
+        failed_id = WorkflowRows(partial(self._store.get, KV_TABLE)).composite(seq).failed_id
+        value = self._store.get(Table.ENDED, failed_id)
+        record = None if value is None else unpack_ended(value)
+        past = self._attempts(record.seq) if record is not None and record.state == DEAD_LETTER else ()
+        return past[-1].error if past else ""
+
+    def _result(self, seq: int) -> bytes:
+        return self._store.get(Table.RESULT, keys.seq_key(seq)) or b""
 
     def _attempts(self, seq: int) -> tuple[Attempt, ...]:
         rows = self._store.scan(Table.ATTEMPT, keys.attempt_key(seq, 0), keys.attempt_key(seq + 1, 0))
         return tuple(unpack_attempt(value) for _, value in rows)
 
-    def _with_body(self, view: TaskView, seq: int, *, with_payload: bool) -> TaskView:
+    def _with_body(self, view: TaskView, seq: int, member: Member | None, *, with_payload: bool) -> TaskView:
         key = keys.seq_key(seq)
         payload = self._store.get(Table.PAYLOAD, key) or b""
+        if member is not None:
+            payload = delivered_payload(member, payload, self._result)
         self._count(len(payload))
         return view._replace(
             metadata=unpack_metadata(self._store.get(Table.EXTRA, key)),

@@ -6,7 +6,9 @@ from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.workflows.waits import suspend
 from tq.broker.tables import Table
+from tq.limits import PASSED_RESULT_BYTES_MAX
 from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Settled, SettleItem
 from tq.retry import delay_ms
 from tq.task import (
@@ -43,12 +45,22 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
 
 def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
     lease = state.release(task)
-    if item.cause == DONE:
-        if item.result:
-            state.writes.append((Table.RESULT, task.seq, item.result))
-        finish_task(state, task, COMPLETED, lease=lease)
-    else:
-        resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
+    if item.cause != DONE:
+        if not (item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease)):
+            resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
+        return
+    if task.extras is not None and (member := task.extras.member) is not None:
+        if member.is_result_used and len(item.result) > PASSED_RESULT_BYTES_MAX:
+            error = (
+                f"its result of {len(item.result):,} bytes is too large to pass on: the limit is"
+                f" {PASSED_RESULT_BYTES_MAX:,}; store it elsewhere and return a reference"
+            )
+            resolve_attempt(state, task, lease, cause=FATAL, error=error)
+            return
+        state.store_member_result(task, item.result)
+    elif item.result:
+        state.writes.append((Table.RESULT, task.seq, item.result))
+    finish_task(state, task, COMPLETED, lease=lease)
 
 
 def resolve_attempt(

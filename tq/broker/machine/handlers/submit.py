@@ -9,13 +9,14 @@ from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
 from tq.broker.machine.handlers.settle import error_summary
-from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras
+from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import KIND_NUMBER_MAX, KINDS_MAX, CommandHandlers, MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.ids import to_text
 from tq.messages import Changed, Existing, Submitted
+from tq.messages.workflows import TASK
 from tq.task import (
     BLOCKED,
     COMPLETED,
@@ -62,7 +63,7 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
         if aliases:
             spec = spec._replace(dependencies=tuple(aliases.get(one, one) for one in spec.dependencies))
             aliases.pop(spec.task_id, None)
-        states.append(_add(state, spec))
+        states.append(add_task(state, spec))
     return Submitted(state.clock_ms, bytes(states), tuple(existing))
 
 
@@ -136,7 +137,8 @@ def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existi
     return None
 
 
-def _add(state: MachineState, spec: TaskSpec) -> int:
+def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) -> int:
+    """Create a task and return its state. Part of a workflow is created held."""
     # Hot path: one unpacking is cheaper than reading the fields by name.
     (
         task_id,
@@ -163,7 +165,7 @@ def _add(state: MachineState, spec: TaskSpec) -> int:
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
     extras = None
-    if due_ms or dependencies or expires_at_ms or unique_key or metadata or result_ttl_ms or flow:
+    if due_ms or dependencies or expires_at_ms or unique_key or metadata or result_ttl_ms or flow or member:
         if flow is not None and flow.debounce_ms:
             due_ms = max(due_ms, debounced_due_ms(flow, now_ms, now_ms))
         # Deleting a task frees its unique key, so it is kept at least as long as the key.
@@ -171,6 +173,8 @@ def _add(state: MachineState, spec: TaskSpec) -> int:
         extras = TaskExtras(
             dependencies, expires_at_ms, unique_key, due_ms, bool(metadata), result_ttl_ms, False, flow
         )
+        if member is not None:
+            extras.member, extras.is_owner, extras.is_held = member, member.role != TASK, True
     task = LiveTask(task_id, seq, policy, PENDING, now_ms, extras)
     if extras is None:
         state.add_task(task)
@@ -225,7 +229,7 @@ def find_failed_dependency(state: MachineState, task: LiveTask, extras: TaskExtr
 
 def link_dependencies(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
     """Register the task as a dependent of each dependency that is still live."""
-    extras.missing = 0
+    extras.missing = int(extras.is_held)
     for dependency in dict.fromkeys(extras.dependencies):
         found = state.live_tasks.get(dependency)
         if found is not None and found.seq < task.seq:

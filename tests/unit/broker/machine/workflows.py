@@ -1,0 +1,149 @@
+"""Shorthand for driving workflows in the machine, and a check of their rows."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import msgpack
+
+from tests.unit.broker.machine.scenario import Scenario, spec, task_id
+from tq.broker.engine.workflows.inputs import delivered_payload
+from tq.broker.machine.commands import AddNodes, AddSignal, RaiseVersion, RecordStep, WaitForStep
+from tq.broker.machine.workflows.rows import RUNNING, Composite
+from tq.broker.storage import keys
+from tq.broker.tables import KV_TABLE, Table
+from tq.messages import StepRef
+from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP, TASK
+from tq.task import COMPLETED, IN_PROGRESS, Cause
+from tq.workflow import Call, plan
+from tq.workflow import Composite as Tree
+
+NO_ARGUMENTS = msgpack.packb([[], {}])
+
+
+def call(number, *, input_mode=AS_ARGUMENT, is_raw=False, payload=NO_ARGUMENTS, **fields):
+    return Call(spec(number, **fields)._replace(payload=payload), input_mode, is_raw)
+
+
+def chain(number, *members, **fields):
+    return Tree(CHAIN, members, task_id=task_id(number), **fields)
+
+
+def group(number, *members, **fields):
+    return Tree(GROUP, members, task_id=task_id(number), **fields)
+
+
+def parts(root, caller=None):
+    return [AddNodes(*part) for part in plan(root, lambda: b"", caller)]
+
+
+class Workflows(Scenario):
+    """A scenario with one worker."""
+
+    def __init__(self, capacity=100):
+        super().__init__()
+        self._signal_ids = count(1)
+        self.apply(RaiseVersion(2))
+        self.open(capacity=capacity)
+
+    def apply(self, *commands):
+        outcome = super().apply(*commands)
+        if self.node.check_each:
+            check_workflows(self.node)
+        return outcome
+
+    def reply(self, command):
+        return self.apply(command).replies[0]
+
+    def send(self, root, caller=None):
+        return [self.reply(part) for part in parts(root, caller)][-1]
+
+    def finish(self, number, value=None):
+        self.settle(number, result=msgpack.packb(value))
+
+    def fail(self, number):
+        self.settle(number, cause=Cause.FATAL, error="ValueError: broken")
+
+    def suspend(self, number):
+        self.settle(number, cause=Cause.SNOOZED, delay_ms=0)
+
+    def drain_agenda(self):
+        """Tick until no pass is left, and return how many entries that took."""
+        entries = 0
+        while self.machine.state.workflows.agenda:
+            self.wait(1)
+            entries += 1
+        return entries
+
+    def ref(self, number, name, occurrence=1):
+        return StepRef(task_id(number), self.token(number), name, occurrence)
+
+    def save(self, number, name, value=b"", occurrence=1):
+        return self.reply(RecordStep(self.ref(number, name, occurrence), value))
+
+    def wait_for(self, number, kind, name, timeout_ms=-1, occurrence=1):
+        return self.reply(WaitForStep(self.ref(number, name, occurrence), kind, timeout_ms))
+
+    def signal(self, number, name, value=b"", signal_id=None):
+        return self.reply(
+            AddSignal(task_id(number), name, task_id(signal_id or next(self._signal_ids)), value)
+        )
+
+    def running(self):
+        tasks = self.machine.state.live_tasks.values()
+        return sorted(int.from_bytes(task.task_id) for task in tasks if task.state == IN_PROGRESS)
+
+    def payload(self, number):
+        """What a worker would receive."""
+        task, rows = self.task(number), self.node.rows
+        stored = rows.tables[Table.PAYLOAD][keys.seq_key(task.seq)]
+        member = task.extras and task.extras.member
+        return delivered_payload(member, stored, rows.member_result) if member else stored
+
+    def arguments(self, number):
+        return msgpack.unpackb(self.payload(number))[0]
+
+    def result(self, number):
+        assert self.state(number) == COMPLETED
+        return msgpack.unpackb(self.node.rows.member_result(self.record(number).seq))
+
+    def owner(self, number):
+        task = self.machine.state.live_tasks.get(task_id(number)) or self.record(number)
+        return self.machine.state.workflows.stored.owner(task.seq)
+
+    def is_empty(self):
+        """Whether nothing is stored about any task."""
+        tables = self.node.rows.tables
+        stored = (Table.LIVE, Table.ENDED, Table.PAYLOAD, Table.RESULT, Table.ATTEMPT, Table.INDEX, KV_TABLE)
+        return not any(tables[table] for table in stored) and list(tables[Table.META]) == [b"machine"]
+
+
+def check_workflows(node):
+    """Assert that each unfinished chain and group counts its members correctly and is not stuck."""
+    state = node.machine.state
+    stored = state.workflows.stored
+    for task in state.live_tasks.values():
+        owner = stored.owner(task.seq) if task.extras and task.extras.is_owner else None
+        if not isinstance(owner, Composite):
+            continue
+        children = [stored.child(owner.seq, position) for position in range(owner.members)]
+        assert (owner.done, owner.total) == _progress(node, owner)
+        if owner.phase == RUNNING:
+            assert owner.active == sum(
+                child.task_id in state.live_tasks for child in children[: owner.cursor]
+            )
+        is_waiting = owner.active or not task.extras.member.is_started
+        assert is_waiting or owner.seq in state.workflows.agenda, "it waits for something or has work to do"
+
+
+def _progress(node, owner):
+    state, done, total = node.machine.state, 0, 0
+    for position in range(owner.members):
+        child = state.workflows.stored.child(owner.seq, position)
+        live, record = state.live_tasks.get(child.task_id), node.rows.get(child.task_id)
+        if (live.extras.member if live else record.member).role == TASK:
+            done, total = done + (live is None and record.state == COMPLETED), total + 1
+        else:
+            nested = _progress(node, state.workflows.stored.owner(child.seq))
+            done, total = done + nested[0], total + nested[1]
+    return done, total

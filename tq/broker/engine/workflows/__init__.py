@@ -1,0 +1,1 @@
+"""Requests that submit, advance and read workflows."""

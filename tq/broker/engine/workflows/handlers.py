@@ -1,0 +1,71 @@
+"""Handles requests that submit workflows, save steps and send signals by proposing the matching command."""
+
+from __future__ import annotations
+
+from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.engine.depth_limits import DepthLimits
+from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.proposer import Proposer
+from tq.broker.machine.commands import AddNodes, AddSignal, RecordStep, WaitForStep
+from tq.errors import BadRequest, TqError
+from tq.limits import BATCH_DEPENDENCIES_MAX
+from tq.messages import AwaitStep, SaveStep, Signal, SubmitWorkflow
+from tq.messages.workflows import TASK
+from tq.workflow import check_node, node_bytes
+
+
+class WorkflowHandlers:
+    def __init__(self, proposer: Proposer, limits: DepthLimits) -> None:
+        self._proposer = proposer
+        self._limits = limits
+
+    def handlers(self) -> HandlerTable:
+        return {
+            SubmitWorkflow: self._submit,
+            SaveStep: self._save,
+            AwaitStep: self._await,
+            Signal: self._signal,
+        }
+
+    def _submit(self, peer: Peer, request: SubmitWorkflow, answer: ReplyCallback) -> None:
+        nodes = request.nodes
+        dependencies = sum([len(node.task.dependencies) for node in nodes])
+        refusal = _check_part(request, dependencies) or next(filter(None, map(check_node, nodes)), None)
+        if refusal is not None:
+            answer(refusal)
+            return
+        # Refusing a later part would leave the earlier ones to fill the queue.
+        if self._limits.is_enabled and not request.offset:
+            admitted = self._limits.admit([node.task for node in nodes], answer)
+            if isinstance(admitted, TqError):
+                answer(admitted)
+                return
+            answer = admitted
+        size = sum(map(node_bytes, nodes))
+        self._proposer.add(
+            AddNodes(*request), answer, tasks=2 * len(nodes) + dependencies, size=size, new=len(nodes)
+        )
+
+    def _save(self, peer: Peer, request: SaveStep, answer: ReplyCallback) -> None:
+        self._proposer.add(RecordStep(*request), answer, size=len(request.value))
+
+    def _await(self, peer: Peer, request: AwaitStep, answer: ReplyCallback) -> None:
+        self._proposer.add(WaitForStep(*request), answer)
+
+    def _signal(self, peer: Peer, request: Signal, answer: ReplyCallback) -> None:
+        self._proposer.add(AddSignal(*request), answer, size=len(request.value))
+
+
+def _check_part(request: SubmitWorkflow, dependencies: int) -> TqError | None:
+    first = request.nodes[0]
+    if request.offset + len(request.nodes) > request.total:
+        return BadRequest(f"offset and nodes add up to more than the total of {request.total}")
+    if dependencies > BATCH_DEPENDENCIES_MAX:
+        return BadRequest(f"nodes: {dependencies} dependencies in total; 0 to {BATCH_DEPENDENCIES_MAX}")
+    if request.offset:
+        return None
+    if first.task.task_id != request.workflow_id or first.parent_id is not None:
+        return BadRequest("nodes[0] must be the root: it has the workflow's id and no parent")
+    if first.role == TASK and request.total > 1:
+        return BadRequest("the root of several nodes must be a chain or group")
+    return None

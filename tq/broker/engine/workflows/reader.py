@@ -1,0 +1,166 @@
+"""Reads workflow trees and steps. Each page is a bounded number of point look-ups, done on the loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.machine.machine import Machine
+from tq.broker.machine.records import EndedRecord, LiveTask, Member
+from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.rows import Composite, Durable, Owner, StepRecord
+from tq.broker.machine.workflows.steps import find_leased, step_view
+from tq.errors import TaskNotFound, TqError
+from tq.ids import to_text
+from tq.limits import PAGE_STEPS_MAX, PAYLOAD_BYTES_MAX
+from tq.messages import GetWorkflow, ListSteps, LoadSteps, NodeView, Step, StepPage, WorkflowTree
+from tq.messages.workflows import CALL, DONE, FAILED, TASK, WAITING
+from tq.task import COMPLETED
+
+PAGE_BYTES_MAX = 2 * 1024 * 1024
+"""Value bytes read per page of steps, which the last value may exceed."""
+
+
+class WorkflowReader:
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._state = machine.state
+        self._archive = machine.state.archive
+        self._rows = machine.state.workflows.stored
+
+    def handlers(self) -> HandlerTable:
+        return {GetWorkflow: self._get, ListSteps: self._list_steps, LoadSteps: self._load_steps}
+
+    def _find(self, task_id: bytes) -> LiveTask | EndedRecord | None:
+        return self._state.live_tasks.get(task_id) or self._archive.get(task_id)
+
+    def _owner(self, task: LiveTask | EndedRecord) -> Owner | None:
+        is_owner = task.is_owner if isinstance(task, EndedRecord) else task.extras and task.extras.is_owner
+        return self._rows.owner(task.seq) if is_owner else None
+
+    # ------------------------------------------------------------ trees
+
+    def _get(self, peer: Peer, request: GetWorkflow, answer: ReplyCallback) -> None:
+        task = self._find(request.task_id)
+        if task is None:
+            answer(_not_found(request.task_id))
+            return
+        member = _member(task)
+        nodes = self._walk(request.task_id, task, request.offset, request.members_max, request.nodes_max)
+        answer(WorkflowTree(tuple(nodes), member.parent_id or None if member is not None else None))
+
+    def _walk(
+        self, task_id: bytes, task: LiveTask | EndedRecord, offset: int, members_max: int, nodes_max: int
+    ) -> list[NodeView]:
+        """List the tree depth first. Calls can nest without limit, so this keeps its own stack."""
+        owner = self._owner(task)
+        nodes = [self._view(task_id, task, owner, 0, "")]
+        stack = [self._children(owner, offset, members_max)]
+        while stack and len(nodes) < nodes_max:
+            task_id, step_name = next(stack[-1], (b"", ""))
+            found = self._find(task_id) if task_id else None
+            if found is None:
+                stack.pop()
+                continue
+            owner = self._owner(found)
+            nodes.append(self._view(task_id, found, owner, len(stack), step_name))
+            stack.append(self._children(owner, 0, members_max))
+        return nodes
+
+    def _children(self, owner: Owner | None, offset: int, limit: int) -> Iterator[tuple[bytes, str]]:
+        """Yield (task id, step name)."""
+        if owner is None:
+            return
+        for position in islice(range(offset, owner.members), limit):
+            child = self._rows.child(owner.seq, position)
+            yield child.task_id, self._rows.step(owner.seq, child.step).name if owner.role == TASK else ""
+
+    def _view(
+        self, task_id: bytes, task: LiveTask | EndedRecord, owner: Owner | None, depth: int, step_name: str
+    ) -> NodeView:
+        if isinstance(task, EndedRecord):
+            kind, reason = self._state.kinds_by_number[task.kind], task.reason or "completed"
+            started_ms, ended_ms = task.started_ms, task.ended_ms
+        else:
+            kind, reason = task.policy.kind, self._machine.wait_reason(task)
+            started_ms, ended_ms = task.lease.started_ms if task.lease else 0, 0
+        view = NodeView(
+            task_id,
+            depth,
+            TASK if owner is None else owner.role,
+            kind.task_type,
+            task.state,
+            reason,
+            members=0 if owner is None else owner.members,
+            done=int(task.state == COMPLETED),
+            steps=owner.steps if isinstance(owner, Durable) else 0,
+            step_name=step_name,
+            started_ms=started_ms,
+            ended_ms=ended_ms,
+        )
+        if isinstance(owner, Composite):
+            return view._replace(done=owner.done, total=owner.total, failed_id=owner.failed_id or None)
+        return view
+
+    # ------------------------------------------------------------ steps
+
+    def _list_steps(self, peer: Peer, request: ListSteps, answer: ReplyCallback) -> None:
+        task = self._find(request.task_id)
+        if task is None:
+            answer(_not_found(request.task_id))
+        else:
+            answer(self._page(task, request.offset, request.value_bytes_max))
+
+    def _load_steps(self, peer: Peer, request: LoadSteps, answer: ReplyCallback) -> None:
+        task = find_leased(self._state, request.task_id, request.token)
+        if isinstance(task, TqError):
+            answer(task)
+            return
+        page = self._page(task, request.offset, PAYLOAD_BYTES_MAX)
+        # The task must ask for a signal that came early, so that the broker knows it has been received.
+        steps = [step if step.is_awaited else step._replace(state=WAITING, value=None) for step in page.steps]
+        answer(page._replace(steps=tuple(steps)))
+
+    def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
+        owner = self._owner(task)
+        if not isinstance(owner, Durable):
+            return StepPage((), 0)
+        steps: list[Step] = []
+        budget = PAGE_BYTES_MAX
+        for number in islice(range(offset, owner.steps), PAGE_STEPS_MAX):
+            step = self._step(owner.seq, number, value_bytes_max)
+            budget -= len(step.value or b"")
+            steps.append(step if step.value_bytes <= value_bytes_max else step._replace(value=None))
+            if budget <= 0:
+                break
+        return StepPage(tuple(steps), owner.steps)
+
+    def _step(self, seq: int, number: int, value_bytes_max: int) -> Step:
+        step = self._rows.step(seq, number)
+        if step.value_bytes > value_bytes_max:
+            return step_view(step)
+        if step.kind == CALL and step.state != FAILED:
+            return self._call(step)
+        return step_view(step, self._rows.read(rows.value_key(seq, number)))
+
+    def _call(self, step: StepRecord) -> Step:
+        """Report the child's present state, which the calling task may not have seen yet."""
+        view, child = step_view(step), self._find(step.child_id)
+        if not isinstance(child, EndedRecord):
+            return view
+        if child.state != COMPLETED:
+            return view._replace(state=FAILED, ended_ms=child.ended_ms, error=child.reason)
+        result = self._archive.member_result(child.seq)
+        return view._replace(state=DONE, value=result, value_bytes=len(result), ended_ms=child.ended_ms)
+
+
+def _member(task: LiveTask | EndedRecord) -> Member | None:
+    if isinstance(task, EndedRecord):
+        return task.member
+    return None if task.extras is None else task.extras.member
+
+
+def _not_found(task_id: bytes) -> TaskNotFound:
+    return TaskNotFound(f"no task {to_text(task_id)}; it was never submitted, or it has been purged")

@@ -1,0 +1,117 @@
+"""Takes finished tasks out of the archive, to retry or to delete them."""
+
+from __future__ import annotations
+
+from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
+from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
+from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
+from tq.broker.machine.workflows.rows import DELETING
+from tq.broker.tables import Table
+from tq.errors import InvalidStatus, TqError
+from tq.ids import to_text
+from tq.messages import TaskRef
+from tq.messages.workflows import TASK
+from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, PENDING, STATUS_OF_STATE
+
+
+def revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
+    """Make a finished task live again. `workflows.resume` calls this and updates its workflow."""
+    kind = state.kinds_by_number[record.kind]
+    max_retries = record.max_retries if max_retries < 0 else max_retries
+    policy = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
+    extras = extras_from_record(record.extras)
+    task = LiveTask(task_id, record.seq, policy, PENDING, record.created_ms, extras)
+    if extras is not None:
+        failed_dependency = find_failed_dependency(state, task, extras)
+        if failed_dependency:
+            return InvalidStatus(
+                f"task {to_text(task_id)} cannot run: {failed_dependency}; retry that one first"
+            )
+        if extras.unique_key and not _acquire_key(state, task_id, extras.unique_key):
+            return _key_is_taken(state, task_id, extras.unique_key)
+        _hold_again(state, extras)
+        link_dependencies(state, task, extras)
+        # A manual retry ignores the original schedule and expiry.
+        extras.expires_at_ms, extras.schedule_at_ms = 0, 0
+        if extras.missing:
+            task.state = BLOCKED
+    task.order = state.next_sequence()
+    task.attempts = record.attempts
+    # If the task finished in this same entry, its old index row is still in the store.
+    earlier = state.touched.get(record.seq)
+    task.indexed_class = earlier.indexed_class if earlier is not None else 0
+    _unarchive(state, task_id, record)
+    if extras is not None and extras.flow is not None:
+        state.flow.add(task, is_new=False)
+    state.add_task(task)
+    task.updated_ms = state.clock_ms
+    return TaskRef(task_id, task.state)
+
+
+def _hold_again(state: MachineState, extras: TaskExtras) -> None:
+    """A chain or group is always held, and its members are until it starts them."""
+    member = extras.member
+    if member is None:
+        extras.is_held = False
+        return
+    has_to_wait = member.parent_seq != 0 and state.workflows.owner(member.parent_seq).role != TASK
+    extras.member = member._replace(
+        is_started=not has_to_wait, delay_ms=0 if member.is_started else member.delay_ms
+    )
+    extras.is_held = has_to_wait or member.role != TASK
+
+
+def _acquire_key(state: MachineState, task_id: bytes, key: str) -> bool:
+    """Keep or acquire the unique key for a retried task. Return False if another task owns it."""
+    held = state.unique.get(key)
+    if held is not None and held.task_id == task_id:
+        return True
+    if held is not None and (held.task_id in state.live_tasks or held.until_ms > state.clock_ms):
+        return False
+    state.unique[key] = UniqueKeyOwner(task_id, 0)
+    state.write(Table.UNIQUE, key, state.unique[key])
+    return True
+
+
+def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatus:
+    held = state.unique[key]
+    other = state.live_tasks.get(held.task_id)
+    why = "has ended, and the key's time-to-live has not passed"
+    if other is not None:
+        why = f"is {STATUS_OF_STATE[other.state]}"
+    return InvalidStatus(
+        f"task {to_text(task_id)} has the unique key {key!r},"
+        f" which now belongs to task {to_text(held.task_id)},"
+        f" and that one {why}; retry this one later, or submit its work without the key"
+    )
+
+
+def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
+    """Remove a finished task from the archive and its counts."""
+    kind = state.kinds_by_number[record.kind]
+    kind.counts[record.state] -= 1
+    state.totals[record.state] -= 1
+    state.changed_counts[record.kind] = kind
+    # A task that finished in this entry has no rows yet; deleting them is harmless.
+    state.ended_records.pop(task_id, None)
+    state.write(Table.ENDED, task_id, None)
+    state.write(Table.INDEX, (INDEX_CLASS[record.state], record.kind, record.seq), None)
+    if record.extras is not None and (key := record.expiry_key()):
+        state.write(Table.INDEX, key, None)
+    state.deleted[task_id] = None
+
+
+def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
+    """Delete a finished task and its rows. Its members and steps follow, in this entry or later ones."""
+    _unarchive(state, task_id, record)
+    key = record.extras[2] if record.extras is not None else ""
+    if key and key in state.unique and state.unique[key].task_id == task_id:
+        del state.unique[key]
+        state.write(Table.UNIQUE, key, None)
+    for table in (Table.PAYLOAD, Table.RESULT, Table.EXTRA):
+        state.write(table, record.seq, None)
+    # A successful last attempt writes no row and evicts none, so one extra old row may remain.
+    for number in range(max(1, record.attempts - ATTEMPTS_SHOWN_MAX), record.attempts + 1):
+        state.write(Table.ATTEMPT, (record.seq, number), None)
+    if record.is_owner:
+        state.begin_phase(state.workflows.owner(record.seq), DELETING)

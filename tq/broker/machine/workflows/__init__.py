@@ -1,0 +1,1 @@
+"""Chains, groups, durable steps and signals. See "Workflows" in `../DESIGN.md`."""

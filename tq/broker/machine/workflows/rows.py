@@ -1,0 +1,225 @@
+"""The rows of workflows. Like those of the key-value store, they are in KV_TABLE and are read on demand.
+
+Each begins with `w` and the seq of its owner: a chain, a group, or a task that has steps or signals.
+
+    o                              -> Composite or Durable
+    m | position                   -> Child
+    e                              -> the ErrorHandler of a chain or group
+    g | number                     -> a chunk of a group's result, while it is being collected
+    s | number                     -> StepRecord
+    v | number                     -> the step's value
+    n | kind | occurrence | name   -> the step's number
+    q | name                       -> the last occurrence that received a signal
+    i | signal id                  -> the step's number
+
+Members and steps are numbered from 0, so the machine can visit them in order without a scan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from operator import attrgetter
+from struct import Struct
+from typing import Any, NamedTuple
+
+import msgpack
+
+from tq.messages.workflows import TASK, WAITING
+
+_KEY = Struct(">2sQc")
+_NUMBERED_KEY = Struct(">2sQcI")
+_NAME_KEY = Struct(">2sQcBI")
+_PREFIX = b"\xffw"
+
+IDLE, REVIVING, RUNNING, COLLECTING, CANCELLING, DELETING = range(6)
+"""Phases. Each but IDLE is one pass over the owner's members, and `cursor` is how far it has come."""
+
+
+@dataclass(slots=True)
+class Owner:
+    """parent_seq: the owner that this task is a member of, or 0.
+    origin_seq: the outermost workflow or calling task, which is older than everything below it.
+    """
+
+    role: int
+    task_id: bytes
+    seq: int
+    parent_seq: int
+    origin_seq: int
+    members: int = 0
+    phase: int = IDLE
+    cursor: int = 0
+
+
+@dataclass(slots=True)
+class Composite(Owner):
+    """A chain or group.
+
+    root_seq, depth: the root of the submitted tree, and the distance from it.
+    staged, missing: the nodes that have arrived and have yet to; only for the root.
+    active: the unfinished members before the cursor, while RUNNING.
+    done, total: the completed and all tasks below it, not counting chains and groups.
+    failed_id, failure: the first task that failed in this run, and a description.
+    failures: how often it has been dead-lettered.
+    chunks, collected_bytes: the part of its result that has been collected.
+    """
+
+    root_seq: int = 0
+    depth: int = 0
+    staged: int = 0
+    missing: int = 0
+    active: int = 0
+    done: int = 0
+    total: int = 0
+    failed_id: bytes = b""
+    failure: str = ""
+    failures: int = 0
+    chunks: int = 0
+    collected_bytes: int = 0
+
+
+@dataclass(slots=True)
+class Durable(Owner):
+    """A task with steps or signals. Its members are the children of its calls.
+
+    steps: all its step rows. reached, signals: those that it has asked for, and the signals sent to it.
+    retries: how often it has been retried manually.
+    waits, token: the steps that it waits for, and the lease under which it asked for them.
+    is_woken: one of them got its outcome before the task was suspended.
+    due_ms: when the current suspension ends; 0 for no deadline.
+    """
+
+    steps: int = 0
+    reached: int = 0
+    signals: int = 0
+    value_bytes: int = 0
+    retries: int = 0
+    waits: tuple[int, ...] = ()
+    token: int = 0
+    is_woken: bool = False
+    due_ms: int = 0
+
+
+class Child(NamedTuple):
+    """step: the number of the call that sent it, if its parent is a Durable."""
+
+    task_id: bytes
+    seq: int
+    is_raw: bool
+    step: int = 0
+
+
+class StepRecord(NamedTuple):
+    """A step without its value; see `Step`. A call has the state that its task was last told.
+
+    retries: the owner's count when it last asked for the step.
+    failed_at: the owner's `reached` when it was told of the child's failure.
+    """
+
+    kind: int
+    name: str
+    occurrence: int
+    created_ms: int
+    state: int = WAITING
+    ended_ms: int = 0
+    due_ms: int = 0
+    value_bytes: int = -1
+    is_awaited: bool = True
+    signal_id: bytes = b""
+    child_id: bytes = b""
+    child_seq: int = 0
+    retries: int = 0
+    failed_at: int = 0
+    error: str = ""
+
+
+_VALUES_OF: dict[type[Owner], Callable[[Owner], object]] = {
+    kind: attrgetter(*[each.name for each in fields(kind)]) for kind in (Composite, Durable)
+}
+
+
+def pack(value: object) -> bytes:
+    row: bytes = msgpack.packb(value)
+    return row
+
+
+def pack_owner(owner: Owner) -> bytes:
+    return pack(_VALUES_OF[type(owner)](owner))
+
+
+def unpack(row: bytes) -> Any:
+    return msgpack.unpackb(row, use_list=False)
+
+
+def owner_key(seq: int) -> bytes:
+    return _KEY.pack(_PREFIX, seq, b"o")
+
+
+def child_key(seq: int, position: int) -> bytes:
+    return _NUMBERED_KEY.pack(_PREFIX, seq, b"m", position)
+
+
+def handler_key(seq: int) -> bytes:
+    return _KEY.pack(_PREFIX, seq, b"e")
+
+
+def chunk_key(seq: int, number: int) -> bytes:
+    return _NUMBERED_KEY.pack(_PREFIX, seq, b"g", number)
+
+
+def step_key(seq: int, number: int) -> bytes:
+    return _NUMBERED_KEY.pack(_PREFIX, seq, b"s", number)
+
+
+def value_key(seq: int, number: int) -> bytes:
+    return _NUMBERED_KEY.pack(_PREFIX, seq, b"v", number)
+
+
+def name_key(seq: int, kind: int, name: str, occurrence: int) -> bytes:
+    return _NAME_KEY.pack(_PREFIX, seq, b"n", kind, occurrence) + name.encode()
+
+
+def last_signal_key(seq: int, name: str) -> bytes:
+    return _KEY.pack(_PREFIX, seq, b"q") + name.encode()
+
+
+def signal_id_key(seq: int, signal_id: bytes) -> bytes:
+    return _KEY.pack(_PREFIX, seq, b"i") + signal_id
+
+
+class WorkflowRows:
+    """Decodes the rows that `read` returns. A missing row that another one refers to is an AssertionError."""
+
+    def __init__(self, read: Callable[[bytes], bytes | None]) -> None:
+        self.read = read
+
+    def require(self, key: bytes) -> bytes:
+        row = self.read(key)
+        assert row is not None, f"workflow row {key.hex()} is missing"
+        return row
+
+    def owner(self, seq: int) -> Owner:
+        values = unpack(self.require(owner_key(seq)))
+        return Durable(*values) if values[0] == TASK else Composite(*values)
+
+    def composite(self, seq: int) -> Composite:
+        owner = self.owner(seq)
+        assert isinstance(owner, Composite), f"task number {seq} is not a chain or group"
+        return owner
+
+    def durable(self, seq: int) -> Durable:
+        owner = self.owner(seq)
+        assert isinstance(owner, Durable), f"task number {seq} is a chain or group"
+        return owner
+
+    def child(self, seq: int, position: int) -> Child:
+        return Child(*unpack(self.require(child_key(seq, position))))
+
+    def step(self, seq: int, number: int) -> StepRecord:
+        return StepRecord(*unpack(self.require(step_key(seq, number))))
+
+    def number(self, key: bytes) -> int | None:
+        """Read a row that holds one number."""
+        row = self.read(key)
+        return None if row is None else int(unpack(row))

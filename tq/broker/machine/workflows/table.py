@@ -1,0 +1,115 @@
+"""Holds the workflow rows that the current entry has changed, and the owners that have work to do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from tq.broker.machine.effects import RowValue
+from tq.broker.machine.workflows.rows import (
+    IDLE,
+    Composite,
+    Owner,
+    WorkflowRows,
+    chunk_key,
+    owner_key,
+    pack_owner,
+)
+from tq.broker.tables import KV_TABLE, Table
+
+AGENDA_PREFIX = "workflow/"
+"""Prefix of the META keys of the agenda. They sort in its order."""
+
+
+class WorkflowTable(WorkflowRows):
+    """The rows as handlers see them. Code outside `Machine.apply` must read `stored` instead.
+
+    rows: those that the entry wrote, None for a removal. They serve reads until they reach the store.
+    agenda: owner seq -> its turn, in ascending order of turns. An owner is on it while its phase has work.
+    """
+
+    def __init__(self, read_stored: Callable[[bytes], bytes | None]) -> None:
+        super().__init__(self._read)
+        self.stored = WorkflowRows(read_stored)
+        self.rows: dict[bytes, bytes | None] = {}
+        self.agenda: dict[int, int] = {}
+        self._stored_turns: dict[int, int] = {}
+        self._rescheduled: dict[int, None] = {}
+        self._owners: dict[int, Owner] = {}
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._owners or self.rows)
+
+    def begin_entry(self) -> None:
+        if self.rows:
+            self.rows = {}
+
+    def _read(self, key: bytes) -> bytes | None:
+        return self.rows[key] if key in self.rows else self.stored.read(key)
+
+    def owner(self, seq: int) -> Owner:
+        """Return the entry's one copy of an owner. It is written back when the entry ends."""
+        owner = self._owners.get(seq)
+        if owner is None:
+            owner = self._owners[seq] = super().owner(seq)
+        return owner
+
+    def has_owner(self, seq: int) -> bool:
+        return seq in self._owners or self.read(owner_key(seq)) is not None
+
+    def ancestry(self, composite: Composite) -> Iterator[Composite]:
+        """Yield the chain or group and those around it, up to its root."""
+        yield composite
+        while composite.depth:
+            composite = self.composite(composite.parent_seq)
+            yield composite
+
+    def add_owner(self, owner: Owner) -> None:
+        self._owners[owner.seq] = owner
+
+    def remove_owner(self, owner: Owner) -> None:
+        del self._owners[owner.seq]
+        self.rows[owner_key(owner.seq)] = None
+
+    def begin_phase(self, owner: Owner, phase: int, turn: int) -> None:
+        """Abandon the owner's current pass and start another."""
+        owner.phase, owner.cursor = phase, 0
+        if isinstance(owner, Composite):
+            for number in range(owner.chunks):
+                self.rows[chunk_key(owner.seq, number)] = None
+            owner.active = owner.chunks = owner.collected_bytes = 0
+        if phase != IDLE:
+            self.schedule(owner.seq, turn)
+
+    def schedule(self, seq: int, turn: int) -> None:
+        """Put an owner at the end of the agenda, unless it is on it. `turn` is a new sequence number."""
+        if seq not in self.agenda:
+            self.agenda[seq] = turn
+            self._rescheduled[seq] = None
+
+    def take_next(self) -> Owner:
+        seq = next(iter(self.agenda))
+        del self.agenda[seq]
+        self._rescheduled[seq] = None
+        return self.owner(seq)
+
+    def restore(self, seq: int, turn: int) -> None:
+        self.agenda[seq] = self._stored_turns[seq] = turn
+
+    def emit(self, writes: list[tuple[Table, object, RowValue]]) -> None:
+        """Append the final state of each row that the entry changed."""
+        for seq, owner in self._owners.items():
+            self.rows[owner_key(seq)] = pack_owner(owner)
+        writes += [(KV_TABLE, key, row) for key, row in self.rows.items()]
+        for seq in self._rescheduled:
+            if (turn := self._stored_turns.pop(seq, None)) is not None:
+                writes.append((Table.META, _agenda_key(turn), None))
+            if (turn := self.agenda.get(seq)) is not None:
+                self._stored_turns[seq] = turn
+                writes.append((Table.META, _agenda_key(turn), (seq, turn)))
+        self._owners.clear()
+        self._rescheduled.clear()
+
+
+def _agenda_key(turn: int) -> str:
+    return f"{AGENDA_PREFIX}{turn:020d}"

@@ -1,0 +1,79 @@
+"""Suspends a task that waits for its steps, and wakes it."""
+
+from __future__ import annotations
+
+from tq.broker.machine.records import Lease, LiveTask
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.rows import Durable
+from tq.messages.workflows import SLEEP
+from tq.task import BLOCKED, SCHEDULED
+
+WAITS_MAX = 100
+"""Steps that can wake a task at one time. It asks for any others again when it resumes."""
+
+
+def open_wait(owner: Durable, token: int, number: int) -> None:
+    """Note that the attempt with this lease token is about to wait for a step."""
+    if owner.token != token:
+        owner.token, owner.waits, owner.is_woken = token, (), False
+    if number not in owner.waits and len(owner.waits) < WAITS_MAX:
+        owner.waits += (number,)
+
+
+def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
+    """Park a task whose lease is released, as if the attempt had not been made.
+
+    Returns False if the attempt opened no wait.
+    """
+    extras = task.extras
+    if extras is None or not extras.is_owner:
+        return False
+    owner = state.workflows.durable(task.seq)
+    if owner.token != lease.token:
+        return False
+    task.attempts -= 1
+    extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
+    if extras.flow is not None:
+        state.flow.keep_order(task)
+    deadlines = [state.workflows.step(task.seq, number).due_ms for number in owner.waits]
+    owner.due_ms = min(filter(None, deadlines), default=0)
+    if owner.is_woken or 0 < owner.due_ms <= state.clock_ms:
+        owner.waits = ()
+        state.requeue(task)
+    elif owner.due_ms:
+        state.wait_until(task, SCHEDULED, owner.due_ms)
+    else:
+        extras.is_held, extras.missing = True, 1
+        state.transition(task, BLOCKED)
+    return True
+
+
+def is_suspended(task: LiveTask, owner: Durable) -> bool:
+    """A snoozed task can have waits left from an earlier attempt, but not their deadline."""
+    return bool(owner.waits) and task.state in (BLOCKED, SCHEDULED) and task.due_ms == owner.due_ms
+
+
+def wake(state: MachineState, owner: Durable, number: int) -> None:
+    """Resume the owner if it waits for this step, which has an outcome now."""
+    if number not in owner.waits:
+        return
+    task = state.live_tasks[owner.task_id]  # finishing a task clears its waits
+    if not is_suspended(task, owner):
+        owner.is_woken = True
+        return
+    assert task.extras is not None, "an owner has extras"
+    if task.state == SCHEDULED:
+        state.timers.mark_stale()
+    owner.waits, task.extras.is_held, task.extras.missing = (), False, 0
+    state.make_ready(task)
+
+
+def end_sleeps(state: MachineState, task: LiveTask) -> None:
+    """Make the sleeps that a scheduled owner waits for due now."""
+    table = state.workflows
+    for number in table.durable(task.seq).waits:
+        step = table.step(task.seq, number)
+        if step.kind == SLEEP:
+            due_ms = min(step.due_ms, state.clock_ms)
+            table.rows[rows.step_key(task.seq, number)] = rows.pack(step._replace(due_ms=due_ms))
