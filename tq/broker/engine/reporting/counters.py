@@ -154,7 +154,7 @@ class TaskCounters:
             # Successful attempts are timed from the record; the others are in `attempts`.
             if end == COMPLETED:
                 record = archived.get(task.task_id)
-                if record is None:
+                if record is None or not record.attempts:  # a chain or group makes no attempt
                     continue
                 ms = record.ended_ms - record.started_ms
                 if ms != last_ms:
