@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from tq.messages import (
     Abort,
     AddNode,
+    AwaitStep,
     Backup,
     Cancel,
     CancelMany,
@@ -20,6 +21,7 @@ from tq.messages import (
     Drain,
     Draining,
     DrainWorker,
+    ErrorHandler,
     Existing,
     Extend,
     Failure,
@@ -30,6 +32,7 @@ from tq.messages import (
     GetStats,
     GetTask,
     GetTimings,
+    GetWorkflow,
     GroupDeadLetters,
     Heartbeat,
     Import,
@@ -37,9 +40,12 @@ from tq.messages import (
     ListFailures,
     ListLimits,
     ListQueues,
+    ListSteps,
     ListTasks,
     ListWorkers,
+    LoadSteps,
     Member,
+    NodeView,
     PauseQueue,
     Ping,
     Prefetch,
@@ -52,12 +58,17 @@ from tq.messages import (
     ResumeQueue,
     Retry,
     RetryMany,
+    SaveStep,
     SearchTasks,
     SetCapacity,
     SetLimit,
     Settle,
     SettleItem,
+    Signal,
+    Step,
+    StepRef,
     Submit,
+    SubmitWorkflow,
     TaskEnded,
     TransferLeadership,
     TypeStats,
@@ -65,6 +76,7 @@ from tq.messages import (
     UpdateTask,
     Watch,
     WorkerView,
+    WorkflowNode,
 )
 from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
@@ -183,7 +195,20 @@ views = st.builds(
     arguments=lines,
 )
 deliveries = st.builds(
-    Delivery, ids, tokens, lines, blobs, numbers, numbers, lines, numbers, numbers, numbers, maps
+    Delivery,
+    ids,
+    tokens,
+    lines,
+    blobs,
+    numbers,
+    numbers,
+    lines,
+    numbers,
+    numbers,
+    numbers,
+    maps,
+    flags,
+    numbers,
 )
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries)),
@@ -198,6 +223,36 @@ queue_stats = st.builds(
 )
 latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
 schedule_runs = listed(st.builds(ScheduleRun, ids, numbers, numbers))
+optional_ids = st.none() | ids
+sizes = st.integers(-1, 2**63 - 1)
+steps = st.builds(
+    Step,
+    numbers,
+    lines,
+    numbers,
+    numbers,
+    st.none() | blobs,
+    sizes,
+    *[numbers] * 3,
+    optional_ids,
+    texts,
+    flags,
+)
+node_views = st.builds(
+    NodeView,
+    ids,
+    numbers,
+    numbers,
+    lines,
+    numbers,
+    texts,
+    *[numbers] * 3,
+    optional_ids,
+    numbers,
+    lines,
+    numbers,
+    numbers,
+)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bool": flags,
     "Annotated[bool, Since(2)]": flags,
@@ -211,7 +266,12 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[ScheduleView, ...]": listed(
         st.builds(ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs)
     ),
+    "tuple[Step, ...]": listed(steps),
+    "tuple[NodeView, ...]": listed(node_views),
+    "bytes | None": st.none() | blobs,
+    "IntOrUnset": sizes,
     "Uuid": ids,
+    "Uuid | None": optional_ids,
     "LongText": texts,
     "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),
     "tuple[QueueView, ...]": listed(
@@ -296,6 +356,14 @@ settled = st.builds(SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, st
 different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
+small = st.integers(0, 2)
+step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000))
+error_handlers = st.none() | st.builds(ErrorHandler, plain_tasks, small)
+workflow_nodes = st.lists(
+    st.builds(WorkflowNode, tasks, small, optional_ids, small, flags, flags, error_handlers),
+    min_size=1,
+    max_size=3,
+).map(tuple)
 requests = st.one_of(
     st.builds(Submit, batches(tasks | plain_tasks)),
     st.builds(GetTask, ids, st.integers(0, 300_000), flags, st.integers(0, 2), flags),
@@ -318,6 +386,13 @@ requests = st.one_of(
         flags,
         flags,
     ),
+    st.builds(SubmitWorkflow, ids, workflow_nodes, small, st.integers(1, 200_000), st.none() | step_refs),
+    st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
+    st.builds(SaveStep, step_refs, blobs),
+    st.builds(AwaitStep, step_refs, st.integers(1, 3), st.integers(-1, DELAY_MS_MAX)),
+    st.builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
+    st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
+    st.builds(Signal, ids, names, ids, blobs),
     st.builds(DrainWorker, names),
     st.builds(
         SearchTasks,

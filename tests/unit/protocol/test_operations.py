@@ -85,6 +85,13 @@ GOLDEN = {
     78: "DELETE_SCHEDULE",
     83: "SEARCH_TASKS",
     84: "GET_TIMINGS",
+    90: "SUBMIT_WORKFLOW",
+    91: "GET_WORKFLOW",
+    92: "SAVE_STEP",
+    93: "AWAIT_STEP",
+    94: "LOAD_STEPS",
+    95: "LIST_STEPS",
+    96: "SIGNAL",
 }
 """Append only: a released number is never reused."""
 

@@ -16,22 +16,26 @@ from tq.errors import BY_CODE
 from tq.messages import (
     DeadLetterGroup,
     Delivery,
+    ErrorHandler,
     Existing,
     Failure,
     KvChange,
     KvItem,
     Latency,
     Member,
+    NodeView,
     Ping,
     QueueStats,
     QueueView,
     ScheduleRun,
     ScheduleSpec,
     SettleItem,
+    StepRef,
     Submit,
     TypeStats,
     TypeTimings,
     WorkerView,
+    WorkflowNode,
 )
 from tq.protocol.connection import Connection
 from tq.protocol.events import (
@@ -73,6 +77,10 @@ NESTED: tuple[Any, ...] = (
     KvChange,
     ScheduleSpec,
     ScheduleRun,
+    WorkflowNode,
+    ErrorHandler,
+    StepRef,
+    NodeView,
 )
 CLASSES: list[Any] = [HelloReceived, Welcomed, *REQUESTS, *REPLIES, *PUSHES, *NESTED]
 

@@ -34,6 +34,7 @@ from tq.clock import SystemClock
 from tq.errors import Unsupported
 from tq.messages import (
     AddNode,
+    AwaitStep,
     Backup,
     Cancel,
     CancelMany,
@@ -50,6 +51,7 @@ from tq.messages import (
     GetStats,
     GetTask,
     GetTimings,
+    GetWorkflow,
     GroupDeadLetters,
     Heartbeat,
     Import,
@@ -62,8 +64,10 @@ from tq.messages import (
     ListLimits,
     ListQueues,
     ListSchedules,
+    ListSteps,
     ListTasks,
     ListWorkers,
+    LoadSteps,
     PauseQueue,
     PauseSchedule,
     Ping,
@@ -76,12 +80,15 @@ from tq.messages import (
     ResumeQueue,
     Retry,
     RetryMany,
+    SaveStep,
     SearchTasks,
     SetCapacity,
     SetLimit,
     SetSchedule,
     Settle,
+    Signal,
     Submit,
+    SubmitWorkflow,
     Subscribe,
     TransferLeadership,
     TriggerSchedule,
@@ -346,6 +353,8 @@ async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
 
 TCP_ONLY = frozenset(
     {KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe, DeclareSchedules}
+    | {SaveStep, AwaitStep, LoadSteps}
+    | {SubmitWorkflow, GetWorkflow, ListSteps, Signal}
 )
 
 APIS = {

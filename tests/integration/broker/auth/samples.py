@@ -5,6 +5,7 @@ from __future__ import annotations
 from tq.ids import new_id
 from tq.messages import (
     AddNode,
+    AwaitStep,
     Backup,
     Cancel,
     CancelMany,
@@ -21,6 +22,7 @@ from tq.messages import (
     GetStats,
     GetTask,
     GetTimings,
+    GetWorkflow,
     GroupDeadLetters,
     Heartbeat,
     Import,
@@ -33,8 +35,10 @@ from tq.messages import (
     ListLimits,
     ListQueues,
     ListSchedules,
+    ListSteps,
     ListTasks,
     ListWorkers,
+    LoadSteps,
     PauseQueue,
     PauseSchedule,
     Ping,
@@ -47,6 +51,7 @@ from tq.messages import (
     ResumeQueue,
     Retry,
     RetryMany,
+    SaveStep,
     ScheduleSpec,
     SearchTasks,
     SetCapacity,
@@ -54,14 +59,19 @@ from tq.messages import (
     SetSchedule,
     Settle,
     SettleItem,
+    Signal,
+    StepRef,
     Submit,
+    SubmitWorkflow,
     Subscribe,
     TransferLeadership,
     TriggerSchedule,
     Unsubscribe,
     UpdateTask,
     Watch,
+    WorkflowNode,
 )
+from tq.messages.workflows import SIGNAL
 from tq.task import EndedTask, TaskSpec
 
 TASK_ID = new_id()
@@ -104,6 +114,13 @@ SAMPLES: dict[type[Request], Request] = {
         PauseSchedule("s"),
         TriggerSchedule("s", TASK_ID),
         DeleteSchedule("s"),
+        SubmitWorkflow(TASK_ID, (WorkflowNode(TaskSpec(TASK_ID, "t")),), 0, 1),
+        GetWorkflow(TASK_ID),
+        SaveStep(StepRef(TASK_ID, 1, "s")),
+        AwaitStep(StepRef(TASK_ID, 1, "s"), SIGNAL),
+        LoadSteps(TASK_ID, 1),
+        ListSteps(TASK_ID),
+        Signal(TASK_ID, "s", new_id()),
         KvPut("k", "", b""),
         KvGet(("k",)),
         KvDelete("k"),

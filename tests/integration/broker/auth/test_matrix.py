@@ -21,6 +21,7 @@ from tests.integration.broker.auth.samples import SAMPLES
 from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.messages import (
     AddNode,
+    AwaitStep,
     Backup,
     Cancel,
     CancelMany,
@@ -37,6 +38,7 @@ from tq.messages import (
     GetStats,
     GetTask,
     GetTimings,
+    GetWorkflow,
     GroupDeadLetters,
     Heartbeat,
     Import,
@@ -49,8 +51,10 @@ from tq.messages import (
     ListLimits,
     ListQueues,
     ListSchedules,
+    ListSteps,
     ListTasks,
     ListWorkers,
+    LoadSteps,
     PauseQueue,
     PauseSchedule,
     Ping,
@@ -63,12 +67,15 @@ from tq.messages import (
     ResumeQueue,
     Retry,
     RetryMany,
+    SaveStep,
     SearchTasks,
     SetCapacity,
     SetLimit,
     SetSchedule,
     Settle,
+    Signal,
     Submit,
+    SubmitWorkflow,
     Subscribe,
     TransferLeadership,
     TriggerSchedule,
@@ -82,6 +89,7 @@ REQUEST_TYPES: frozenset[RequestType] = frozenset(get_args(Request))
 RULES: dict[str, frozenset[RequestType]] = {
     "submit_tasks": frozenset(
         {Submit, UpdateTask, Retry, RetryMany, SetSchedule, DeclareSchedules, TriggerSchedule}
+        | {SubmitWorkflow, Signal}
     ),
     "read_tasks": frozenset(
         {
@@ -95,6 +103,8 @@ RULES: dict[str, frozenset[RequestType]] = {
             ListLimits,
             ListQueues,
             ListSchedules,
+            GetWorkflow,
+            ListSteps,
             ListFailures,
             SearchTasks,
             GetTimings,
@@ -102,7 +112,10 @@ RULES: dict[str, frozenset[RequestType]] = {
         }
     ),
     "cancel_tasks": frozenset({Cancel, CancelMany, PauseSchedule, DeleteSchedule}),
-    "work_tasks": frozenset({Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}),
+    "work_tasks": frozenset(
+        {Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}
+        | {SaveStep, AwaitStep, LoadSteps}
+    ),
     "read_kv": frozenset({KvGet, KvWatch, KvUnwatch}),
     "write_kv": frozenset({KvPut, KvDelete}),
     "publish_topics": frozenset({Publish}),

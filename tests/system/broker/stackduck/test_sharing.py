@@ -8,6 +8,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.integration.broker.auth.samples import SAMPLES
 from tests.integration.telemetry.test_tracing import PARENT
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
@@ -15,16 +16,23 @@ from tq.broker.stackduck.backend import dispatcher
 from tq.errors import Unsupported
 from tq.ids import from_text, new_id
 from tq.messages import (
+    AwaitStep,
     Cancel,
     GetTask,
+    GetWorkflow,
     KvPut,
     ListSchedules,
+    ListSteps,
     ListTasks,
     ListWorkers,
+    LoadSteps,
     PauseQueue,
     Retry,
+    SaveStep,
+    Signal,
     Submit,
     Submitted,
+    SubmitWorkflow,
     Subscribe,
     TaskPage,
     TaskRef,
@@ -329,7 +337,8 @@ def test_what_has_no_place_in_the_stores_is_unsupported(servers: Servers, change
                 await broker.ask(PauseQueue("stackduck"))
             with pytest.raises(Unsupported, match="UpdateTask"):
                 await broker.ask(UpdateTask(spec.task_id, 200))
-            for request in (KvPut("k", "", b""), Subscribe(("t",)), ListSchedules()):
+            workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
+            for request in (SAMPLES[kind] for kind in (KvPut, Subscribe, ListSchedules, *workflows)):
                 with pytest.raises(Unsupported, match=type(request).__name__):
                     await broker.ask(request)
             assert not broker.backend.capabilities.dependencies
