@@ -68,7 +68,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/main.py",
         "tq/worker/serve.py",
         "tq/worker/executors/event_loop.py",
-        "tq/integrations/celery/session.py",
+        "tq/worker/session.py",
     ),
     "watchfiles": ("tq/worker/dev.py",),
     "websockets": ("tq/broker/api/rest/websocket.py",),
