@@ -23,12 +23,12 @@ from tq.integrations.celery.message import Message
 from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure
 from tq.integrations.celery.requests import DELIVERING, track_requests
 from tq.integrations.celery.revocations import Revocations
-from tq.integrations.celery.session import Session
+from tq.integrations.celery.session import SessionThread
 from tq.integrations.celery.start_records import LOST, StartRecords
 from tq.integrations.celery.submission import eta_ms
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
-from tq.worker.result_sender import LeaseKey
+from tq.worker.session import LeaseKey, Session
 
 UNLIMITED_PREFETCH = 1_000
 """The capacity for a prefetch count of 0."""
@@ -62,6 +62,7 @@ class QueueConsumer:
         self._start_records = StartRecords(endpoint.client)
         self._revocations = Revocations(endpoint.client)
         self._session = Session(endpoint.dialing, stock_worker.node_name(), self)
+        self._thread = SessionThread(self._session)
 
     def consume(self, queue: str, handler: Handler) -> None:
         self._handlers[queue] = handler
@@ -90,7 +91,7 @@ class QueueConsumer:
     def close(self) -> None:
         self._is_closed = True
         self._revocations.close()
-        self._session.close()
+        self._thread.close()
 
     # Called by leases, on any thread
 
@@ -105,7 +106,7 @@ class QueueConsumer:
         if self._leases.pop(lease.key, None) is None:
             return
         backlog = len(state.reserved_requests) - len(state.active_requests)
-        self._session.settle(lease.key, outcome, delay_ms, backlog=backlog)
+        self._session.settle(lease.key, outcome.cause, outcome.text, delay_ms, backlog=backlog)
         if lease.has_start_record:
             self._started_early.discard(lease.key)
             self._start_records.on_end(lease.delivery, outcome)

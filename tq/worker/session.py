@@ -1,0 +1,213 @@
+"""The public worker API for frameworks that run tasks themselves.
+
+A session registers for every task type in its queues, sends heartbeats, settles, and reconnects without
+losing its leases. It executes nothing and enforces no timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+import uvloop
+
+from tq import ids
+from tq.app.app import Dialing
+from tq.clock import SystemClock
+from tq.limits import HEARTBEAT_MS_ADVISED
+from tq.messages import Abort, Delivery, Drain, Reply, SettleItem
+from tq.task import Cause
+from tq.version import VERSION
+from tq.worker.connection import BrokerConnection, WorkerIdentity
+from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.settings import connect_options
+
+__all__ = ["FLUSH_SECONDS", "LeaseKey", "Session", "SessionListener"]
+
+FLUSH_SECONDS = 10.0
+"""How long a stopping session waits for the last settles. Covers an election."""
+LINGER_SECONDS = 0.02
+"""The longest that a settle waits for others."""
+CHANGE_DELAY_SECONDS = 0.1
+"""A caller may change its queues one at a time. Waiting saves a registration for each."""
+
+
+class SessionListener(Protocol):
+    """Called on the session's thread."""
+
+    def on_delivery(self, delivery: Delivery) -> None: ...
+
+    def on_cancelled(self, key: LeaseKey) -> None:
+        """The lease must still be settled, to free its slot."""
+
+    def on_lease_lost(self, key: LeaseKey) -> None: ...
+
+    def on_drain(self) -> None: ...
+
+    def on_refused(self, error: BaseException) -> None: ...
+
+
+class Session:
+    """Give `run` a thread of its own, and call `configure`, `settle` and `stop` from any other."""
+
+    def __init__(self, dialing: Dialing, worker_id: str, listener: SessionListener) -> None:
+        host, self._pid = socket.gethostname(), os.getpid()
+        self._identity = WorkerIdentity(
+            session_id=ids.new_id(),
+            worker_id=worker_id or f"{host}-{self._pid}",
+            queues=(),
+            task_types=("*",),
+            heartbeat_ms=HEARTBEAT_MS_ADVISED,
+            host=host,
+            pid=self._pid,
+            version=VERSION,
+            any_type=True,
+        )
+        self._connect_options = connect_options(dialing)
+        self._listener = listener
+        self._rng = random.Random()
+        self._loop = uvloop.new_event_loop()
+        self._settled = asyncio.Event()
+        self._results = ResultSender(self._loop, self._rng, self._settled.set, lambda _: None)
+        self._heartbeats = HeartbeatSender(self._loop, SystemClock(), lambda _: None)
+        self._held: set[LeaseKey] = set()
+        self._outbox: deque[SettleItem] = deque()
+        self._is_lingering = False
+        self._connection: BrokerConnection | None = None
+        self._requester: Requester | None = None
+        self._running: asyncio.Task[None] | None = None
+        self._change: asyncio.TimerHandle | None = None
+        self._closing = asyncio.Event()
+
+    def run(self) -> None:
+        """Serve the connection, and return once `stop` has taken effect."""
+        self._loop.run_until_complete(self._serve())
+        self._loop.close()
+
+    def configure(self, queues: tuple[str, ...], capacity: int) -> None:
+        """Take up to `capacity` tasks at a time from these queues."""
+        self._call(self._configure, queues, capacity)
+
+    def settle(
+        self, key: LeaseKey, cause: int, text: str = "", delay_ms: int = -1, *, backlog: int = 0
+    ) -> None:
+        """End a lease. `text` is the result if the cause is DONE, and otherwise the error.
+
+        delay_ms: the time until the next attempt; -1 uses the retry policy.
+        backlog: the number of tasks waiting to start. While it lasts, settles share a commit.
+        """
+        if cause == Cause.DONE:
+            self._outbox.append(SettleItem(*key, result=text.encode("utf-8", "replace")))
+        else:
+            self._outbox.append(SettleItem(*key, int(cause), error=text, delay_ms=delay_ms))
+        if len(self._outbox) >= backlog:
+            self._call(self._flush)
+        elif not self._is_lingering:
+            self._is_lingering = True
+            self._call(self._loop.call_later, LINGER_SECONDS, self._end_linger)
+
+    def stop(self) -> None:
+        """Send the remaining settles, then requeue what is still held."""
+        self._call(self._closing.set)
+
+    # ConnectionListener
+
+    def held_leases(self) -> list[LeaseKey]:
+        return [*self._held, *self._results.keys()]
+
+    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
+        self._requester = connection
+        for key in self._held.intersection(lost):
+            self._listener.on_lease_lost(key)
+        self._results.discard(set(lost))
+        self._results.connect(connection)
+
+    def on_disconnected(self) -> None:
+        self._results.disconnect()
+
+    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
+        unsettled = set(self._results.keys())
+        for delivery in deliveries:
+            key = (delivery.task_id, delivery.token)
+            if key not in self._held and key not in unsettled:
+                self._held.add(key)
+                self._listener.on_delivery(delivery)
+
+    def on_abort(self, push: Abort) -> None:
+        for task_id, token, _ in push.items:
+            if (task_id, token) in self._held:
+                self._listener.on_cancelled((task_id, token))
+
+    def on_drain(self, push: Drain) -> None:
+        self._listener.on_drain()
+
+    def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
+        return self._heartbeats.send_heartbeat(connection, len(self._held), deadline)
+
+    # Internals
+
+    def _call(self, callback: Callable[..., object], *args: object) -> None:
+        if os.getpid() == self._pid:  # a forked child has no session
+            with suppress(RuntimeError):  # it is closed
+                self._loop.call_soon_threadsafe(callback, *args)
+
+    async def _serve(self) -> None:
+        await self._closing.wait()
+        if self._connection is None or self._running is None:
+            return
+        self._flush()
+        if self._results.count:
+            self._settled.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._settled.wait(), FLUSH_SECONDS)
+        await self._connection.deregister()
+        self._running.cancel()
+        await asyncio.wait([self._running])
+
+    def _configure(self, queues: tuple[str, ...], capacity: int) -> None:
+        if self._change is not None:
+            self._change.cancel()
+        if self._connection is None:
+            if queues:
+                self._register(queues, capacity)
+        elif queues == self._identity.queues:
+            self._connection.set_capacity(capacity)
+        else:
+            self._connection.set_capacity(0)
+            if queues:
+                self._change = self._loop.call_later(CHANGE_DELAY_SECONDS, self._register, queues, capacity)
+
+    def _register(self, queues: tuple[str, ...], capacity: int) -> None:
+        """Other queues need a new registration. The session id stays, and with it the leases."""
+        if self._closing.is_set():
+            return
+        if self._running is not None:
+            self._running.cancel()
+        if self._requester is not None:
+            self._results.disconnect()
+            self._requester.close()
+        self._identity = self._identity._replace(queues=queues)
+        self._connection = BrokerConnection(self._identity, self._connect_options, capacity, self, self._rng)
+        self._running = self._loop.create_task(self._connection.run())
+        self._running.add_done_callback(self._on_stopped)
+
+    def _on_stopped(self, running: asyncio.Task[None]) -> None:
+        if not running.cancelled() and (error := running.exception()) is not None:
+            self._listener.on_refused(error)
+
+    def _end_linger(self) -> None:
+        self._is_lingering = False
+        self._flush()
+
+    def _flush(self) -> None:
+        while self._outbox:
+            item = self._outbox.popleft()
+            self._held.discard((item.task_id, item.token))
+            self._results.add(item)
