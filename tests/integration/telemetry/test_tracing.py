@@ -74,6 +74,21 @@ def test_import_without_a_provider_creates_no_spans(
     assert (tasks, asked) == ((task,), [])
 
 
+def test_a_workflow_shares_one_trace_and_a_suspension_is_no_error(spans, tq_app) -> None:
+    app = App("nowhere.invalid:1")
+    child = app.task(name="child")(lambda: 1)
+    parent = app.task(name="parent")(lambda: current().call("child", child.s()))
+    failing = app.task(name="failing", max_retries=0)(lambda: 1 / 0)
+
+    (parent.s() | failing.si()).on_error(child.si()).send()
+    tq_app.drain()
+
+    finished = spans.get_finished_spans()
+    runs = [(span.attributes["tq.outcome"], span.status.is_ok) for span in finished if span.name == "tq.run"]
+    assert runs == [("snoozed", True), ("done", True), ("done", True), ("error", False), ("done", True)]
+    assert len({span.context.trace_id for span in finished}) == 1
+
+
 def test_a_provider_named_by_the_environment_records_from_the_first_submit_on() -> None:
     """The library creates this provider lazily, so tq must ask for it."""
     code = """

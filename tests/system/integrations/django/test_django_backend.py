@@ -241,6 +241,19 @@ def test_on_commit_can_be_turned_off(servers, store, enqueued_ids):
         assert enqueued_ids == [result.id]
 
 
+def test_a_durable_wait_is_not_a_failure(store, finish):
+    result = finish(store.nap.enqueue(store.Order.objects.create(note="napping").pk))
+
+    assert (result.status, result.return_value, result.errors) == ("SUCCESSFUL", 1, [])
+
+
+def test_a_signature_is_sent_on_commit(store):
+    with transaction.atomic():
+        handle = store.read.s(store.Order.objects.create(note="signed").pk).send_on_commit()
+
+    assert handle.result(timeout=60) == "signed"
+
+
 def test_invalid_arguments_are_refused_before_the_commit(store):
     with transaction.atomic():
         with pytest.raises(TypeError):

@@ -96,6 +96,13 @@ def fail(kind):
 
 
 @task
+def nap(order_id):
+    current().step("count", Order.objects.filter(pk=order_id).update, runs=F("runs") + 1)
+    current().sleep("nap", "50ms")
+    return Order.objects.get(pk=order_id).runs
+
+
+@task
 def return_a_set():
     return {1}
 

@@ -1,0 +1,26 @@
+"""Start the pipeline, or review its draft.
+
+python -m examples.document_pipeline start report.txt
+python -m examples.document_pipeline approve TASK_ID
+"""
+
+import argparse
+import getpass
+from pathlib import Path
+
+from examples.document_pipeline.tasks import Review, app, process
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(prog="document_pipeline")
+    parser.add_argument("action", choices=("start", "approve", "reject"))
+    parser.add_argument("subject", help="a text file to start, or the task id to review")
+    given = parser.parse_args(arguments)
+    if given.action == "start":
+        print(process.send(Path(given.subject).resolve()).id)
+    else:
+        app.handle(given.subject).signal("review", Review(given.action == "approve", getpass.getuser()))
+
+
+if __name__ == "__main__":
+    main()
