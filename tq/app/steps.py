@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.context import TaskContext
     from tq.client.durations import Duration
+    from tq.client.info import TaskInfo
 
 T = TypeVar("T")
 
@@ -78,6 +79,21 @@ class _Waiting(Exception):
 
     def __init__(self, delay_ms: int = 0) -> None:
         self.delay_ms = delay_ms
+
+
+class _ChildFailed(Exception):
+    """Ends the exchange of a call whose child has failed."""
+
+    def __init__(self, step: Step) -> None:
+        self.child_id = ids.to_text(step.child_id or b"")
+        self._reason = step.error
+
+    def to_error(self, child: TaskInfo | None) -> TaskFailed:
+        """The step holds only a summary. The child, if it could be read, has the status and traceback."""
+        if child is not None and child.has_ended and not child.succeeded:
+            return mark_final(child.failure())
+        text = f"task {self.child_id} failed: {self._reason}"
+        return mark_final(TaskFailed(text, task_id=self.child_id, error=self._reason))
 
 
 class _Branches:
@@ -168,7 +184,13 @@ class Steps:
         """Return the outcome of a wait, or suspend. `subject` is its duration, workflow or timeout."""
         key = self._begin(kind, name)
         self._load()
-        return self._run(key, self._outcome(key, subject))
+        try:
+            return self._run(key, self._outcome(key, subject))
+        except _ChildFailed as failed:
+            child = None
+            with suppress(TqError):  # the API key may not allow reads
+                child = self._app.client.get_task(failed.child_id, call_timeout=REQUEST_SECONDS)
+            raise failed.to_error(child) from None
 
     async def await_(self, kind: int, name: str, subject: Any) -> Any:
         key = self._begin(kind, name)
@@ -177,6 +199,11 @@ class Steps:
             if not self._is_loaded:
                 await self._aload(branches)
             return await self._arun(key, self._outcome(key, subject), branches)
+        except _ChildFailed as failed:
+            child = None
+            with suppress(TqError):
+                child = await self._app.async_client.get_task(failed.child_id, call_timeout=REQUEST_SECONDS)
+            raise failed.to_error(child) from None
         finally:
             branches.leave(key)
 
@@ -245,13 +272,12 @@ class Steps:
             raise _Waiting  # the submit also opens the wait
         step = yield from self._awaited(key, -1)
         if step.state == FAILED:
-            raise mark_final(_child_failure(step))
+            raise _ChildFailed(step)
         return step.value or b"" if workflow.has_raw_result else _decoded(step, workflow.result_types())
 
     def _awaited(self, key: _Key, timeout_ms: int) -> _Exchange[Step]:
         step = self._saved.get(key)
-        # A signal that arrived early is saved, but the broker must still record that it was received.
-        if step is None or step.state not in (DONE, TIMED_OUT) or not step.is_awaited:
+        if step is None or step.state not in (DONE, TIMED_OUT):
             step = yield _call(AwaitStep(self._ref(key), key.kind, timeout_ms))
         if step.state == WAITING:
             raise _Waiting
@@ -371,9 +397,3 @@ def _decoded(step: Step, types: ValueTypes) -> Any:
         return unpack_result(step.value, types) if step.value else None
     except BadRequest as error:
         raise _refusal(_Key(step.kind, step.name, step.occurrence), error) from error
-
-
-def _child_failure(step: Step) -> TaskFailed:
-    child_id = ids.to_text(step.child_id or b"")
-    text = f"call {step.name!r}: task {child_id} failed\n{step.error}".rstrip()
-    return TaskFailed(text, task_id=child_id, status="dead_letter", error=step.error)

@@ -152,7 +152,11 @@ class TaskInfo(NamedTuple):
         """Return the result. Raises TaskFailed unless the task has completed."""
         if self.succeeded:
             return self.view.result or b""
-        raise TaskFailed(
+        raise self.failure()
+
+    def failure(self) -> TaskFailed:
+        """Return the error that describes a task that ended without a result."""
+        return TaskFailed(
             failure_text(self),
             task_id=self.task_id,
             status=self.status,

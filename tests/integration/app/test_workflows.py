@@ -143,9 +143,9 @@ def test_expiry_counts_from_the_send(tq_app):
 
 def test_a_group_larger_than_one_request_is_joined_once(tq_app):
     count = limits.WORKFLOW_PART_NODES_MAX + 1
-    handle = (group(group() for _ in range(count)) | fragile.s()).send()
+    handle = (group(group() for _ in range(count)) | add.s([])).send()
 
-    assert [len(sent.result) for sent in tq_app.drain()] == [count]
+    assert [sent.result for sent in tq_app.drain()] == [[[]] * count]
     assert handle.progress() == (1, 1)
 
 
