@@ -39,6 +39,10 @@ class ClusterStatus(Protocol):
     def problems(self) -> tuple[str, ...]:
         """Problems that do not stop writes, such as clock skew or diverged state."""
 
+    @property
+    def missing_nodes(self) -> tuple[str, ...]:
+        """A description of each member that this node does not hear from."""
+
 
 class Standalone(NamedTuple):
     """The ClusterStatus of a single node, which is its own leader."""
@@ -46,6 +50,7 @@ class Standalone(NamedTuple):
     leader: str
     no_leader_reasons: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
+    missing_nodes: tuple[str, ...] = ()
 
 
 class HealthReporter:
@@ -83,7 +88,8 @@ class HealthReporter:
             waits = "no leader: writes are unavailable until one is elected"
             problems = (*health.problems, waits, *self._cluster.no_leader_reasons)
             health = health._replace(status="degraded", problems=problems, takes_tasks=False)
-        answer(health._replace(leader=leader))
+        # A missing node leaves the status alone, or load balancers would drop the nodes that still work.
+        answer(health._replace(leader=leader, problems=(*health.problems, *self._cluster.missing_nodes)))
 
     def cluster(self, peer: Peer, request: GetCluster, answer: ReplyCallback) -> None:
         last = self._log.last_index

@@ -1,4 +1,4 @@
-"""Explains to operators why the cluster has no leader."""
+"""Explains to operators why the cluster has no leader, and which nodes are missing."""
 
 from __future__ import annotations
 
@@ -51,3 +51,14 @@ def diagnose_no_leader(
             " resynced; if its data was restored here, see 'No leader' in docs/cluster.md"
         )
     return tuple(found)
+
+
+def describe_missing(configuration: Configuration, missing: Collection[str]) -> tuple[str, ...]:
+    """Return a line for each missing member, with what remains of the quorum."""
+    voters = configuration.voters
+    up, needed = len(set(voters) - set(missing)), len(voters) // 2 + 1
+    quorum = f"{up} of {len(voters)} voters are up and a quorum needs {needed}"
+    return tuple(
+        f"node {node} is unreachable; {quorum if node in voters else 'it does not vote'}"
+        for node in sorted(missing)
+    )

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from tq.broker.metrics.samples import LogSamples
 from tq.broker.replication.cluster.clock import REPORT_SECONDS, ClusterClock
-from tq.broker.replication.cluster.diagnostics import diagnose_no_leader
+from tq.broker.replication.cluster.diagnostics import describe_missing, diagnose_no_leader
 from tq.broker.replication.cluster.peer_disks import PeerDisks, disk_mismatch_error
 from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
 from tq.broker.replication.cluster.reconfiguration import Reconfigurator
@@ -71,6 +71,8 @@ ELECTION_SPREAD = (0.6, 1.2)
 """Election timeouts are drawn from this range of multiples of `raft.election_timeout_ms`."""
 PROPOSAL_ELECTIONS = 5
 """Election timeouts after which a proposal's outcome is reported as unknown."""
+SILENT_MS = int(2.5 * REPORT_SECONDS * 1000)
+"""A connected peer is missing once two of its time reports are overdue. A hung process stays connected."""
 
 
 class NodeStorage(NamedTuple):
@@ -128,6 +130,8 @@ class ClusterMember:
         self.clock = ClusterClock(clock)
         """The clock for entry timestamps."""
         self._time_timer: asyncio.TimerHandle | None = None
+        self._heard_at_ms: dict[str, int] = {}
+        """Peer -> the monotonic time at which it last connected or reported its time."""
         self._directory = storage.directory
         self._peer_disks: PeerDisks
         self._state: VersionedState | None = None
@@ -283,6 +287,15 @@ class ClusterMember:
         """Clock skew and diverged state, for health reports."""
         return tuple(filter(None, (self.clock.problem, *self.diverged_peers.values())))
 
+    @property
+    def missing_nodes(self) -> tuple[str, ...]:
+        """A description of each member that is disconnected from this node or silent."""
+        since_ms = self._own_clock.monotonic_ms() - SILENT_MS
+        heard = {
+            peer for peer in self.transport.connected if self._heard_at_ms.get(peer, since_ms) > since_ms
+        }
+        return describe_missing(self.log.configuration, set(self.peers) - heard)
+
     def measures(self) -> LogSamples:
         return self.log.measures()._replace(diverged_peers=len(self.diverged_peers))
 
@@ -358,6 +371,7 @@ class ClusterMember:
         self.transport.send(peer, message)
 
     def connected(self, peer: str, epoch: int, disk: str) -> None:
+        self._heard_at_ms[peer] = self._own_clock.monotonic_ms()
         # Sent first, so that the next leader knows the cluster time.
         self.transport.send(peer, self._wall_time())
         if self._coordinator is not None:
@@ -370,6 +384,7 @@ class ClusterMember:
 
     def receive(self, peer: str, epoch: int, message: Message) -> None:
         if type(message) is WallTime:
+            self._heard_at_ms[peer] = self._own_clock.monotonic_ms()
             self.clock.on_peer_time(peer, message.now_ms)
             return
         if type(message) is StateDigest:

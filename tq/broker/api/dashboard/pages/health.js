@@ -21,7 +21,9 @@ const LINES_MAX = 8;
 export function healthLines({ health, cluster, workers }, stats, isSilent) {
   const unreachable = cluster.members.filter((member) => member.role === 'unreachable');
   const problems = [
-    ...health.problems,
+    ...health.problems.filter(
+      (text) => !unreachable.some((member) => text.startsWith(`node ${member.node_id} is unreachable`)),
+    ),
     ...unreachable.map((member) => `Node ${member.node_id} is unreachable.`),
   ];
   const errors = problems.map((text) => h('li', { class: 'bad' }, icon('alert'), h('span', null, text)));

@@ -32,7 +32,7 @@ def add_health_routes(
     probe_caller = Caller(NULL_PEER, prober())
 
     async def health(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Get the broker's health. Returns 503 with `problems` if it is degraded."""
+        """Get the broker's health. Returns 503 if it is degraded. `problems` may also accompany a 200."""
         found = await dispatcher.send(probe_caller, GetHealth(), Health)
         if stopping.is_set():
             found = found._replace(status="degraded", problems=(*found.problems, "the broker is stopping"))
@@ -57,6 +57,16 @@ def add_health_routes(
         found = await dispatcher.send(probe_caller, GetHealth(), Health)
         is_ready = found.takes_tasks and not stopping.is_set()
         return json_response({"status": "ready" if is_ready else "not ready"}, 200 if is_ready else 503)
+
+    leading = route_spec(GetHealth, response=Alive, text="The leader")
+    leading["responses"][503] = response_spec("Not the leader", Alive)
+
+    @router.get("/leaderz", **leading)
+    async def leaderz(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
+        """Leader probe, for TCP proxies. Returns 200 only at a node that leads and is ready."""
+        found = await dispatcher.send(probe_caller, GetHealth(), Health)
+        leads = found.is_leader and found.takes_tasks and not stopping.is_set()
+        return json_response({"status": "leader" if leads else "not leader"}, 200 if leads else 503)
 
     if render is not None:
         _add_metrics(router, dispatcher, render)
