@@ -25,6 +25,7 @@ from tq.broker.api.rest.errors import (
     upgrade_required,
 )
 from tq.broker.api.rest.origins import check_origin
+from tq.broker.api.rest.prefix import with_prefixed_location
 from tq.broker.api.rest.routes.dashboard import DashboardFiles
 from tq.broker.service import Service
 from tq.errors import TqError
@@ -69,7 +70,8 @@ class RootMiddleware:
             nonlocal is_started
             if message["type"] == "http.response.start":
                 is_started = True
-                message["headers"] = [*message["headers"], _NOSNIFF, *rate_headers(self._service, scope)]
+                headers = with_prefixed_location(message["headers"], scope["headers"])
+                message["headers"] = [*headers, _NOSNIFF, *rate_headers(self._service, scope)]
             await send(message)
 
         try:
@@ -104,7 +106,9 @@ class RootMiddleware:
             # The page validates its own query parameters.
             await page(scope, receive, send)
         elif scope["path"] == self._socket_path:
-            raise upgrade_required("the event stream requires a WebSocket connection")
+            raise upgrade_required(
+                "the event stream requires a WebSocket connection; a proxy must pass on the Upgrade header"
+            )
         else:
             # HEAD is served as GET, and uvicorn omits the body.
             await self._app({**scope, "method": "GET"} if method == "HEAD" else scope, receive, send)

@@ -12,7 +12,10 @@ from urllib.parse import urlsplit
 from starlette.datastructures import Headers
 from starlette.types import Scope
 
-from tq.broker.api.rest.errors import foreign_origin, rebindable_origin
+from tq.broker.api.rest.errors import rebindable_origin
+from tq.errors import PermissionDenied
+
+_DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 
 def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
@@ -21,14 +24,25 @@ def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
     origin = headers.get("origin")
     if origin is None:
         return
+    host = headers.get("host", "")
     try:
         page = urlsplit(origin.lower())
     except ValueError:
-        raise foreign_origin(origin) from None
-    if page.netloc != headers.get("host", "").lower():
-        raise foreign_origin(origin)
+        raise _foreign_origin(origin, host) from None
+    # A foreign page cannot set X-Forwarded-Host: that needs a CORS preflight, which the broker never grants.
+    forwarded = headers.get("x-forwarded-host", host).partition(",")[0].strip()
+    own = {each.lower().removesuffix(_DEFAULT_PORTS.get(page.scheme, "")) for each in (host, forwarded)}
+    if page.netloc != host.lower() and not (page.netloc and page.netloc in own):
+        raise _foreign_origin(origin, forwarded)
     if not asks_for_keys and _is_loopback(scope["server"]) and not _is_fixed(page.hostname or ""):
         raise rebindable_origin(origin)
+
+
+def _foreign_origin(origin: str, host: str) -> PermissionDenied:
+    return PermissionDenied(
+        f"cross-origin request from {origin[:100]!r} to host {host[:100]!r} denied; use the same origin or a "
+        "non-browser client. A proxy must pass on the browser's Host header with its port (docs/proxies.md)"
+    )
 
 
 def _is_loopback(server: tuple[str, int | None] | None) -> bool:

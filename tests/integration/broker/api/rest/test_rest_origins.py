@@ -58,3 +58,38 @@ def test_an_origin_that_is_no_address_is_refused() -> None:
             assert (await server.http.post(PAUSE, headers={"origin": "http://["})).status_code == 403
 
     run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("origin", "headers", "status"),
+    [
+        ("http://localhost:81", {"x-forwarded-host": "localhost:81, inner"}, 200),
+        ("https://localhost", {"host": "localhost:443"}, 200),
+        ("http://localhost", {"host": "localhost:443"}, 403),
+        ("http://localhost:81", {"x-forwarded-host": "localhost"}, 403),
+        ("null", {"x-forwarded-host": ""}, 403),
+        ("http://rebound.example", {"x-forwarded-host": "rebound.example"}, 403),
+    ],
+)
+def test_the_origin_must_match_the_host_that_a_proxy_passes_on(origin, headers, status) -> None:
+    async def scenario() -> None:
+        async with scripted() as server:
+            assert (
+                await server.http.post(PAUSE, headers={"origin": origin, **headers})
+            ).status_code == status
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("prefix", ["tq", "//other.example", "/a/../b", '/"><b>', "/" + "a" * 200])
+def test_an_invalid_prefix_is_named_on_pages_and_does_not_fail_a_submit(prefix) -> None:
+    async def scenario() -> None:
+        async with scripted() as server:
+            headers = {"x-forwarded-prefix": prefix}
+            for path in ("/", "/openapi.json"):
+                page = await server.http.get(path, headers=headers)
+                assert page.status_code == 400 and "X-Forwarded-Prefix" in page.json()["error"]
+            submitted = await server.http.post("/api/v1/tasks", json={"task_type": "a"}, headers=headers)
+            assert submitted.headers["location"].startswith("/api/v1/tasks/")
+
+    run(scenario())

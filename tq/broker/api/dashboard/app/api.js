@@ -3,6 +3,7 @@
  * requests wait on one shared key prompt and are then retried.
  */
 
+import { withPrefix } from './prefix.js';
 import { key } from './session.js';
 
 /** Longer than the broker's own 30 s timeout. */
@@ -77,7 +78,7 @@ async function send(method, path, options) {
   if (options.body !== undefined) headers['Content-Type'] = 'application/json';
   const limit = AbortSignal.timeout(CALL_MS_MAX);
   try {
-    return await fetch(path + search(options.query ?? {}), {
+    return await fetch(withPrefix(path) + search(options.query ?? {}), {
       method,
       headers,
       signal: options.signal === undefined ? limit : AbortSignal.any([options.signal, limit]),

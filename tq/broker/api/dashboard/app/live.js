@@ -11,6 +11,7 @@
 import { ApiError } from './api.js';
 import * as calls from './calls.js';
 import { syncClock } from './clock.js';
+import { withPrefix } from './prefix.js';
 import { key } from './session.js';
 
 const EVENTS = '/api/v1/events';
@@ -29,7 +30,7 @@ const HIDDEN_MS_MAX = 60_000;
  * @param {string} search query string with the filter; see `docs/rest.md`
  */
 export function eventSocket(search) {
-  const url = new URL(EVENTS + search, location.href);
+  const url = new URL(withPrefix(EVENTS) + search, location.href);
   url.protocol = url.protocol.replace('http', 'ws');
   const token = btoa(String.fromCharCode(...new TextEncoder().encode(key())));
   const offered = token.replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');

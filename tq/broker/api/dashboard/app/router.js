@@ -1,6 +1,7 @@
 /** @file Client-side routing with the History API. */
 
 import { currentPosition } from './position.js';
+import { currentPath, withPrefix } from './prefix.js';
 
 /** @typedef {import('./types.js').Route} Route */
 /** @typedef {import('./position.js').Position} Position */
@@ -27,7 +28,7 @@ export class Router {
    * @param {{isNew?: boolean, place?: Position|null}} [options] isNew: force a remount
    */
   follow(options = {}) {
-    const { find, route } = this.resolve(new URL(location.href));
+    const { find, route } = this.resolve(currentPath(), new URLSearchParams(location.search));
     const isNew = options.isNew ?? route.path !== this.shownPath;
     this.shownPath = route.path;
     this.show(find, route, { isNew, place: options.place ?? null });
@@ -35,7 +36,7 @@ export class Router {
 
   /** @param {string} address @param {{replace?: boolean}} [options] replace: overwrite the history entry */
   go(address, options = {}) {
-    const url = new URL(address, location.href);
+    const url = new URL(withPrefix(address), location.href);
     if (options.replace ?? url.href === location.href) history.replaceState(null, '', url);
     else {
       history.replaceState({ place: currentPosition() }, '');
@@ -44,16 +45,16 @@ export class Router {
     this.follow();
   }
 
-  /** @param {URL} url @returns {{find: PageLoader, route: Route}} */
-  resolve(url) {
-    const path = url.pathname.length > 1 ? url.pathname.replace(/\/+$/, '') : url.pathname;
+  /** @param {string} given @param {URLSearchParams} query @returns {{find: PageLoader, route: Route}} */
+  resolve(given, query) {
+    const path = given.length > 1 ? given.replace(/\/+$/, '') : given;
     for (const [pattern, find] of this.table) {
       const match = pattern.exec(path);
       if (match !== null) {
-        return { find, route: { path, params: match.slice(1).map(decoded), query: url.searchParams } };
+        return { find, route: { path, params: match.slice(1).map(decoded), query } };
       }
     }
-    return { find: this.missing, route: { path, params: [], query: url.searchParams } };
+    return { find: this.missing, route: { path, params: [], query } };
   }
 
   /** @param {MouseEvent} event */

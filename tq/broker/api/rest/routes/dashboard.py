@@ -19,6 +19,8 @@ from typing import NamedTuple
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
+from tq.broker.api.rest.prefix import VARY, prefix_of
+
 _IMPORT = re.compile(rb"^(?:import|export)\b[^'\";]*'(\.{1,2}/[^'\"]+)'", re.MULTILINE)
 """Static imports as Prettier formats them. Dynamic imports are not needed for the first render."""
 
@@ -55,7 +57,7 @@ TASK_PAGE, MISSING_PAGE = "task", "missing"
 MAIN = "app/main.js"
 MODULES = b"<!-- modules -->"
 """Placeholder in index.html for the preload links."""
-NOT_PAGES = ("/api/", "/docs", "/openapi", "/metrics", "/health", "/livez", "/readyz", ASSETS)
+NOT_PAGES = ("/api/", "/docs", "/openapi", "/metrics", "/health", "/livez", "/readyz", "/leaderz", ASSETS)
 """Path prefixes that never get an HTML page, even when the path does not exist."""
 MEDIA_TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -86,6 +88,7 @@ HEADERS = {
 REVALIDATE = {"Cache-Control": "no-cache"}
 IMMUTABLE = {"Cache-Control": "public, max-age=31536000, immutable"}
 _HASHED = re.compile(r"[0-9a-f]{16}/")
+_ROOT_LINK = re.compile(rb' (?:href|src)="(?=/)')
 DEPTH_MAX = 4
 """Maximum directory nesting."""
 
@@ -105,12 +108,15 @@ class DashboardFiles:
         self._shells = {page: self._shell(found, page) for page in (*PAGES.values(), TASK_PAGE, MISSING_PAGE)}
 
     def respond(self, path: str, headers: Headers) -> Response | None:
-        """Return the file or a 304, or None if the path is not part of the dashboard."""
+        """Return the file or a 304, or None if the path is not part of the dashboard.
+
+        Raises BadRequest for a page with an invalid proxy prefix.
+        """
         file, caching = self._asset(path), REVALIDATE
         if file is not None and path.startswith(self._hashed, len(ASSETS)):
             caching = IMMUTABLE
         if file is None and self._is_page(path, headers):
-            file = self._shells[_page_at(path)]
+            file, caching = _prefixed(self._shells[_page_at(path)], prefix_of(headers.raw)), REVALIDATE | VARY
         if file is None:
             return None
         response_headers = {**HEADERS, **caching, "ETag": file.etag}
@@ -166,6 +172,13 @@ def _walk(directory: Traversable, prefix: str, depth: int) -> Iterator[tuple[str
 
 def _file(body: bytes, media_type: str) -> StaticFile:
     return StaticFile(body, media_type, f'"{blake2b(body, digest_size=12).hexdigest()}"')
+
+
+def _prefixed(shell: StaticFile, prefix: str) -> StaticFile:
+    """Move the page's links under a proxy's prefix. Scripts find it in their own URL; see `app/prefix.js`."""
+    if not prefix:
+        return shell
+    return _file(_ROOT_LINK.sub(rb"\g<0>" + prefix.encode(), shell.body), shell.media_type)
 
 
 def _page_at(path: str) -> str:

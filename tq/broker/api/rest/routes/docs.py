@@ -9,10 +9,12 @@ from importlib.resources import files
 from typing import Any, NamedTuple
 
 from fastapi import FastAPI
+from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 
 from tq.broker.api.rest.errors import no_such_path
 from tq.broker.api.rest.openapi import build_openapi
+from tq.broker.api.rest.prefix import VARY, prefix_of
 
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; "
@@ -25,13 +27,14 @@ _PAGE = """<!doctype html>
 <meta name="viewport" content="width=device-width">
 <title>tq REST API</title>
 <link rel="icon" href="data:,">
-<link rel="stylesheet" href="/docs/swagger-ui.css">
+<link rel="stylesheet" href="docs/swagger-ui.css">
 <div id="api"></div>
-<script src="/docs/swagger-ui-bundle.js"></script>
-<script src="/docs/start.js"></script>
+<script src="docs/swagger-ui-bundle.js"></script>
+<script src="docs/start.js"></script>
 </html>
 """
-_START = b"SwaggerUIBundle({url: '/openapi.json', dom_id: '#api', validatorUrl: null, showExtensions: true});"
+"""Links are relative, so that the page works under a proxy's path prefix."""
+_START = b"SwaggerUIBundle({url: 'openapi.json', dom_id: '#api', validatorUrl: null, showExtensions: true});"
 
 Paths = list[tuple[re.Pattern[str], frozenset[str]]]
 
@@ -51,8 +54,11 @@ class ApiDocs:
 
     def add_pages(self) -> None:
         @self._app.get("/openapi.json", include_in_schema=False)
-        async def document() -> Response:
-            return Response((await self._content()).document, media_type="application/json")
+        async def document(request: Request) -> Response:
+            body = (await self._content()).document
+            if prefix := prefix_of(request.headers.raw):
+                body = json.dumps({**json.loads(body), "servers": [{"url": prefix}]}).encode()
+            return Response(body, media_type="application/json", headers=VARY)
 
         @self._app.get("/docs", include_in_schema=False)
         async def docs() -> Response:
