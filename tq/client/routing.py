@@ -1,8 +1,9 @@
-"""Node selection and retry decisions. No I/O or clock; randomness is injected."""
+"""Node selection and retry decisions. No I/O; the clock and randomness are injected."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from math import inf
 from typing import Protocol
 
 from tq import messages
@@ -23,6 +24,18 @@ ELECTION_TRIES = 20
 """After this many NotLeader errors (about three seconds), the backoff grows again."""
 RETRY_AFTER_SPREAD = 0.1
 """Jitter added to a broker's retry-after, as a fraction."""
+HINT_REACH_S = 0.4
+"""Time to reach a leader that is not among the configured addresses. Doubles with each round of a search."""
+ROUND_SKIPS_MAX, ROUND_S = 12, 1.0
+"""A round of a search ends after this many redirects or this long. Twelve random picks of three nodes miss
+the leader less than once in a hundred times.
+"""
+SKIP_PAUSE_S = 0.02
+"""Backoff after a skipped hint. Doubles with each round."""
+ROUND_DOUBLINGS_MAX = 4
+SEARCH_IDLE_S = 10.0
+"""A search is over after this long without a redirect or failure. Longer than any backoff."""
+UNREACHABLE_HINTS_MAX = 16
 
 
 class Rng(Protocol):
@@ -37,14 +50,22 @@ class Rng(Protocol):
 
 
 class NodeSelector:
-    """Selects nodes round-robin or by leader hint. Backoff starts after every node has failed once."""
+    """Selects nodes round-robin or by leader hint. Backoff starts after every node has failed once.
 
-    def __init__(self, addresses: Sequence[Address]) -> None:
-        """addresses: at least one; the first is tried first."""
+    Behind a proxy or NAT, hints name addresses that cannot be reached, often without any reply. A hint that
+    is not a configured address therefore gets a short timeout, and is remembered if it fails. The selector
+    then *searches*: it skips that hint and redials the configured addresses, one of which may lead to the
+    same node. Each round of the search ends with another, more patient try of the hint.
+    """
+
+    def __init__(self, addresses: Sequence[Address], now_s: Callable[[], float]) -> None:
+        """addresses: at least one; the first is tried first. now_s: a monotonic clock."""
         self._nodes = tuple(addresses)
+        self._now_s = now_s
         self._at = 0
         self._hint: Address | None = None
-        self._unreachable_hint: Address | None = None
+        self._unreachable_hints: list[Address] = []
+        self._search: _Search | None = None
         self._failures = 0
 
     @property
@@ -52,14 +73,25 @@ class NodeSelector:
         """The node to connect to now."""
         return self._hint or self._nodes[self._at]
 
+    @property
+    def reach_s(self) -> float:
+        """The time allowed for reaching `current`, if less than the usual timeout applies."""
+        if self._hint is None:
+            return inf
+        search = self._active_search()
+        return HINT_REACH_S * (search.scale if search and self._hint in self._unreachable_hints else 1)
+
     def connected(self) -> None:
-        """Reset the backoff."""
+        """Reset the backoff after connecting to `current`."""
         self._failures = 0
+        if self._hint in self._unreachable_hints:
+            self._unreachable_hints.remove(self._hint)
+            self._search = None
 
     def failed(self, address: Address, rng: Rng) -> float:
         """Record a failed connection attempt and return the backoff in seconds."""
         if address == self._hint:
-            self._unreachable_hint = address
+            self._hint_failed(address)
         self.leave(address)
         self._failures += 1
         rounds, more = divmod(self._failures, len(self._nodes))
@@ -74,22 +106,72 @@ class NodeSelector:
         self._hint = None
 
     def redirect(self, address: Address, leader: str) -> None:
-        """Follow a leader hint from `address`, or move to the next node if it is empty.
-
-        An unlisted leader is used until it fails. If it was unreachable, the next hint to it is skipped,
-        because a listed address may reach the same node.
-        """
+        """Follow a leader hint from `address`, or move to the next node if it is empty or unreachable."""
         try:
             target = parse_address(leader)
         except BadRequest:
             target = address
-        if target in (address, self._unreachable_hint):
-            self._unreachable_hint = None
+        if target not in self._unreachable_hints and self._search is not None:
+            self._search.leader = None
+        if target == address or (target in self._unreachable_hints and self._skips(target)):
             self.leave(address)
         elif target in self._nodes:
             self._at, self._hint = self._nodes.index(target), None
         else:
             self._hint = target
+
+    def search_pause_s(self, rng: Rng) -> float | None:
+        """Return the backoff after a redirect to an unreachable leader, or None after any other."""
+        search = self._active_search()
+        if search is None or search.leader is None:
+            return None
+        return SKIP_PAUSE_S * search.scale * (1.0 + rng.random()) / 2.0
+
+    def explained(self, error: TqError) -> TqError:
+        """Add the cause to an unavailability error, if it is an unreachable leader."""
+        search = self._active_search()
+        if search is None or search.leader is None or not isinstance(error, BrokerUnavailable):
+            return error
+        text = (
+            f"{error.text}; the leader's address {search.leader} cannot be reached from here, and "
+            f"{', '.join(map(str, self._nodes))} led only to followers. List every node, or use a proxy "
+            "that selects the leader (docs/proxies.md)"
+        )
+        return type(error)(text, retry_after_ms=error.retry_after_ms, leader=error.leader)
+
+    def _active_search(self) -> _Search | None:
+        search = self._search
+        return search if search and self._now_s() - search.active_at < SEARCH_IDLE_S else None
+
+    def _hint_failed(self, hint: Address) -> None:
+        search, rounds = self._active_search(), 0
+        if hint not in self._unreachable_hints:
+            self._unreachable_hints = [*self._unreachable_hints, hint][-UNREACHABLE_HINTS_MAX:]
+        elif search is not None:
+            rounds = search.rounds
+        self._search = _Search(hint, self._now_s(), rounds)
+
+    def _skips(self, hint: Address) -> bool:
+        """Count a redirect to an unreachable hint. Returns False when it is time to try the hint again."""
+        now_s = self._now_s()
+        search = self._search = self._active_search() or _Search(hint, now_s, 0)
+        search.leader, search.active_at = hint, now_s
+        search.skips += 1
+        if search.skips <= ROUND_SKIPS_MAX and now_s - search.began_at < ROUND_S:
+            return True
+        self._search = _Search(hint, now_s, search.rounds + 1)
+        return False
+
+
+class _Search:
+    """One round of a search. `leader` is the unreachable address that the latest redirect named, if any."""
+
+    def __init__(self, leader: Address, now_s: float, rounds: int) -> None:
+        self.leader: Address | None = leader
+        self.began_at = self.active_at = now_s
+        self.rounds = rounds
+        self.scale = 1 << min(rounds, ROUND_DOUBLINGS_MAX)
+        self.skips = 0
 
 
 def back_off_s(attempt: int, rng: Rng) -> float:

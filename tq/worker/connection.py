@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -101,7 +103,7 @@ class BrokerConnection:
         self._capacity = capacity
         self._listener = listener
         self._rng = rng
-        self._rotation = NodeSelector(connect.addresses)
+        self._rotation = NodeSelector(connect.addresses, time.monotonic)
         self._connection: ClientConnection | None = None
         self._lost: asyncio.Future[TqError] | None = None
         self._has_registered = False
@@ -132,6 +134,28 @@ class BrokerConnection:
             self._listener.on_disconnected()
             await asyncio.sleep(self._pause_s)
             self._pause_s = 0.0
+
+    async def check(self) -> Address:
+        """Register without capacity, deregister, and return the address that accepted the worker.
+
+        Raises the broker's rejection, or the last error if no leader is found within REGISTER_TIMEOUT_S.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + REGISTER_TIMEOUT_S
+        while True:
+            address = self._rotation.current
+            try:
+                connection = await self._connect(address, on_closed=None)
+                await self._open_session(connection, capacity=0)
+            except TqError as error:
+                pause_s = self._after_failure(address, error)
+                if loop.time() + pause_s >= deadline:
+                    raise self._rotation.explained(error) from error
+                await asyncio.sleep(pause_s)
+            else:
+                self._connection = connection
+                await self.deregister()
+                return address
 
     def is_progressing(self, seen: SendBufferProbe) -> bool:
         """Whether bytes have moved to or from the broker since the last call with `seen`."""
@@ -182,17 +206,34 @@ class BrokerConnection:
 
     async def _register(self, address: Address) -> ClientConnection:
         lost: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
-        connection = await ClientConnection.open(
+        connection = await self._connect(
+            address, lambda error: None if lost.done() else lost.set_result(error)
+        )
+        capacity = self._capacity
+        reply = await self._open_session(connection, capacity)
+        self._on_registered(connection, lost, reply)
+        if capacity != self._capacity:
+            self.set_capacity(self._capacity)  # it changed during registration
+        return connection
+
+    async def _connect(
+        self, address: Address, on_closed: Callable[[TqError], None] | None
+    ) -> ClientConnection:
+        return await ClientConnection.open(
             address,
             role="worker",
             token=self._connect_options.api_key,
             name=self._identity.worker_id,
             tls=self._connect_options.tls,
+            reach_s=self._rotation.reach_s,
             on_push=self._on_push,
-            on_closed=lambda error: None if lost.done() else lost.set_result(error),
+            on_closed=on_closed,
         )
+
+    async def _open_session(self, connection: ClientConnection, capacity: int) -> Registered:
+        """Send the registration. Closes the connection if it fails."""
         identity = self._identity
-        holds, capacity = self._listener.held_leases(), self._capacity
+        holds = self._listener.held_leases()
         try:
             async with asyncio.timeout(REGISTER_TIMEOUT_S):
                 reply = await connection.request(
@@ -213,15 +254,12 @@ class BrokerConnection:
                 )
         except TimeoutError as error:
             connection.close()
-            raise NotLeader(f"{address} did not answer the registration") from error
+            raise NotLeader(f"{connection.address} did not answer the registration") from error
         except BaseException:
             connection.close()
             raise
         assert isinstance(reply, Registered)
-        self._on_registered(connection, lost, reply)
-        if capacity != self._capacity:
-            self.set_capacity(self._capacity)  # it changed during registration
-        return connection
+        return reply
 
     def _on_registered(
         self, connection: ClientConnection, lost: asyncio.Future[TqError], reply: Registered
@@ -313,14 +351,17 @@ class BrokerConnection:
             raise error
         if isinstance(error, NotLeader) and error.leader:
             self._rotation.redirect(address, error.leader)
+            if (search_pause_s := self._rotation.search_pause_s(self._rng)) is not None:
+                return search_pause_s
             self._redirects += 1
             # Follow the first redirect at once. Further ones may be two nodes pointing at each other.
             return 0.0 if self._redirects == 1 else back_off_s(self._redirects, self._rng)
+        if isinstance(error, NotLeader):
+            self._rotation.leave(address)  # it was reached, so it must not be remembered as unreachable
         pause_s = max(self._rotation.failed(address, self._rng), error.retry_after_ms / 1000)
         if pause_s > 0:
-            log.warning(
-                "unreachable", f"{error.text}; trying again", address=str(address), pause_s=round(pause_s, 2)
-            )
+            text = f"{self._rotation.explained(error).text}; trying again"
+            log.warning("unreachable", text, address=str(address), pause_s=round(pause_s, 2))
         return pause_s
 
     def _note_failure(self, done: asyncio.Future[Reply]) -> None:

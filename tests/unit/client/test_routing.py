@@ -12,6 +12,10 @@ from hypothesis import strategies as st
 from tq import messages
 from tq.client.routing import (
     BACK_OFF_CAP_S,
+    HINT_REACH_S,
+    ROUND_S,
+    ROUND_SKIPS_MAX,
+    SEARCH_IDLE_S,
     Address,
     NodeSelector,
     RetryState,
@@ -103,8 +107,12 @@ def test_address_written_out_reads_as_itself(pairs: list[tuple[str, int]]) -> No
 # ---------------------------------------------------------------- node selection
 
 
+def stopped_clock() -> float:
+    return 0.0
+
+
 def test_every_node_is_tried_without_a_pause_before_the_first_pause() -> None:
-    rotation, seen, pauses = NodeSelector([A, B, C]), [], []
+    rotation, seen, pauses = NodeSelector([A, B, C], stopped_clock), [], []
     for _ in range(6):
         seen.append(rotation.current)
         pauses.append(rotation.failed(rotation.current, Half()))
@@ -115,7 +123,7 @@ def test_every_node_is_tried_without_a_pause_before_the_first_pause() -> None:
 
 
 def test_connection_that_worked_resets_the_pauses() -> None:
-    rotation = NodeSelector([A])
+    rotation = NodeSelector([A], stopped_clock)
     first = rotation.failed(A, Half())
     assert rotation.failed(A, Half()) > first
     rotation.connected()
@@ -123,7 +131,7 @@ def test_connection_that_worked_resets_the_pauses() -> None:
 
 
 def test_leader_hint_is_followed_also_outside_the_list_and_dropped_when_it_fails() -> None:
-    rotation = NodeSelector([A, B])
+    rotation = NodeSelector([A, B], stopped_clock)
     rotation.redirect(A, "elsewhere:9")
     assert rotation.current == Address("elsewhere", 9)
     rotation.failed(rotation.current, Half())
@@ -133,7 +141,7 @@ def test_leader_hint_is_followed_also_outside_the_list_and_dropped_when_it_fails
 
 
 def test_leader_that_only_the_nodes_can_reach_is_looked_for_in_the_list() -> None:
-    rotation, asked = NodeSelector([A, B, C]), []
+    rotation, asked = NodeSelector([A, B, C], stopped_clock), []
     while rotation.current != C:
         asked.append(rotation.current)
         if rotation.current in (A, B):
@@ -142,18 +150,78 @@ def test_leader_that_only_the_nodes_can_reach_is_looked_for_in_the_list() -> Non
         else:
             rotation.failed(rotation.current, Half())
 
-    assert asked == [A, Address("inside", 9), A, B, Address("inside", 9), B]
+    assert asked == [A, Address("inside", 9), A, B]
+
+
+INSIDE = Address("inside", 9)
+
+
+def selector_behind_a_proxy(now_s=stopped_clock):
+    selector = NodeSelector([A], now_s)
+    selector.redirect(A, str(INSIDE))
+    assert (selector.current, selector.reach_s) == (INSIDE, HINT_REACH_S)
+    selector.failed(INSIDE, Half())
+    return selector
+
+
+def skips_before_the_hint(selector):
+    for skips in range(100):
+        selector.redirect(A, str(INSIDE))
+        if selector.current == INSIDE:
+            return skips
+        selector.connected()
+    return None
+
+
+def test_unreachable_hint_is_skipped_and_then_retried_with_more_patience() -> None:
+    selector, timeouts, pauses = selector_behind_a_proxy(), [], []
+    for _ in range(6):
+        pauses.append(selector.search_pause_s(Half()))
+        assert skips_before_the_hint(selector) == ROUND_SKIPS_MAX
+        timeouts.append(selector.reach_s / HINT_REACH_S)
+        selector.failed(INSIDE, Half())
+
+    assert timeouts == [2, 4, 8, 16, 16, 16]
+    assert [pause / pauses[0] for pause in pauses] == [1, 2, 4, 8, 16, 16]
+
+
+def test_slow_redirects_end_a_round_early_and_an_old_search_starts_over() -> None:
+    clock = [0.0]
+    selector = selector_behind_a_proxy(lambda: clock[0])
+    clock[0] += ROUND_S
+    assert skips_before_the_hint(selector) == 0
+    selector.failed(INSIDE, Half())
+
+    clock[0] += SEARCH_IDLE_S
+    assert skips_before_the_hint(selector) == ROUND_SKIPS_MAX
+    assert selector.reach_s == 2 * HINT_REACH_S
+
+
+def test_hint_that_became_reachable_is_followed_at_once_again() -> None:
+    selector = selector_behind_a_proxy()
+    skips_before_the_hint(selector)
+    selector.connected()
+    selector.leave(INSIDE)
+    assert skips_before_the_hint(selector) == 0
+    assert selector.search_pause_s(Half()) is None
+
+
+def test_only_a_redirect_to_an_unreachable_leader_is_blamed_on_the_route() -> None:
+    selector, error = selector_behind_a_proxy(), NotLeader("the leader is n2")
+    assert "inside:9 cannot be reached from here" in selector.explained(error).text
+    selector.redirect(A, "")
+    assert selector.explained(error) is error
 
 
 @pytest.mark.parametrize("leader", ["", "not an address", "a:1"])
 def test_hint_that_leads_nowhere_new_means_the_next_node(leader: str) -> None:
-    rotation = NodeSelector([A, B])
+    rotation = NodeSelector([A, B], stopped_clock)
     rotation.redirect(A, leader)
     assert rotation.current == B
 
 
 def test_late_failure_of_a_node_left_already_changes_nothing() -> None:
-    rotation = NodeSelector([A, B, C])
+    rotation = NodeSelector([A, B, C], stopped_clock)
     rotation.leave(A)
     rotation.leave(A)
     assert rotation.current == B

@@ -79,6 +79,7 @@ class ClientConnection(asyncio.Protocol):
         name: str = "",
         tls: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_SECONDS,
+        reach_s: float = inf,
         keepalive_s: float = KEEPALIVE_SECONDS,
         on_push: Callable[[Push], None] | None = None,
         on_closed: Callable[[TqError], None] | None = None,
@@ -87,6 +88,7 @@ class ClientConnection(asyncio.Protocol):
 
         role: client or worker.
         token: the API key.
+        reach_s: a shorter timeout for TCP and TLS alone.
         on_closed: called once, after all waiters have failed; not called if `open` raises.
 
         Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate) or
@@ -94,12 +96,13 @@ class ClientConnection(asyncio.Protocol):
         """
         target = parse_address(address) if isinstance(address, str) else address
         connection = cls(target, keepalive_s=keepalive_s, on_push=on_push)
-        is_connected = False
+        is_connected, reach_s = False, min(reach_s, timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
-                await connection._loop.create_connection(
-                    lambda: connection, target.host, target.port, ssl=tls
-                )
+                async with asyncio.timeout(reach_s):
+                    await connection._loop.create_connection(
+                        lambda: connection, target.host, target.port, ssl=tls
+                    )
                 connection._inflight.hello(role=role, token=token, name=name)
                 connection._flush()
                 await connection._handshake_done
@@ -107,7 +110,7 @@ class ClientConnection(asyncio.Protocol):
         except TimeoutError as error:
             if connection._transport is not None:
                 raise unanswered(target) from error
-            raise BrokerUnavailable(f"no connection to {target} within {timeout_s:g} s") from error
+            raise BrokerUnavailable(f"no connection to {target} within {reach_s:g} s") from error
         except OSError as error:
             raise explained(target, error) from error
         finally:

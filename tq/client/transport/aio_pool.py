@@ -55,7 +55,7 @@ class ConnectionPool:
         self._rng = rng
         self._now_s = clock()
         self._mutex = threading.Lock()
-        self._selector = NodeSelector(options.addresses)
+        self._selector = NodeSelector(options.addresses, self._now_s)
         self._slots = [_Slot() for _ in range(options.pool_size)]
         self._turn = 0
         self._connections: list[ClientConnection] = []
@@ -78,9 +78,9 @@ class ConnectionPool:
             except TqError as error:
                 tries = tries or RetryState(type(request))
                 pause_s = tries.pause_s(error, self._rng)
-                self._fail_over(slot, connection, error)
+                pause_s = self._fail_over(slot, connection, error) or pause_s
             if self._now_s() + pause_s >= deadline:
-                raise tries.timeout_error()
+                raise self._selector.explained(tries.timeout_error())
             await pause(pause_s)
 
     async def watch(self, task_ids: Sequence[bytes], found: dict[bytes, TaskView], timeout_s: float) -> None:
@@ -96,9 +96,10 @@ class ConnectionPool:
             except TqError as error:
                 pause_s = tries.pause_s(error, self._rng)
                 if connection is not None:
-                    self._fail_over(slot, connection, error)
+                    pause_s = self._fail_over(slot, connection, error) or pause_s
                 if self._now_s() + pause_s >= deadline:
-                    raise TimeoutError(_not_ended(task_ids, found, error)) from error
+                    cause = error if connection is None else self._selector.explained(error)
+                    raise TimeoutError(_not_ended(task_ids, found, cause)) from error
                 if slot.connection is not None and not slot.connection.is_open:
                     pause_s = 0.0  # The shared connection attempt has its own backoff.
                 await pause(pause_s)
@@ -174,7 +175,7 @@ class ConnectionPool:
                 last_error = error or last_error  # prefer an earlier error to one caused by the deadline
             if is_late and not (slot.connection is not None and slot.connection.is_usable):
                 late = unreachable(last_error or slot.error)
-                raise tries.timeout_error(late) if tries is not None else late
+                raise self._selector.explained(late if tries is None else tries.timeout_error(late))
 
     async def _open(self, slot: _Slot, attempt: _Attempt, deadline: float) -> None:
         """Make one connection attempt, after the backoff from earlier failures."""
@@ -187,7 +188,7 @@ class ConnectionPool:
             with self._mutex:
                 if old is not None and old.is_open:
                     self._selector.leave(old.address)  # open but unusable: the broker is stopping
-                address = self._selector.current
+                address, reach_s = self._selector.current, self._selector.reach_s
             try:
                 connection = await ClientConnection.open(
                     address,
@@ -195,6 +196,7 @@ class ConnectionPool:
                     name=options.name,
                     tls=options.tls,
                     timeout_s=min(options.connect_timeout_s, max(deadline - self._now_s(), 0.001)),
+                    reach_s=reach_s,
                     keepalive_s=self._keepalive_s,
                 )
             except TqError as error:
@@ -223,22 +225,30 @@ class ConnectionPool:
         if is_late:
             connection.close()
 
-    def _fail_over(self, slot: _Slot, connection: ClientConnection, error: TqError) -> None:
+    def _fail_over(self, slot: _Slot, connection: ClientConnection, error: TqError) -> float | None:
         """Follow a leader hint, or leave a node that is lost or unavailable.
 
-        Other errors, such as a full queue, would be the same on every node.
+        Other errors, such as a full queue, would be the same on every node. Returns the backoff while
+        searching for a leader whose own address is unreachable.
         """
         if connection.is_open and not isinstance(error, BrokerUnavailable):
-            return
+            return None
         with self._mutex:
+            is_first = slot.connection is connection  # all calls in flight get the same error
             if isinstance(error, NotLeader):
-                self._selector.redirect(connection.address, error.leader)
+                if is_first:
+                    self._selector.redirect(connection.address, error.leader)
+                pause_s = self._selector.search_pause_s(self._rng)
+                # Redial even the same address: it may be a proxy, which then picks another node.
+                is_leaving = is_first
             else:
                 self._selector.leave(connection.address)
-            if slot.connection is not connection or self._selector.current == connection.address:
-                return
-            slot.connection = None
-        connection.retire()
+                pause_s, is_leaving = None, is_first and self._selector.current != connection.address
+            if is_leaving:
+                slot.connection = None
+        if is_leaving:
+            connection.retire()
+        return pause_s
 
 
 class _Slot:

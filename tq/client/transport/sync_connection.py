@@ -137,16 +137,19 @@ class ClientConnection:
         name: str = "",
         tls: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_SECONDS,
+        reach_s: float = inf,
         keepalive_s: float = KEEPALIVE_SECONDS,
     ) -> ClientConnection:
         """Connect and complete the handshake within `timeout_s`, not counting the DNS lookup.
+
+        reach_s: a shorter timeout for TCP and TLS alone.
 
         Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate) or
         ProtocolError (not a tq broker).
         """
         target = parse_address(address) if isinstance(address, str) else address
         deadline = time.monotonic() + timeout_s
-        connection = cls(target, dial(target, tls, timeout_s), keepalive_s)
+        connection = cls(target, dial(target, tls, min(reach_s, timeout_s)), keepalive_s)
         try:
             connection._handshake(role, token, name, deadline)
         except BaseException:

@@ -32,7 +32,7 @@ class SessionTakeover:
         configure(startup.log_level, startup.log_format)
         self._watch = watch
         self._api_key = startup.api_key or ""
-        self._rotation = NodeSelector(parse_addresses(startup.broker_addrs))
+        self._rotation = NodeSelector(parse_addresses(startup.broker_addrs), time.monotonic)
         self._register = Register(**identity, capacity=0)._replace(
             session_id=bytes.fromhex(identity["session_id"]),
             queues=tuple(identity["queues"]),
@@ -74,7 +74,13 @@ class SessionTakeover:
         loop, worker_id = asyncio.get_running_loop(), self._register.worker_id
         self._leases = 0
         connection = await ClientConnection.open(
-            address, role="worker", token=self._api_key, name=worker_id, tls=self._tls, on_push=self._on_push
+            address,
+            role="worker",
+            token=self._api_key,
+            name=worker_id,
+            tls=self._tls,
+            reach_s=self._rotation.reach_s,
+            on_push=self._on_push,
         )
         try:
             await connection.request(self._register, loop.time() + REGISTER_TIMEOUT_S)
