@@ -22,7 +22,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "fastapi": ("tq/broker/api/rest/",),
     "google": ("tq/proto/", "tq/broker/api/grpc/"),
     "grpc": ("tq/proto/", "tq/broker/api/grpc/"),
-    "grpc_health": ("tq/broker/api/grpc/server.py", "tq/broker/api/grpc/health.py"),
+    "grpc_health": ("tq/broker/api/grpc/health.py",),
     "grpc_reflection": ("tq/broker/api/grpc/reflection.py",),
     "cronsim": ("tq/timing.py",),
     "hiredis": ("tq/broker/stackduck/stores/redis_connection.py", "tq/integrations/rustq/redis_storage.py"),

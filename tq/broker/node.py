@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import resource
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -84,6 +84,7 @@ class Listener(NamedTuple):
     name: str
     server: ApiServer
     port: int
+    open: Callable[[str, int, TlsContext | None], Awaitable[tuple[str, int]]]
 
 
 class Node:
@@ -364,9 +365,9 @@ class Node:
             self._output_gauges.append(
                 lambda: sum(each.transport.get_write_buffer_size() for each in connections)
             )
-            listeners.append(Listener("rest", rest_server, api.rest_port))
+            listeners.append(Listener("rest", rest_server, api.rest_port, rest_server.open))
         if api.grpc_port is not None or api.stackduck_port is not None:
-            from tq.broker.api.grpc.server import GrpcServer
+            from tq.broker.api.grpc.server import LENIENT_PINGS, GrpcServer
             from tq.broker.stackduck.grpc.servicer import StackDuck
 
             # One server on two ports, so that StackDuck clients can keep theirs.
@@ -374,15 +375,18 @@ class Node:
                 service, admission, observer, self._feed, additions=(StackDuck,), clock=self._clock
             )
             self._output_gauges.append(lambda: grpc_server.unread_bytes)
-            ports = (("grpc", api.grpc_port), ("stackduck", api.stackduck_port))
-            listeners += [Listener(name, grpc_server, port) for name, port in ports if port is not None]
+            if api.grpc_port is not None:
+                listeners.append(Listener("grpc", grpc_server, api.grpc_port, grpc_server.open))
+            if api.stackduck_port is not None:
+                open_lenient = partial(grpc_server.open, pings=LENIENT_PINGS)
+                listeners.append(Listener("stackduck", grpc_server, api.stackduck_port, open_lenient))
         return listeners
 
     async def _open_listener(self, listener: Listener) -> str:
         host = self._config.broker.host
         in_use = PROMETHEUS_PORT_REMEDY if (listener.name, listener.port) == ("grpc", PROMETHEUS_PORT) else ""
         with opening(f"the {listener.name} port {_address(host, listener.port)}", in_use=in_use):
-            return _address(*await listener.server.open(host, listener.port, self._security.tls))
+            return _address(*await listener.open(host, listener.port, self._security.tls))
 
     async def _open_metrics(
         self, stack: AsyncExitStack, metrics: MetricsServer, addresses: dict[str, str]

@@ -6,10 +6,9 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import grpc
-from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from tq.broker.admission import Admission, Limits
 from tq.broker.api.grpc import GRPCIO_RELEASE
@@ -57,8 +56,23 @@ LOOKAHEAD_BYTES = 64 * 1024
 KEEPALIVE_MS = 30_000
 """Ping a peer after this much silence, to detect a lost worker host."""
 KEEPALIVE_WAIT_MS = 10_000
+"""How long the peer's kernel has to acknowledge the ping. gRPC sets TCP_USER_TIMEOUT to it."""
 PINGS_MS_MIN = 10_000
 """A client that pings more often without sending data is disconnected."""
+
+
+class PingPolicy(NamedTuple):
+    """answer_ms: how long the peer's process has to answer a ping. strikes_max: the number of too frequent
+    pings that a client may send; 0 is unlimited.
+    """
+
+    answer_ms: int
+    strikes_max: int
+
+
+STRICT_PINGS = PingPolicy(answer_ms=60_000, strikes_max=2)
+LENIENT_PINGS = PingPolicy(answer_ms=600_000, strikes_max=0)
+"""For StackDuck's port. StackDuck has neither limit, so its consumers may block their event loop in a job."""
 
 
 class ExtraService(Protocol):
@@ -99,8 +113,7 @@ class GrpcServer:
             Schedules.name: Schedules(calls, new_id=new_id).handlers(),
             **{addition.name: addition.handlers() for addition in self._additions},
         }
-        self._names = ("", *services)
-        self._health = Health(calls, AnonymousStreamLimit(calls, HEALTH_WATCHES_MAX))
+        self._health = Health(calls, AnonymousStreamLimit(calls, HEALTH_WATCHES_MAX), ("", *services))
         reflection = Reflection(
             calls, AnonymousStreamLimit(calls, REFLECTION_STREAMS_MAX), (*services, self._health.name)
         )
@@ -109,7 +122,9 @@ class GrpcServer:
         self._acceptors: list[Acceptor] = []
         self._sweeper: Sweeper | None = None
 
-    async def open(self, host: str, port: int, tls: TlsContext | None = None) -> tuple[str, int]:
+    async def open(
+        self, host: str, port: int, tls: TlsContext | None = None, pings: PingPolicy = STRICT_PINGS
+    ) -> tuple[str, int]:
         """Listen and return the bound address. Raises OSError. Call it again to add a port."""
         if self._runtime is None:
             self._runtime = _create_runtime()
@@ -119,11 +134,10 @@ class GrpcServer:
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         credentials = None if tls is None else _credentials(tls)
         try:
-            bound = await server.listen(address, credentials, _options(limits, handshake_ms))
+            bound = await server.listen(address, credentials, _options(limits, handshake_ms, pings))
         except RuntimeError as error:
             raise _os_error(host, port) from error
         self._acceptors.append(server)
-        self._health.set_status(HealthCheckResponse.SERVING, self._names)
         if self._sweeper is None:
             self._sweeper = self._make_sweeper()
             self._sweeper.start()
@@ -156,8 +170,7 @@ class GrpcServer:
 
     def stop_accepting(self) -> None:
         """Report NOT_SERVING. Existing connections stay open."""
-        if self._acceptors:
-            self._health.set_status(HealthCheckResponse.NOT_SERVING, self._names)
+        self._health.stop()
         for addition in self._additions:
             addition.stop()
 
@@ -195,7 +208,7 @@ def _create_runtime() -> Runtime:
     return CoreRuntime(asyncio.get_running_loop())
 
 
-def _options(limits: Limits, handshake_ms: int) -> list[tuple[str, int]]:
+def _options(limits: Limits, handshake_ms: int, pings: PingPolicy) -> list[tuple[str, int]]:
     return [
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_send_message_length", PEER_FRAME_BYTES_MAX),
@@ -213,6 +226,8 @@ def _options(limits: Limits, handshake_ms: int) -> list[tuple[str, int]]:
         ("grpc.keepalive_timeout_ms", KEEPALIVE_WAIT_MS),
         ("grpc.keepalive_permit_without_calls", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", PINGS_MS_MIN),
+        ("grpc.http2.max_ping_strikes", pings.strikes_max),
+        ("grpc.http2.ping_timeout_ms", pings.answer_ms),
         # Otherwise two brokers could silently share one port.
         ("grpc.so_reuseport", 0),
     ]

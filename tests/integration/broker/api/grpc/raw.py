@@ -98,14 +98,15 @@ class RawClient:
     def cancel(self, stream: int) -> None:
         self._socket.sendall(_frame(RESET, 0, stream, struct.pack(">I", CANCEL)))
 
-    def settled(self) -> None:
-        """Return once the server has read everything sent so far."""
+    def settled(self) -> bool:
+        """Wait until the server has read everything sent so far. Returns False if it disconnects first."""
         self._pings += 1
         wanted = self._pings.to_bytes(8)
         self._socket.sendall(_frame(PING, 0, 0, wanted))
         for frame in self._frames():
             if frame.kind == PING and frame.flags & ACK and frame.body == wanted:
-                return
+                return True
+        return False
 
     def end_of(self, stream: int) -> bytes:
         """Wait for the call to end. Return its uncompressed trailers or the body of its reset frame."""
