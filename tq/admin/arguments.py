@@ -14,7 +14,18 @@ GLOBAL_VALUES = frozenset(
 )
 GLOBAL_SWITCHES = frozenset({"--tls-insecure", "--tls"})
 SWITCHES = frozenset(
-    {"--help", "--version", "--wait", "--force", "--yes", "--dry-run", "--observer", "--cluster", "--renew"}
+    {
+        "--help",
+        "--version",
+        "--wait",
+        "--force",
+        "--yes",
+        "--dry-run",
+        "--observer",
+        "--strict",
+        "--cluster",
+        "--renew",
+    }
 )
 """Command options that take no value. A test checks the list against the commands."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -11,7 +12,9 @@ from tq.admin.commands import Command
 from tq.admin.output import tables
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.session import EXIT_REFUSED, call, connected_for_write, options_of
+from tq.admin.rollout import wait_until_settled
+from tq.admin.session import EXIT_REFUSED, call, connected_for_write, failure, options_of
+from tq.admin.values import duration_ms
 from tq.clock import SystemClock
 from tq.messages import AddNode, Cluster, Health, RemoveNode, Stats, TransferLeadership, Workers
 
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from tq.client.sync import Client
 
 Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
+WAIT_MS = 300_000
 
 
 def pause(
@@ -76,19 +80,47 @@ def queue_depth(context: typer.Context) -> None:
     run_query(options_of(context), lambda client: _depths(client.stats()))
 
 
-def health(context: typer.Context) -> None:
+def health(
+    context: typer.Context,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Exit with 1 on any problem, such as one missing node.")
+    ] = False,
+) -> None:
     """Check the broker's health.
 
-    Exits with 1 if the broker is degraded.
+    Exits with 1 if the broker is degraded. Problems that do not stop it are listed too.
     """
     result = run_query(options_of(context), lambda client: _health(client.health()))
-    if not result.is_healthy:
+    if not result.is_healthy or (strict and result.document["problems"]):
         raise typer.Exit(EXIT_REFUSED)
 
 
-def cluster_status(context: typer.Context) -> None:
-    """Show members, roles, lag and versions."""
-    run_query(options_of(context), _cluster_status)
+def cluster_status(
+    context: typer.Context,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until there is a leader and every member has caught up.")
+    ] = False,
+    wait_timeout: Annotated[
+        int | None,
+        typer.Option(parser=duration_ms, metavar="DURATION", help="The limit for --wait. Default: 5min."),
+    ] = None,
+) -> None:
+    """Show members, roles, lag and versions.
+
+    With --wait, exit code 0 means that the next node can be restarted, and 1 that the wait timed out.
+    """
+    options = options_of(context)
+    if not wait:
+        if wait_timeout is not None:
+            raise typer.BadParameter("--wait-timeout needs --wait")
+        run_query(options, _cluster_status)
+        return
+    if options.watch_s is not None:
+        raise typer.BadParameter("use either --wait or --watch")
+    reply, obstacles = wait_until_settled(options, (WAIT_MS if wait_timeout is None else wait_timeout) / 1000)
+    show(_cluster_with_problems(reply, obstacles) if obstacles else _cluster(reply), options)
+    if obstacles:
+        raise failure(f"the cluster did not settle in time: {'; '.join(obstacles)}")
 
 
 def transfer_leadership(
@@ -155,10 +187,11 @@ def _depths(reply: Stats) -> Result:
 def _cluster_status(client: Client) -> Result:
     """Return the membership and, if there is no leader, the reasons that the node reports."""
     reply = client.cluster()
+    return _cluster(reply) if reply.leader else _cluster_with_problems(reply, client.health().problems)
+
+
+def _cluster_with_problems(reply: Cluster, problems: Sequence[str]) -> Result:
     result = _cluster(reply)
-    if reply.leader:
-        return result
-    problems = client.health().problems
     facts = KeyValues([("problem", problem) for problem in problems])
     return Result({**result.document, "problems": list(problems)}, [*result.view, facts])
 
@@ -179,7 +212,7 @@ COMMANDS = (
     Command("pause", pause, ['mail --reason "upgrade"']),
     Command("resume", resume, ["mail"]),
     Command("drain-worker", drain_worker, ["host-4711"]),
-    Command("cluster-status", cluster_status),
+    Command("cluster-status", cluster_status, ["--wait --wait-timeout 10min"]),
     Command("transfer-leadership", transfer_leadership, ["node2"]),
     Command("add-node", add_node, ["node4 host4:7379", "node4 host4:7379 --observer"]),
     Command("remove-node", remove_node, ["node4"]),
