@@ -29,7 +29,7 @@ CHUNKS_MAX, CHUNK_BYTES_MIN = 2_000, 64
 """Beyond CHUNKS_MAX, chunks must average CHUNK_BYTES_MIN: each one costs a callback on the event loop."""
 _HEAD_END = re.compile(rb"\n\r?\n")
 _OTHER_UPGRADE = re.compile(rb"\n(?i:upgrade:(?![ \t]*websocket[ \t]*\r))[^\r\n]*\r(?=\n[^ \t])")
-_PROBE = re.compile(rb"(?:GET|HEAD) /(?:livez|readyz|health|api/v1/health) ")
+_PROBE = re.compile(rb"(?:GET|HEAD) /(?:livez|readyz|leaderz|health|api/v1/health) ")
 _CONTINUE = b"HTTP/1.1 100 "
 
 

@@ -182,12 +182,6 @@ def internal_error() -> TqError:
     return TqError("internal error; see the broker's log")
 
 
-def foreign_origin(origin: str) -> PermissionDenied:
-    return PermissionDenied(
-        f"cross-origin request from {origin[:100]!r} denied; use the same origin or a non-browser client"
-    )
-
-
 def rebindable_origin(origin: str) -> PermissionDenied:
     return PermissionDenied(
         f"origin {origin[:100]!r} denied to prevent DNS rebinding while authentication is off; "

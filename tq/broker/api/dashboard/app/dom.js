@@ -7,6 +7,7 @@
  */
 
 import { escapeText } from './format.js';
+import { withPrefix } from './prefix.js';
 
 /** @typedef {Node|string|number|null|undefined|false} Child */
 /** @typedef {Child|Child[]} Children */
@@ -111,6 +112,7 @@ function setProperties(node, properties) {
 /** @param {string} name @param {unknown} value */
 function textOf(name, value) {
   if (value === true) return '';
+  if (name === 'href') return withPrefix(String(value));
   return TEXT_ATTRIBUTES.has(name) ? escapeText(String(value)) : String(value);
 }
 

@@ -8,6 +8,7 @@ import { setAskForKey } from './api.js';
 import * as calls from './calls.js';
 import { byId } from './dom.js';
 import { Live } from './live.js';
+import { currentPath } from './prefix.js';
 import { Router } from './router.js';
 import { Screen } from './screen.js';
 import { setUpSearch } from './search.js';
@@ -47,7 +48,7 @@ function start() {
   );
   const live = new Live(store);
   const screen = new Screen(byId('main'), store, (address, options) => router.go(address, options));
-  const redrawShell = () => drawShell(store.value, location.pathname);
+  const redrawShell = () => drawShell(store.value, currentPath());
   const showPage = pageLoader(screen, () => onceLive(store, () => location.reload()));
   const router = new Router(PAGES, MISSING, (find, route, options) => {
     redrawShell();
