@@ -14,12 +14,30 @@ from tq.errors import PermissionDenied, TqError
 from tq.messages import Heartbeat, Ping, Request, Retry
 from tq.telemetry.logs import get_logger
 from tq.worker.connection import REGISTER_TIMEOUT_S, ConnectOptions
+from tq.worker.runtime import Worker
 
 log = get_logger("worker")
 
 
-async def check_broker(connect: ConnectOptions, *, submits: bool) -> bool:
-    """Whether a broker is reachable and grants the permissions that the worker needs. Logs the outcome."""
+async def check_start(worker: Worker, connect: ConnectOptions, *, submits: bool) -> bool:
+    """Whether the worker would start and have the permissions that it needs. Logs the outcome."""
+    if problems := await _check_access(connect, submits):
+        log.error("check_failed", "; ".join(problems))
+        return False
+    try:
+        address = await worker.check()
+    except TqError as error:
+        log.error("check_failed", error.text, code=error.code)
+        return False
+    except Exception as error:  # noqa: BLE001  the App's hooks may raise anything
+        log.error("check_failed", f"the worker cannot start: {error!r}", exc_info=error)
+        return False
+    log.info("checked", f"the app starts and {address} accepts this worker")
+    return True
+
+
+async def _check_access(connect: ConnectOptions, submits: bool) -> list[str]:
+    """Return the problem with each address, or none if one of them grants the permissions."""
     problems: list[str] = []
     for address in connect.addresses:
         try:
@@ -27,10 +45,8 @@ async def check_broker(connect: ConnectOptions, *, submits: bool) -> bool:
         except TqError as error:
             problems.append(f"{address}: {error.text}")
         else:
-            log.info("checked", f"the app loads and {address} accepts this worker")
-            return True
-    log.error("check_failed", "; ".join(problems))
-    return False
+            return []
+    return problems
 
 
 async def _probe(address: Address, connect: ConnectOptions, submits: bool) -> None:

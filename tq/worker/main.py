@@ -24,7 +24,7 @@ examples:
   tq-worker shop.tasks:app --dev                 also start a local broker, and reload on save
   tq-worker shop.tasks:app --processes 4         use four cores
   tq-worker shop.tasks:app --burst               stop when the queues are empty
-  tq-worker shop.tasks:app --check               check that the App loads and a broker accepts it
+  tq-worker shop.tasks:app --check               check that the App starts and a broker accepts it
 
 Settings can also come from environment variables: TQ_CONCURRENCY=100 is --concurrency 100, and TQ_APP is
 MODULE:APP. Flags override the environment, which overrides the file.
@@ -94,7 +94,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--check",
         action="store_true",
-        help="Load the App and connect to a broker, then exit with 0 on success or 1 on failure.",
+        help="Start and register without taking tasks, then exit with 0 on success or 1 on failure.",
     )
     parser.add_argument(
         "--dev",

@@ -186,6 +186,17 @@ class Worker:
         )
         return self._exit_code
 
+    async def check(self) -> str:
+        """Start as `run` does, but take no task and stop at once. Returns the broker's address.
+
+        Raises whatever would end a real start.
+        """
+        try:
+            await self._open()
+            return str(await self._connection.check())
+        finally:
+            await self._close()
+
     def drain(self) -> None:
         """Stop taking tasks, wait for running ones for the grace period, requeue the rest and exit."""
         self._drain_requested.set()
@@ -266,12 +277,15 @@ class Worker:
 
     # Internals
 
-    async def _work(self) -> None:
-        """Start the executors and stay connected until cancelled. Raises hook and registration errors."""
+    async def _open(self) -> None:
         await self._open_metrics()
         for executor in self._executors.values():
             await executor.open()
         self._consumer.open(self._executors)
+
+    async def _work(self) -> None:
+        """Start the executors and stay connected until cancelled. Raises hook and registration errors."""
+        await self._open()
         async with asyncio.TaskGroup() as group:
             if (startup := self._options.startup) is not None:
                 on_takeover = self._connection.check_session

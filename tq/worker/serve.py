@@ -79,9 +79,9 @@ def _warn_about_other_broker(app: App, address: str) -> None:
 
 
 async def _check(app: App, options: WorkerOptions, connect: ConnectOptions) -> int:
-    Worker(app, options, connect)  # validates the App as a real start does
+    worker = Worker(app, options, connect)
     submits = not options.burst and any(each.cron for each in app.definitions)
-    return EXIT_OK if await checks.check_broker(connect, submits=submits) else EXIT_CHECK_FAILED
+    return EXIT_OK if await checks.check_start(worker, connect, submits=submits) else EXIT_CHECK_FAILED
 
 
 async def _run(app: App, options: WorkerOptions, connect: ConnectOptions, link: socket.socket | None) -> int:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 
 import pytest
 
@@ -159,6 +160,37 @@ def test_an_import_error_shows_only_the_applications_frames(project):
     project.write("1 / 0")
     frames = project.start().wait_for_event("cannot_load")["exception"]
     assert frames.count('  File "') == 1 and "jobs.py" in frames
+
+
+@pytest.mark.parametrize(
+    ("source", "flags", "cause"),
+    [
+        ("@app.on_startup\ndef connect(): raise OSError('no database')\n", (), "no database"),
+        ("", ("--metrics-host", "127.0.0.1", "--metrics-port", "{port}"), "already in use"),
+        (
+            "import sys\nassert 'tq-worker' in sys.argv[0], 'not in a child'\n",
+            ("--kind", "process"),
+            "child process could not load",
+        ),
+    ],
+    ids=["hook", "metrics port", "child process"],
+)
+def test_check_fails_where_a_start_fails(project, source, flags, cause):
+    project.write(source + PING)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        flags = [each.format(port=taken.getsockname()[1]) for each in flags]
+        assert project.start(*flags).wait() == 70
+        checked = project.start("--check", *flags)
+        assert checked.wait() == 1
+    assert cause in str(checked.wait_for_event("check_failed"))
+
+
+def test_check_takes_no_task(project):
+    project.write(PING)
+    task_id = project.send("ping")
+    assert project.start("--check").wait() == 0
+    assert project.client.get_task(task_id).attempts == ()
+    project.client.cancel_task(task_id)
 
 
 def test_check_fails_for_an_app_without_tasks(project):
