@@ -33,7 +33,7 @@ PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 FAST_TIERS := tests/integration tests/unit tests/static
 # Coverage slows tests two to four times, and these repeat lines that other tests cover. Longest first.
 WITHOUT_COVERAGE := $(BROWSER_TESTS) tests/faults tests/system/broker/replication tests/system/e2e \
-  tests/system/broker/api/rest tests/integration/scenarios tests/unit/sim tests/static
+  tests/system/proxies tests/system/broker/api/rest tests/integration/scenarios tests/unit/sim tests/static
 WITH_COVERAGE := tests/system tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
 COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 # These need 100 % branch coverage.
@@ -84,7 +84,7 @@ h2load:  ## install h2load, for the gRPC benchmark
 chromium:  ## install headless Chromium, for the dashboard tests
 	@$(call debian,chromium-headless-shell,chromium-headless-shell)
 
-servers:  ## install Redis, RabbitMQ and PostgreSQL; tests start private instances
+servers:  ## install Redis, RabbitMQ, PostgreSQL and the proxies; tests start private instances
 	@sh scripts/servers.sh
 
 # Demo, tests and checks

@@ -22,6 +22,7 @@ nav:
       - Test tasks: testing.md
       - Deploy to production: production.md
       - Operate a cluster: cluster.md
+      - Run behind a proxy: proxies.md
       - Secure a broker: security.md
       - Use the dashboard: dashboard.md
       - Collect logs and traces: observability.md

@@ -23,6 +23,7 @@ from benchmarks import (
     grpc,
     history,
     memory,
+    proxy,
     rest,
     rustq,
     scheduled,
@@ -73,6 +74,7 @@ MEASURES: dict[str, Measure] = {
     "cluster_blips": cluster_faults.measure_blips,
     "cluster_transfer": cluster_faults.measure_transfer,
     "cluster_behind": cluster_faults.measure_behind,
+    "proxy": proxy.measure,
 }
 
 

@@ -1,0 +1,94 @@
+"""What the probes and `tq-admin` report while nodes are missing."""
+
+import json
+import signal
+from contextlib import ExitStack
+
+import grpc
+import httpx
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from tests.support.admin import Admin
+from tests.support.waiting import wait_until
+from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+
+SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory):
+    with ExitStack() as stack:
+        yield Brokers(tmp_path_factory.mktemp("health"), stack)
+
+
+@pytest.fixture
+def brokers(running):
+    for name, broker in running.running.items():
+        if not broker.is_running:
+            running.start(name)
+    settled = Admin(running.addresses).document("cluster-status", "--wait")
+    assert sorted(each["role"] for each in settled["members"]) == ["follower", "follower", "leader"]
+    return running
+
+
+def probe(brokers, name, path):
+    return httpx.get(f"http://{brokers.api_address(name, 'rest')}{path}", timeout=ANSWER_SECONDS).status_code
+
+
+def test_only_the_leader_passes_the_leader_probe(brokers):
+    def is_exact():
+        passing = [name for name in brokers.running if probe(brokers, name, "/leaderz") == 200]
+        return passing == [brokers.leader()]
+
+    wait_until(is_exact, ANSWER_SECONDS, every=0.1)
+
+
+@pytest.mark.parametrize("is_hung", [False, True], ids=["killed", "hung"])
+def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
+    other, missing = brokers.followers()
+    if is_hung:
+        brokers.running[missing].send(signal.SIGSTOP)
+    else:
+        brokers.kill(missing)
+    problem = f"node {missing} is unreachable; 2 of 3 voters are up and a quorum needs 2"
+
+    def is_named_by(name):
+        code, health = brokers.ask(name, "GET", "/health")
+        return (code, health["status"], health["problems"]) == (200, "healthy", [problem])
+
+    wait_until(lambda: is_named_by(brokers.leader()) and is_named_by(other), ANSWER_SECONDS, every=0.1)
+    brokers.kill(missing)
+    admin = Admin(brokers.tcp(other))
+    health = admin.run("health")
+    assert (health.exit_code, problem in health.out) == (0, True)
+    assert admin.run("health", "--strict").exit_code == 1
+    assert admin.run("cluster-status").exit_code == 0
+    waited = admin.run("cluster-status", "--wait", "--wait-timeout", "1s", "--format", "json")
+    assert waited.exit_code == 1 and f"{missing} is unreachable" in waited.errors
+    assert json.loads(waited.out)["problems"] == [f"{missing} is unreachable"]
+
+
+def test_grpc_health_follows_the_quorum(brokers):
+    last, *others = brokers.running
+    with grpc.insecure_channel(brokers.api_address(last, "grpc")) as channel:
+        stub = health_pb2_grpc.HealthStub(channel)
+
+        def check(service):
+            return stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=ANSWER_SECONDS).status
+
+        watch = stub.Watch(health_pb2.HealthCheckRequest(), timeout=3 * ANSWER_SECONDS)
+        statuses = (each.status for each in watch)
+        assert SERVING in statuses
+        for name in others:
+            brokers.kill(name)
+        assert NOT_SERVING in statuses
+        assert probe(brokers, last, "/readyz") == 503
+        assert [check(name) for name in ("", "taskqueue.v1.TaskQueue", "liveness")] == [
+            NOT_SERVING,
+            NOT_SERVING,
+            SERVING,
+        ]
+        brokers.start(others[0])
+        assert SERVING in statuses
+        watch.cancel()
