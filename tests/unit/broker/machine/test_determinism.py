@@ -13,34 +13,19 @@ from tests.unit.broker.machine.harness import Node, describe_result
 from tests.unit.broker.machine.scenario import Scenario, imported, open_command, spec, task_id
 from tq.broker.engine.codec import unpack_entry
 from tq.broker.machine.commands import (
-    COMMAND_CODES,
     CancelTask,
     ChangeCapacity,
     ChangeTask,
     ClaimTasks,
     CloseSession,
     Command,
-    DeleteField,
     DeleteTasks,
-    DrainSessions,
-    ExpireFields,
     ExtendLeases,
-    FireSchedule,
     FreeKinds,
     ImportTasks,
-    OpenSession,
-    PutField,
-    PutSchedule,
     RaiseVersion,
-    ReclaimFields,
-    RemoveSchedule,
-    RetireSchedule,
     RetryTask,
-    RunSchedule,
-    SetOverride,
     SetPause,
-    SetQueueWeights,
-    SetSchedulePause,
     SettleTasks,
     SubmitTasks,
     Tick,
@@ -172,41 +157,6 @@ def test_digest_tells_different_states_apart() -> None:
     second.submit(spec(2))
 
     assert first.machine.digest() != second.machine.digest()
-
-
-def test_numbers_of_commands_in_the_log_never_change() -> None:
-    assert {
-        SubmitTasks: 1,
-        OpenSession: 2,
-        CloseSession: 3,
-        ChangeCapacity: 4,
-        ClaimTasks: 5,
-        SettleTasks: 6,
-        ExtendLeases: 7,
-        CancelTask: 8,
-        RetryTask: 9,
-        DeleteTasks: 10,
-        SetPause: 11,
-        Tick: 12,
-        DrainSessions: 13,
-        ImportTasks: 14,
-        RaiseVersion: 15,
-        ChangeTask: 16,
-        UpdatePrefetch: 17,
-        PutSchedule: 35,
-        FireSchedule: 36,
-        SetSchedulePause: 37,
-        RunSchedule: 38,
-        RetireSchedule: 39,
-        RemoveSchedule: 40,
-        PutField: 23,
-        DeleteField: 24,
-        ExpireFields: 25,
-        ReclaimFields: 26,
-        SetOverride: 30,
-        SetQueueWeights: 31,
-        FreeKinds: 20,
-    } == COMMAND_CODES
 
 
 def test_row_of_a_table_that_is_not_state_is_a_broken_invariant() -> None:

@@ -261,6 +261,15 @@ def test_each_pass_over_a_large_group_takes_several_entries_and_survives_restart
     assert broker.result(9) == list(numbers)
 
 
+def test_a_group_whose_turn_comes_while_it_is_being_revived_starts_afterwards(broker, small_slices):
+    broker.send(chain(99, group(98, *map(call, range(1, 12)))))
+    broker.cancel(99)
+    broker.drain_agenda()
+    broker.retry(99)
+    broker.drain_agenda()
+    assert broker.running() == list(range(1, 12))
+
+
 def test_a_small_workflow_does_not_wait_for_a_large_one(broker, small_slices):
     broker.send(group(99, *map(call, range(1, 40))))
     broker.send(chain(98, call(50)))

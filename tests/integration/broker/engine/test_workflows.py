@@ -1,0 +1,183 @@
+"""Workflows through the engine: deliveries, reads, retention, limits and restarts."""
+
+import msgpack
+import pytest
+
+from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.test_result_ttl import pass_time
+from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept
+from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.workflows import reader
+from tq.broker.replication.memory import MemoryLog
+from tq.broker.storage.memory import MemoryStore
+from tq.errors import BadRequest, LeaseLost, QueueFull, TaskNotFound, Unsupported
+from tq.ids import new_id
+from tq.messages import (
+    AwaitStep,
+    GetTask,
+    GetWorkflow,
+    ListSteps,
+    LoadSteps,
+    Purge,
+    SaveStep,
+    Settle,
+    SettleItem,
+    Signal,
+    StepRef,
+)
+from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, FAILED, GROUP, SIGNAL, STEP, TASK, WAITING
+from tq.task import COMPLETED, DEAD_LETTER, Cause
+from tq.workflow import Call, Composite, plan
+
+TRACEBACK = "ValueError: broken\n  File app.py, line 1"
+
+
+def call(**fields):
+    return Call(spec(**fields)._replace(task_id=b"", payload=b""), AS_ARGUMENT)
+
+
+async def send(engine, root, caller=None):
+    for part in plan(root, new_id, caller):
+        reply = await engine.call(part)
+    return reply.task_id
+
+
+async def settle(engine, worker, delivery, value=None, **fields):
+    item = SettleItem(delivery.task_id, delivery.token, result=msgpack.packb(value), **fields)
+    await engine.call(Settle((item,)), worker)
+
+
+def ref(delivery, name):
+    return StepRef(delivery.task_id, delivery.token, name)
+
+
+def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_restart():
+    store, log = MemoryStore(), MemoryLog()
+
+    async def before(engine):
+        root = await send(engine, Composite(CHAIN, (call(), call(task_type="later"))))
+        worker = await engine.worker()
+        await settle(engine, worker, *await worker.delivered(1), "first")
+        await pass_time(engine, 8 * DAY_MS)
+        assert not (await engine.call(Purge(COMPLETED))).purged
+        return root, engine.clock
+
+    async def after(engine):
+        worker = await engine.worker(types=("later",))
+        (delivery,) = await worker.delivered(1)
+        assert msgpack.unpackb(delivery.payload) == [["first"], {}]
+        assert (await engine.call(GetTask(delivery.task_id, with_payload=True))).payload == delivery.payload
+        await settle(engine, worker, delivery, "last")
+        assert msgpack.unpackb((await engine.call(GetTask(root))).result) == "last"
+        await pass_time(engine, 8 * DAY_MS)
+        assert await kept(engine) == set()
+
+    root, clock = with_engine(before, store=store, log=log, settings=WEEK)
+    with_engine(after, store=store, log=log, settings=WEEK, clock=clock)
+
+
+def test_a_failed_workflow_shows_its_members_error_and_its_tree():
+    async def run(engine):
+        root = await send(engine, Composite(CHAIN, (Composite(GROUP, (call(),) * 3), call(task_type="join"))))
+        worker = await engine.worker(capacity=3)
+        *others, failed = await worker.delivered(3)
+        await settle(engine, worker, failed, cause=Cause.FATAL, error=TRACEBACK)
+        for delivery in others:
+            await settle(engine, worker, delivery)
+        view = await engine.call(GetTask(root))
+        assert (view.state, view.error) == (DEAD_LETTER, TRACEBACK)
+
+        nodes = (await engine.call(GetWorkflow(root, members_max=2))).nodes
+        shape = [(node.depth, node.role, node.members, node.done, node.total) for node in nodes]
+        task = (2, TASK, 0, 1, 1)
+        assert shape == [(0, CHAIN, 2, 2, 4), (1, GROUP, 3, 2, 3), task, task, (1, TASK, 0, 0, 1)]
+        assert nodes[0].failed_id == failed.task_id
+        rest = await engine.call(GetWorkflow(nodes[1].task_id, offset=2))
+        assert (rest.parent_id, rest.nodes[1].task_id) == (root, failed.task_id)
+        assert len((await engine.call(GetWorkflow(root, nodes_max=2))).nodes) == 2
+
+    with_engine(run)
+
+
+def test_a_resumed_task_loads_its_steps_in_pages(monkeypatch):
+    monkeypatch.setattr(reader, "PAGE_BYTES_MAX", 4)
+
+    async def run(engine):
+        worker = await engine.worker()
+        (task_id,) = await engine.submit(spec())
+        (first,) = await worker.delivered(1)
+        await engine.call(SaveStep(ref(first, "charge"), b"12345"))
+        await engine.call(Signal(task_id, "go", new_id(), b"yes"))
+        child_id = await send(engine, call(), ref(first, "label"))
+        await settle(engine, worker, first, cause=Cause.SNOOZED, delay_ms=0)
+        assert [
+            (node.task_id, node.step_name) for node in (await engine.call(GetWorkflow(task_id))).nodes
+        ] == [
+            (task_id, ""),
+            (child_id, "label"),
+        ]
+        await settle(engine, worker, *await worker.delivered(1), "label")
+
+        (second,) = await worker.delivered(1)
+        assert (first.saved_steps, second.saved_steps, second.attempt) == (0, 3, 1)
+        pages = [await engine.call(LoadSteps(task_id, second.token, offset)) for offset in (0, 1)]
+        assert [[(step.kind, step.state, step.value) for step in page.steps] for page in pages] == [
+            [(STEP, DONE, b"12345")],
+            [(SIGNAL, WAITING, None), (CALL, DONE, msgpack.packb("label"))],
+        ]
+        assert (await engine.call(AwaitStep(ref(second, "go"), SIGNAL))).value == b"yes"
+        listed = (await engine.call(ListSteps(task_id, value_bytes_max=3))).steps
+        assert [(step.value, step.value_bytes) for step in listed] == [(None, 5), (b"yes", 3), (None, 6)]
+        with pytest.raises(LeaseLost):
+            await engine.call(LoadSteps(task_id, first.token))
+
+    with_engine(run)
+
+
+def test_a_failed_call_is_listed_with_its_reason():
+    async def run(engine):
+        worker = await engine.worker(capacity=2)
+        (task_id,) = await engine.submit(spec())
+        assert await engine.call(ListSteps(task_id)) == ((), 0)
+        await send(engine, call(), ref(*await worker.delivered(1), "label"))
+        assert (await engine.call(ListSteps(task_id))).steps[0].state == WAITING
+        await settle(engine, worker, *await worker.delivered(1), cause=Cause.FATAL, error=TRACEBACK)
+        (step,) = (await engine.call(ListSteps(task_id))).steps
+        assert (step.state, step.error) == (FAILED, "fatal: ValueError: broken")
+
+    with_engine(run)
+
+
+@pytest.mark.parametrize("request_type", [GetWorkflow, ListSteps])
+def test_an_unknown_task_is_not_found(request_type):
+    with pytest.raises(TaskNotFound):
+        with_engine(lambda engine: engine.call(request_type(new_id())))
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        (lambda part: part._replace(total=1), "more than the total"),
+        (lambda part: part._replace(workflow_id=new_id()), "must be the root"),
+        (lambda part: part._replace(nodes=(part.nodes[0]._replace(role=TASK),)), "must be a chain or group"),
+        (lambda part: part._replace(nodes=(part.nodes[0]._replace(input_mode=1),)), "takes no payload"),
+    ],
+)
+def test_a_malformed_part_is_refused(change, text):
+    (part,) = plan(Composite(GROUP, (call(),)), new_id)
+    with pytest.raises(BadRequest, match=text):
+        with_engine(lambda engine: engine.call(change(part)))
+
+
+def test_a_full_queue_refuses_a_workflow():
+    async def run(engine):
+        await send(engine, Composite(GROUP, (call(),) * 2))
+        with pytest.raises(QueueFull):
+            await send(engine, Composite(GROUP, (call(),) * 2))
+
+    with_engine(run, settings=EngineSettings(max_queue_depth=3))
+
+
+def test_workflows_wait_for_cluster_version_2():
+    with pytest.raises(Unsupported, match="a workflow needs cluster version 2"):
+        with_engine(lambda engine: send(engine, call()), settings=EngineSettings(max_cluster_version=1))
