@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
 HOSTS = ("host1", "host2", "host3", "host4")
-SECONDS_MAX = 600
+SECONDS_MAX = 900
 ENVIRONMENT = (
     "PATH=/run/bin:/run/python/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME=/run/home",
@@ -122,7 +122,7 @@ def test_the_guide_works_as_printed(operator):
     install(operator)
     run_an_application(operator)
     renew_certificates(operator)
-    change_settings(operator)
+    change_settings_and_upgrade(operator)
     add_a_node(operator)
     refuse_mistakes(operator)
 
@@ -165,14 +165,19 @@ def renew_certificates(operator):
     assert operator.broker_pids() == pids
 
 
-def change_settings(operator):
-    pids = operator.broker_pids()
-    operator.run("sed -i 's/24h/5s/; s/keep: 7/keep: 100/' ~/tq-prod/cluster.yaml")
+def change_settings_and_upgrade(operator):
+    """Both at once, to save a rolling restart."""
+    pids, release = operator.broker_pids(), operator.run("ssh host2 readlink /usr/local/bin/tq-broker")
+    operator.run("sed -i 's/24h/10s/; s/keep: 7/keep: 100/' ~/tq-prod/cluster.yaml")
     assert "run `tq-admin init" in operator.attempt("~/tq-prod/deploy.sh broker host1").stderr
 
+    operator.run(f"echo '# a new release' >>tq/version.py\n{commands_under('Upgrade')}")
+    restarted = operator.broker_pids()
     operator.run(commands_under("Change settings"))
 
-    assert not set(operator.broker_pids()) & set(pids)
+    assert not set(restarted) & set(pids)
+    assert operator.broker_pids() == restarted, "nothing has changed since the upgrade"
+    assert operator.run("ssh host2 readlink /usr/local/bin/tq-broker") != release
     wait_until(lambda: operator.metric("host1", "tq_backup_last_success_timestamp_seconds")[None], every=0.5)
     verify = "tq-admin verify $(dirname $(ls /var/backups/tq/host1-*/manifest.json | head -1))"
     assert re.search(r"status +good", operator.run(f"ssh host1 {shlex.quote(verify)}"))
@@ -198,6 +203,7 @@ def refuse_mistakes(operator):
         "~/tq-prod/deploy.sh broker host5": "host5 is not one of the nodes",
         "~/tq-prod/deploy.sh worker mail host1": "workers/mail.env is missing",
         "~/tq-prod/deploy.sh worker bad host1": "line 1 of workers/bad.env is not NAME=value",
+        "echo 'A=b # c' >~/other/workers/c.env; ~/other/deploy.sh worker c host1": "move the comment",
         "~/other/deploy.sh worker demo host1": "certificate that is not trusted",
     }.items():
         done = operator.attempt(script)

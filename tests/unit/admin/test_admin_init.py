@@ -117,6 +117,16 @@ def test_a_new_node_joins_and_edits_are_kept(root):
     assert {peer.address for peer in config_of(root, "d").raft.peers} == {f"{host}:7001" for host in HOSTS}
 
 
+@pytest.mark.parametrize("newline", [b"\r\n", b"\r"])
+def test_peers_are_updated_whatever_the_editor_saved(root, newline):
+    path = root / "cluster.yaml"
+    path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", newline))
+
+    initialize(root, [*HOSTS, "d"], NOW)
+
+    assert len(config_of(root, "a").raft.peers) == 3
+
+
 def test_a_node_is_dropped_only_on_purpose_and_joins_when_it_returns(root):
     assert "lacks 10.0.0.3" in Admin().run("init", "--nodes", "a,b.example.com", str(root)).errors
     shutil.rmtree(root / "hosts/10.0.0.3")

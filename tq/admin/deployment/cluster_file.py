@@ -16,7 +16,7 @@ from tq.config import BrokerConfig, ConfigProblems, Peer, load_broker
 
 NAME = "cluster.yaml"
 RAFT_PORT = 7379
-_PEERS_LINE = re.compile(r"^( +peers: *)\{.*?\}", re.MULTILINE)
+_PEERS_LINE = re.compile(r"([\r\n] +peers: *)\{.*?\}")
 _PLACEHOLDERS = {
     "TQ_NODE_ID": "any_node",
     "ADVERTISE": "any_node:1",

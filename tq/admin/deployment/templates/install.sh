@@ -76,7 +76,7 @@ install_broker() {
 # Prints a file's settings without a byte order mark, carriage returns or `export`, which systemd misreads.
 normalize() {
   LC_ALL=C sed -e "1s/^$(printf '\357\273\277')//" -e 's/[[:space:]]*$//' -e 's/^[[:space:]]*//' \
-    -e 's/^export  *//' -e 's/^\([A-Za-z0-9_]*\)[[:space:]]*=[[:space:]]*/\1=/' "$1"
+    -e 's/^export  *//' -e 's/^\([A-Za-z0-9_]*\)[[:space:]]*=[[:space:]]*/\1=/' "$1" | tr '\r' '\n'
 }
 
 # Runs `tq-worker --check` as the unit would start the worker. Values are never evaluated by the shell.
@@ -89,10 +89,14 @@ check_worker() (
       case ${line%%=*} in
         "$line" | '' | [0-9]* | *[!A-Za-z0-9_]*) fail "line $number of workers/$1.env is not NAME=value" ;;
       esac
-      case $value in \"*\" | \'*\') value=${value#?} value=${value%?} ;; esac
+      case $value in
+        \"*\" | \'*\') value=${value#?} value=${value%?} ;;
+        *[[:space:]]'#'*) fail "line $number of workers/$1.env: move the comment to its own line, or quote the value" ;;
+      esac
       export "${line%%=*}=$value"
     done <"$file"
   done
+  test -n "${TQ_APP:-}${TQ_CONFIG:-}" || echo "workers/$1.env has no TQ_APP, so it serves the built-in tasks"
   cd "/srv/$1"
   HOME=/var/lib/tq-worker TQ_TLS_CA=$trial_ca \
     /usr/bin/setpriv --reuid tq-worker --regid tq-worker --init-groups "$release/bin/tq-worker" --check
