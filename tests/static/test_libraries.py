@@ -31,6 +31,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "msgpack": (
         "tq/protocol/",
         "tq/payloads.py",
+        "tq/json_values.py",
+        "tq/broker/api/workflows.py",
         "tq/app/value_types.py",
         "tq/broker/engine/versioning.py",
         "tq/broker/engine/codec.py",

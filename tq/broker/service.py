@@ -49,6 +49,7 @@ class Caller(NamedTuple):
     address: the peer's host, or empty if unknown.
     also: request types that the API server may send on its behalf regardless of permissions.
     has_paid: an earlier request of the same call has passed the rate limit.
+    cost: if not 0, what the request counts against the rate limit, on behalf of the whole call.
     """
 
     peer: Peer
@@ -56,6 +57,7 @@ class Caller(NamedTuple):
     address: str = ""
     extra_requests: frozenset[type[Request]] = frozenset()
     is_charged: bool = False
+    cost: int = 0
 
 
 class NullPeer:
@@ -251,6 +253,10 @@ class Service:
             )
         if self._rates is None or caller.is_charged:
             return None
+        if caller.cost:
+            return self._rates.charge(
+                caller.cost, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
+            )
         return self._rates.refuse(
             request, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
         )

@@ -114,6 +114,9 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         # JSON Schema cannot describe cron expressions and time zones.
         '[[operations]]\ninclude-name = "PUT /api/v1/schedules/{name}"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400]\n'
+        # Nor can it describe the rules between a workflow's members, or which tasks take signals.
+        '[[operations]]\ninclude-name = ["POST /api/v1/workflows", "POST /api/v1/tasks/{task_id}/signals"]\n'
+        'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
     )
     with start_broker(tmp_path) as broker:
         document = f"http://{addresses(broker)['rest']}/openapi.json"
