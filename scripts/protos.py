@@ -18,7 +18,12 @@ import grpc_tools
 from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
-SOURCES = ("tq/proto/schedules.proto", "tq/proto/stackduck.proto", "tq/proto/taskqueue.proto")
+SOURCES = (
+    "tq/proto/schedules.proto",
+    "tq/proto/stackduck.proto",
+    "tq/proto/taskqueue.proto",
+    "tq/proto/workflows.proto",
+)
 SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py")
 VERSION_CHECKS = re.compile(
     r"^from google.protobuf import runtime_version[^\n]*\n"

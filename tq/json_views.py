@@ -7,6 +7,7 @@ null.
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Iterator
 from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import TypeAlias
@@ -24,6 +25,7 @@ from tq.messages import (
     Health,
     Latency,
     Member,
+    NodeView,
     Purged,
     Queues,
     QueueStats,
@@ -32,19 +34,27 @@ from tq.messages import (
     SearchPage,
     Series,
     Stats,
+    Step,
+    StepPage,
     TaskPage,
+    TaskRef,
     Timings,
     Workers,
     WorkerView,
+    WorkflowTree,
 )
 from tq.messages.flow import LimitKey, LimitOverride, Limits
 from tq.parsing import format_rate
+from tq.payloads import DISPLAY_BYTES_MAX, readable_result
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import STATUS_OF_STATE, Attempt, Cause, TaskView
+from tq.workflow import NAME_OF_ROLE
 
 Document: TypeAlias = dict[str, object]
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  UTC; a naive datetime formats faster
+STEP_KINDS = ("step", "sleep", "call", "signal")
+STEP_STATUSES = ("waiting", "done", "failed", "timed_out")
 MINUTE_CACHE_SIZE = 2_048
 """Formatting the date is the slow part, and the timestamps in one reply are usually close together."""
 
@@ -122,6 +132,10 @@ def of_submitted(task_id: bytes, state: int, created_ms: int) -> Document:
         "status": STATUS_OF_STATE[state],
         "created_at": iso_timestamp(created_ms),
     }
+
+
+def of_ref(task: TaskRef) -> Document:
+    return {"task_id": ids.to_text(task.task_id), "status": STATUS_OF_STATE[task.state]}
 
 
 def of_page(page: TaskPage) -> Document:
@@ -342,6 +356,55 @@ def of_schedule(view: ScheduleView) -> Document:
     }
 
 
+def of_workflow(tree: WorkflowTree) -> Document:
+    return {"nodes": [_node(node, parent_id) for node, parent_id in with_parents(tree)]}
+
+
+def with_parents(tree: WorkflowTree) -> Iterator[tuple[NodeView, bytes | None]]:
+    """Yield each node with the id of its chain, group or caller."""
+    path = [tree.parent_id]
+    for node in tree.nodes:
+        yield node, path[node.depth]
+        path[node.depth + 1 :] = [node.task_id]
+
+
+def of_steps(page: StepPage, offset: int) -> Document:
+    """`next_offset` is null on the last page."""
+    steps, next_offset = decodable_steps(page, offset)
+    return {"steps": [of_step(step) for step in steps], "total": page.total, "next_offset": next_offset}
+
+
+def decodable_steps(page: StepPage, offset: int) -> tuple[list[Step], int | None]:
+    """Cut a page once it has DISPLAY_BYTES_MAX of values to decode. Returns it and the next offset."""
+    steps, size = [], 0
+    for step in page.steps:
+        steps.append(step)
+        size += len(step.value or b"")
+        if size >= DISPLAY_BYTES_MAX:
+            break
+    end = offset + len(steps)
+    return steps, end if end < page.total else None
+
+
+def of_step(step: Step) -> Document:
+    readable = readable_result(step.value or b"", is_call=True)
+    return {
+        "kind": STEP_KINDS[step.kind],
+        "name": step.name,
+        "occurrence": step.occurrence,
+        "status": STEP_STATUSES[step.state],
+        "awaited": step.is_awaited,
+        "created_at": iso_timestamp(step.created_ms),
+        "ended_at": iso_timestamp(step.ended_ms),
+        "due_at": iso_timestamp(step.due_ms),
+        "child_id": _optional_id(step.child_id),
+        "error": step.error or None,
+        "value_bytes": _known(step.value_bytes),
+        "value_base64": base64(step.value),
+        "value_decoded": readable._asdict() if readable else None,
+    }
+
+
 def of_cluster(cluster: Cluster) -> Document:
     return {"leader": cluster.leader or None, "members": [of_member(member) for member in cluster.members]}
 
@@ -393,6 +456,30 @@ def cause_name(cause: int) -> str:
 def _minute(minutes: int) -> str:
     """Raises OverflowError for years after 9999."""
     return (_EPOCH + timedelta(minutes=minutes)).isoformat(timespec="minutes")
+
+
+def _node(node: NodeView, parent_id: bytes | None) -> Document:
+    return {
+        "task_id": ids.to_text(node.task_id),
+        "parent_id": _optional_id(parent_id),
+        "depth": node.depth,
+        "role": NAME_OF_ROLE[node.role],
+        "task_type": node.task_type,
+        "status": STATUS_OF_STATE[node.state],
+        "state_reason": node.state_reason,
+        "members": node.members,
+        "done": node.done,
+        "total": node.total,
+        "failed_task_id": _optional_id(node.failed_id),
+        "steps": node.steps,
+        "step_name": node.step_name or None,
+        "started_at": iso_timestamp(node.started_ms),
+        "ended_at": iso_timestamp(node.ended_ms),
+    }
+
+
+def _optional_id(task_id: bytes | None) -> str | None:
+    return ids.to_text(task_id) if task_id else None
 
 
 def _failure(failure: Failure) -> Document:

@@ -152,4 +152,7 @@ def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
     assert exempt == requests_where(lambda op: op.route is Route.SESSION) | {
         messages.Ping,
         messages.GetHealth,
+        messages.SaveStep,
+        messages.AwaitStep,
+        messages.LoadSteps,
     }

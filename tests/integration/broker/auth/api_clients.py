@@ -96,10 +96,11 @@ from tq.messages import (
     UpdateTask,
     Watch,
 )
-from tq.proto import schedules_pb2
+from tq.proto import schedules_pb2, workflows_pb2
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.schedules_pb2_grpc import SchedulesStub
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
+from tq.proto.workflows_pb2_grpc import WorkflowsStub
 from tq.protocol.events import CloseReceived, Welcomed
 
 RequestType = type[Request]
@@ -223,6 +224,10 @@ CALLS: dict[RequestType, tuple[str, str, object]] = {
     PauseSchedule: ("POST", "/schedules/s/pause", None),
     TriggerSchedule: ("POST", "/schedules/s/trigger", None),
     DeleteSchedule: ("DELETE", "/schedules/s", None),
+    SubmitWorkflow: ("POST", "/workflows", {"group": []}),
+    GetWorkflow: ("GET", f"/workflows/{TASK}", None),
+    ListSteps: ("GET", f"/tasks/{TASK}/steps", None),
+    Signal: ("POST", f"/tasks/{TASK}/signals", {"name": "s"}),
     ListWorkers: ("GET", "/workers", None),
     GetCluster: ("GET", "/cluster", None),
     GetHealth: ("GET", "/health", None),
@@ -284,7 +289,7 @@ class GrpcClient:
     def __init__(self, address: tuple[str, int], channel: grpc.aio.Channel) -> None:
         self.address = address
         self._stub: Any = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
-        self._schedules = SchedulesStub(channel)
+        self._stubs = (self._stub, SchedulesStub(channel), WorkflowsStub(channel))
 
     async def send(self, request_type: RequestType, token: str | None) -> str:
         metadata = () if token is None else (("authorization", f"Bearer {token}"),)
@@ -292,9 +297,8 @@ class GrpcClient:
             if request_type in WORK_PARTS:
                 return await self._work(request_type, metadata)
             method, message = UNARY[request_type]
-            await getattr(self._schedules if "Schedule" in method else self._stub, method)(
-                message, metadata=metadata
-            )
+            (stub,) = (stub for stub in self._stubs if hasattr(stub, method))
+            await getattr(stub, method)(message, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             found: dict[Any, Any] = dict(error.trailing_metadata() or ())
             return str(found["tq-code"])
@@ -324,6 +328,10 @@ UNARY: dict[RequestType, tuple[str, object]] = {
     PauseSchedule: ("PauseSchedule", schedules_pb2.ScheduleName(name="s")),
     TriggerSchedule: ("TriggerSchedule", schedules_pb2.TriggerScheduleRequest(name="s")),
     DeleteSchedule: ("DeleteSchedule", schedules_pb2.ScheduleName(name="s")),
+    SubmitWorkflow: ("SubmitWorkflow", workflows_pb2.SubmitWorkflowRequest(workflow={"group": {}})),
+    GetWorkflow: ("GetWorkflow", workflows_pb2.GetWorkflowRequest(task_id=TASK)),
+    ListSteps: ("ListSteps", workflows_pb2.ListStepsRequest(task_id=TASK)),
+    Signal: ("SendSignal", workflows_pb2.SendSignalRequest(task_id=TASK, name="s")),
     GetStats: ("GetStats", pb.GetStatsRequest()),
 }
 WORK_PARTS: dict[RequestType, dict[str, Any]] = {
@@ -354,7 +362,6 @@ async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
 TCP_ONLY = frozenset(
     {KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe, DeclareSchedules}
     | {SaveStep, AwaitStep, LoadSteps}
-    | {SubmitWorkflow, GetWorkflow, ListSteps, Signal}
 )
 
 APIS = {

@@ -42,6 +42,7 @@ from tq.broker.api.rest.routes.tasks import (
     add_read_routes,
     add_task_routes,
 )
+from tq.broker.api.rest.routes.workflows import add_workflow_routes
 from tq.broker.auth.permissions import PERMISSION_OF
 from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
@@ -121,6 +122,7 @@ def make_fastapi(
     add_search_routes(api, dispatcher)
     add_task_routes(api, dispatcher, context.bodies, submits)
     add_read_routes(api, dispatcher, pages, context.stopping)
+    add_workflow_routes(api, dispatcher, context.bodies, context.offload, context.new_id)
     add_event_routes(api, dispatcher, context.feed, responder, context.stopping, context.check_s)
     app.include_router(api)
     add_health_routes(app.router, dispatcher, context.stopping, context.render_metrics)

@@ -41,15 +41,23 @@ class RestDispatcher:
         self._loop = asyncio.get_running_loop()
 
     async def call(
-        self, request: HTTPConnection, message: Request, kind: type[R], *, peer: Peer = NULL_PEER
+        self,
+        request: HTTPConnection,
+        message: Request,
+        kind: type[R],
+        *,
+        peer: Peer = NULL_PEER,
+        cost: int = 0,
     ) -> R:
         """Authenticate the caller, send `message` and return its reply of class `kind`.
 
-        `peer` receives pushes. Only the first message of an HTTP request is rate-limited.
+        `peer` receives pushes. Only the first message of an HTTP request is rate-limited, at `cost` if set.
         """
         caller = await self.caller(request)
         if DISPATCHED in request.scope:
             caller = caller._replace(is_charged=True)
+        elif cost:
+            caller = caller._replace(cost=cost)
         request.scope[DISPATCHED] = True
         return await self.send(caller if peer is NULL_PEER else caller._replace(peer=peer), message, kind)
 
