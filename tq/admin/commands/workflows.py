@@ -1,0 +1,197 @@
+"""The `signal` command, and the workflow tree and steps that `status` prints."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
+
+from tq import ids, json_views
+from tq.admin import values
+from tq.admin.commands import Command
+from tq.admin.output import humanize, tables
+from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled
+from tq.admin.output.printer import Result, show
+from tq.admin.session import call, connected_for_write, options_of
+from tq.errors import BadRequest, TaskNotFound, Unsupported
+from tq.json_values import pack_value, parse_json
+from tq.limits import PAGE_NODES_MAX
+from tq.messages import GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
+from tq.messages.workflows import FAILED, GROUP, SIGNAL, SLEEP, TASK, WAITING
+from tq.payloads import readable_result
+from tq.protocol.validate import check_request
+from tq.task import COMPLETED, STATUS_OF_STATE
+from tq.workflow import NAME_OF_ROLE
+
+if TYPE_CHECKING:
+    from tq.client.sync import Client
+
+MEMBERS_READ_MAX = 20
+GROUP_MEMBERS_SHOWN_MAX = 10
+COLLAPSED_MEMBERS = 3
+"""Members shown of a larger group, besides the failed one."""
+STEPS_SHOWN_MAX = 30
+"""The table shows the latest steps and every open wait. JSON has them all."""
+DETAIL_CHARS_MAX = 60
+_STEP_STYLES = {"waiting": "blue", "done": "green", "failed": "red", "timed out": "magenta"}
+
+
+def signal(
+    context: typer.Context,
+    task_id: Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name that the task waits for.")],
+    value: Annotated[str, typer.Argument(metavar="[VALUE]", help="JSON, or plain text.")] = "null",
+    signal_id: Annotated[
+        bytes | None,
+        typer.Option(metavar="ID", parser=values.task_id, help="A UUID; makes the signal idempotent."),
+    ] = None,
+) -> None:
+    """Send a signal to a task.
+
+    The task keeps it until it waits for NAME.
+    """
+    options = options_of(context)
+    with values.usage_errors():
+        request = check_request(Signal(task_id, name, signal_id or ids.new_id(), _signal_value(value)))
+    with connected_for_write(options) as client:
+        task = call(client, request, TaskRef)
+    status = tables.status(STATUS_OF_STATE[task.state])
+    facts = KeyValues([("task", ids.to_text(task_id)), ("signal", name), ("status", status)])
+    show(Result(json_views.of_ref(task), [facts]), options)
+
+
+def _signal_value(text: str) -> bytes:
+    try:
+        return pack_value(parse_json(text, "VALUE"), "VALUE")
+    except BadRequest:
+        if text.lstrip().startswith(("{", "[", '"')):  # mistyped JSON
+            raise
+        return pack_value(text, "VALUE")
+
+
+def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> Result:
+    """Add the task's parent, members and steps, if it has any."""
+    try:
+        request = GetWorkflow(task_id, members_max=MEMBERS_READ_MAX, nodes_max=PAGE_NODES_MAX)
+        tree = call(client, request, WorkflowTree)
+        root = tree.nodes[0]
+        steps = client.list_steps(ids.to_text(task_id)) if root.steps else []
+        rows = list(_rows(client, _nested(tree), "", "")) if root.members else []
+    except (Unsupported, TaskNotFound):  # an older broker or StackDuck, or the task has just been deleted
+        return task
+    document, parts = dict(task.document), list[Part]()
+    if tree.parent_id or root.role != TASK or root.members:
+        document["workflow"] = json_views.of_workflow(tree)
+    if steps:
+        document["steps"] = [json_views.of_step(step) for step in steps]
+    facts: list[tuple[str, Cell]] = [("part of", ids.to_text(tree.parent_id))] if tree.parent_id else []
+    if rows:
+        parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows))
+    if steps:
+        parts += _steps(steps, now_ms)
+    summary, *rest = task.view
+    assert isinstance(summary, KeyValues)
+    return Result(document, [KeyValues([*summary.pairs, *facts]), *parts, *rest])
+
+
+class _Branch(NamedTuple):
+    node: NodeView
+    members: list[_Branch]
+
+
+def _nested(tree: WorkflowTree) -> _Branch:
+    path: list[_Branch] = []
+    for node in tree.nodes:
+        path[node.depth :] = [_Branch(node, [])]
+        if node.depth:
+            path[-2].members.append(path[-1])
+    return path[0]
+
+
+def _rows(client: Client, branch: _Branch, lead: str, indent: str) -> Iterator[list[Cell]]:
+    node, shown = branch.node, _shown_members(client, branch)
+    name = node.task_type if node.role == TASK else NAME_OF_ROLE[node.role]
+    yield [
+        f"{lead}{node.step_name}: {name}" if node.step_name else lead + name,
+        tables.status(STATUS_OF_STATE[node.state]),
+        ids.to_text(node.task_id),
+        _node_detail(node),
+    ]
+    hidden = node.members - len(shown)
+    for position, member in enumerate(shown, 1):
+        is_last = position == len(shown) and not hidden
+        own, below = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
+        yield from _rows(client, member, indent + own, indent + below)
+    if hidden > 0:
+        yield [Styled(f"{indent}└─ {humanize.number(hidden)} more", "dim"), "", "", ""]
+
+
+def _shown_members(client: Client, branch: _Branch) -> list[_Branch]:
+    """Collapse a large group. The failed task is always shown, even if it was not listed."""
+    node, members = branch
+    is_large = node.role == GROUP and node.members > GROUP_MEMBERS_SHOWN_MAX
+    shown = members[:COLLAPSED_MEMBERS] if is_large else members
+    if node.failed_id is None or node.members == len(shown):
+        return shown
+    for position, member in enumerate(members):
+        if node.failed_id in (member.node.task_id, member.node.failed_id):
+            return shown if position < len(shown) else [*shown, member]
+    return [*shown, _nested(call(client, GetWorkflow(node.failed_id, members_max=0), WorkflowTree))]
+
+
+def _node_detail(node: NodeView) -> str:
+    if node.role != TASK:
+        return f"{humanize.number(node.done)} of {humanize.number(node.total)} done"
+    if node.state == COMPLETED:
+        return humanize.duration(node.ended_ms - node.started_ms) if node.started_ms else ""
+    return _shortened(node.state_reason)
+
+
+def _steps(steps: Sequence[Step], now_ms: int) -> list[Part]:
+    first = len(steps) - STEPS_SHOWN_MAX
+    rows = [_step_row(step, now_ms) for at, step in enumerate(steps) if at >= first or step.state == WAITING]
+    parts: list[Part] = [Grid(["STEP", "KIND", "STATUS", ">AGE", "DETAIL"], rows)]
+    if hidden := len(steps) - len(rows):
+        parts.append(Styled(f"and {humanize.number(hidden)} earlier steps; --format json lists all", "dim"))
+    return parts
+
+
+def _step_row(step: Step, now_ms: int) -> list[Cell]:
+    status = json_views.STEP_STATUSES[step.state].replace("_", " ") if step.is_awaited else "unread"
+    return [
+        step.name if step.occurrence == 1 else f"{step.name} #{step.occurrence}",
+        json_views.STEP_KINDS[step.kind],
+        Styled(status, _STEP_STYLES.get(status, "")),
+        humanize.age(step.created_ms, now_ms),
+        _step_detail(step, now_ms),
+    ]
+
+
+def _step_detail(step: Step, now_ms: int) -> str:
+    if step.state == FAILED:
+        return _shortened(step.error.strip().rpartition("\n")[2])
+    if step.state == WAITING:
+        if step.child_id:
+            return f"for task {ids.to_text(step.child_id)}"
+        if not step.due_ms:
+            return "no timeout" if step.kind == SIGNAL else ""
+        left = humanize.duration(step.due_ms - now_ms)
+        return f"ends in {left}" if step.kind == SLEEP else f"times out in {left}"
+    if readable := readable_result(step.value or b"", is_call=True):
+        return _shortened(json.dumps(readable.value, ensure_ascii=False))
+    return humanize.size(step.value_bytes) if step.value_bytes > 0 else ""
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= DETAIL_CHARS_MAX else f"{text[: DETAIL_CHARS_MAX - 3]}..."
+
+
+COMMANDS = (
+    Command(
+        "signal",
+        signal,
+        ('018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10 approved \'{"by": "ops"}\'',),
+    ),
+)
