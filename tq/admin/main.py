@@ -25,6 +25,7 @@ from tq.admin.commands import (
     schedules,
     stackduck,
     tasks,
+    workflows,
 )
 from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
@@ -42,6 +43,7 @@ Exit codes: 0 success, 1 rejected, 2 usage error, 3 broker unreachable, 4 outcom
 
 COMMANDS = (
     *tasks.COMMANDS,
+    *workflows.COMMANDS,
     *investigate.COMMANDS,
     *brokers.COMMANDS,
     *backup.COMMANDS,

@@ -11,6 +11,7 @@ import typer
 from tq import ids, json_views, messages
 from tq.admin import values
 from tq.admin.commands import Command
+from tq.admin.commands.workflows import with_workflow
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -49,9 +50,13 @@ TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, he
 
 
 def status(context: typer.Context, task_id: TaskId) -> None:
-    """Show a task with its attempts and result."""
-    request = messages.GetTask(task_id, with_payload=True)
-    run_query(options_of(context), lambda client: _task(call(client, request, TaskView)))
+    """Show a task with its attempts, steps and result, or a workflow as a tree."""
+
+    def query(client: Client) -> Result:
+        task = call(client, messages.GetTask(task_id, with_payload=True), TaskView)
+        return with_workflow(_task(task), client, task_id, SystemClock().now_ms())
+
+    run_query(options_of(context), query)
 
 
 def list_tasks(

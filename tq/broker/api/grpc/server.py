@@ -23,6 +23,7 @@ from tq.broker.api.grpc.runtime.interfaces import Runtime
 from tq.broker.api.grpc.schedule_service import Schedules
 from tq.broker.api.grpc.task_service import TaskQueue, Updates
 from tq.broker.api.grpc.work_stream import Work
+from tq.broker.api.grpc.workflow_service import Workflows
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.auth.tls import TlsContext
 from tq.broker.events import EventBus
@@ -107,10 +108,12 @@ class GrpcServer:
         self._clock = clock or SystemClock()
         self._calls = calls = GrpcDispatcher(service, admission, observer)
         self._additions = tuple(make(calls) for make in additions)
+        self._workflows = Workflows(calls, new_id=new_id)
         task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls, feed), Work(calls))
         services = {
             SERVICE: {name: each for part in task_queue for name, each in part.handlers().items()},
             Schedules.name: Schedules(calls, new_id=new_id).handlers(),
+            Workflows.name: self._workflows.handlers(),
             **{addition.name: addition.handlers() for addition in self._additions},
         }
         self._health = Health(calls, AnonymousStreamLimit(calls, HEALTH_WATCHES_MAX), ("", *services))
@@ -182,6 +185,7 @@ class GrpcServer:
         """End the streams, and cancel calls still in flight after `grace_ms`. Idempotent."""
         if self._sweeper is not None:
             self._sweeper.stop()
+        self._workflows.stop()
         self._calls.end_all(BrokerUnavailable("the broker stopped", retry_after_ms=0))
         await asyncio.gather(*(server.stop(grace_ms / 1000) for server in self._acceptors))
         if self._runtime is not None:

@@ -65,6 +65,7 @@ def test_reflection_lists_every_service_and_describes_ours() -> None:
             assert names == {
                 TASK_QUEUE,
                 "taskqueue.v1.Schedules",
+                "taskqueue.v1.Workflows",
                 STACKDUCK,
                 "grpc.health.v1.Health",
                 reflection,
