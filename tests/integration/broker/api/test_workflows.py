@@ -1,0 +1,275 @@
+"""Workflows, steps and signals over REST, gRPC and tq-admin, with a real broker and worker."""
+
+import asyncio
+import json
+import uuid
+from base64 import b64decode
+from threading import Thread
+
+import grpc
+import httpx
+import msgpack
+import pytest
+
+from lab.processes import start_worker
+from tests.integration.broker.api.test_node import config, node
+from tests.support.admin import Admin
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
+from tests.support.workflow_jobs import APP
+from tq import ids, json_views
+from tq.broker.api.rest.models.workflows import read_workflow
+from tq.broker.api.rest.routes.workflows import StepList, WorkflowShown
+from tq.broker.api.workflows import send_parts
+from tq.errors import OutcomeUnknown
+from tq.messages import Step, StepPage
+from tq.proto import workflows_pb2 as pb
+from tq.proto.workflows_pb2_grpc import WorkflowsStub
+
+TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+
+
+@pytest.fixture(scope="module")
+def addresses(tmp_path_factory):
+    directory, loop = tmp_path_factory.mktemp("workflows"), asyncio.new_event_loop()
+    thread = Thread(target=loop.run_forever)
+    thread.start()
+
+    async def start():
+        broker = node(config(directory))
+        return broker, await broker.start()
+
+    try:
+        broker, found = asyncio.run_coroutine_threadsafe(start(), loop).result()
+        with start_worker(directory, found["tcp"], APP, python_path=ROOT):
+            yield found
+        asyncio.run_coroutine_threadsafe(broker.stop(asyncio.Event()), loop).result()
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+
+
+@pytest.fixture(scope="module")
+def http(addresses):
+    with httpx.Client(base_url=f"http://{addresses['rest']}/api/v1", trust_env=False, timeout=90) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def stub(addresses):
+    with grpc.insecure_channel(addresses["grpc"]) as channel:
+        yield WorkflowsStub(channel)
+
+
+@pytest.fixture
+def admin(addresses):
+    return Admin(addresses["tcp"])
+
+
+def task(task_type, arguments=None, *, queue="flows", **options):
+    payload = {} if arguments is None else {"payload_json": arguments}
+    return {"task": {"task_type": task_type, "queue": queue, **payload}, **options}
+
+
+def spec(task_type, payload=b"", *, queue="flows", **options):
+    return {"task": {"task_type": task_type, "queue": queue, "payload": payload}, **options}
+
+
+def submit(http, body, **options):
+    response = http.post("/workflows", json=body, **options)
+    assert response.status_code == 201, response.text
+    return response.json()["task_id"]
+
+
+def finished(http, task_id):
+    return http.get(f"/tasks/{task_id}?wait=60").json()
+
+
+def result(http, task_id):
+    found = finished(http, task_id)
+    assert found["status"] == "completed", found
+    return msgpack.unpackb(b64decode(found["result"]), ext_hook=lambda _, data: int(data))
+
+
+def awaiting_approval(http):
+    task_id = submit(http, task("approve"))
+    wait_until(lambda: http.get(f"/tasks/{task_id}/steps").json()["total"] == 3, 60)
+    return task_id
+
+
+def test_rest_workflow_passes_results_and_is_idempotent(http):
+    members = [task("add", [1]), task("add", {"y": 2}), task("add", {"args": [3]}), task("add", 2**70)]
+    body = {
+        "task_id": str(uuid.uuid4()),
+        "chain": [task("add", [4, 6]), {"group": [*members, task("add", [5], input="none")]}, task("total")],
+    }
+    task_id = submit(http, body, headers={"traceparent": TRACEPARENT})
+    assert result(http, task_id) == 2**70 + 51
+    tree = http.get(f"/workflows/{task_id}")
+    nodes = WorkflowShown.model_validate_json(tree.content, extra="forbid").nodes
+    assert [each.role for each in nodes] == ["chain", "task", "group", *["task"] * 6]
+    assert [each.parent_id for each in nodes] == [None, task_id, task_id, *[nodes[2].task_id] * 5, task_id]
+    assert finished(http, nodes[1].task_id)["metadata"]["traceparent"] == TRACEPARENT
+
+    assert submit(http, body) == task_id == body["task_id"]
+    assert http.get(f"/workflows/{task_id}").json() == tree.json()
+
+
+def test_raw_results_become_payloads(http):
+    shout = task("shout", input="payload", raw_result=True)
+    task_id = submit(http, {"chain": [task("shout", "hi", raw_result=True), shout]})
+    assert b64decode(finished(http, task_id)["result"]) == b'"HI"!!'
+
+
+def test_large_groups_are_submitted_in_parts_and_paged(http, stub):
+    over_rest = submit(http, {"group": [task(f"t{n % 7}", queue="idle") for n in range(1_100)]})
+    members = [spec(f"t{n % 7}", queue="idle") for n in range(1_100)]
+    over_grpc = stub.SubmitWorkflow(pb.SubmitWorkflowRequest(workflow={"group": {"members": members}}))
+
+    root, *page = http.get(f"/workflows/{over_grpc.task_id}?offset=1098&members=5").json()["nodes"]
+    assert (root["total"], [each["task_type"] for each in page]) == (1_100, ["t6", "t0"])
+    (root,) = stub.GetWorkflow(pb.GetWorkflowRequest(task_id=over_rest, members=0)).nodes
+    assert (root.role, root.members, root.done) == ("group", 1_100, 0)
+    refused = http.post("/workflows", json={"group": [task("t")] * 500 + [{}]})
+    assert refused.json()["error"] == "group[500]: set exactly one of task, chain and group"
+
+
+def nested(depth):
+    return {"chain": [nested(depth - 1)]} if depth else task("t")
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ({}, "body: set exactly one of"),
+        ({"chain": []}, "at least one member"),
+        (nested(33), "more than 32 deep"),
+        ({"chain": [{"task": {"task_type": "t", "priority": 300}}]}, "chain[0].task.priority: should be"),
+        ({"group": [{"task": {"task_type": "t", "unique_ttl": 1}}]}, "group[0].task.unique_ttl: requires"),
+        ({"group": [], "input": "none"}, "input: applies only to a task"),
+        ({"group": [], "on_error": {"group": []}}, "on_error.task: an error handler must be"),
+        (task("t", on_error=task("t")), "on_error: applies only to a chain or group"),
+        (
+            {"chain": [task("t"), {"task": {"task_type": "u", "payload": "/w=="}}]},
+            "payload of u: is not JSON",
+        ),
+    ],
+)
+def test_invalid_rest_workflow_is_rejected_with_its_cause(http, body, error):
+    response = http.post("/workflows", json=body)
+    assert response.status_code == 400
+    assert error in response.json()["error"]
+
+
+@pytest.mark.parametrize(
+    ("workflow", "error"),
+    [
+        ({}, "workflow: set one of"),
+        ({"chain": {"members": [spec("")]}}, "workflow.chain.members[0].task.task_type"),
+        ({"group": {"task_id": "7"}}, "workflow.group.task_id"),
+        ({"group": {"on_error": {"group": {}}}}, "on_error: an error handler must be"),
+        ({"group": {}, "raw_result": True}, "apply only to a task"),
+        (spec("t", input=9), "9 is not an InputMode"),
+    ],
+)
+def test_invalid_grpc_workflow_is_rejected_with_its_cause(stub, workflow, error):
+    with pytest.raises(grpc.RpcError) as refused:
+        stub.SubmitWorkflow(pb.SubmitWorkflowRequest(workflow=workflow))
+    assert refused.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+    assert error in refused.value.details()
+
+
+def test_unknown_outcome_names_the_id_with_which_a_resend_is_identical():
+    async def time_out(part):
+        raise OutcomeUnknown("timed out")
+
+    body = {"chain": [task("t"), {"group": [task("u")]}], "on_error": task("v")}
+    planned = read_workflow(json.dumps(body).encode(), ids.new_id(), {})
+    with pytest.raises(OutcomeUnknown) as unknown:
+        asyncio.run(send_parts(planned, time_out))
+    (body["task_id"],) = unknown.value.task_ids
+
+    assert read_workflow(json.dumps(body).encode(), ids.new_id(), {}) == planned
+
+
+def test_grpc_workflow_passes_results(http, stub):
+    group = {"members": [spec("add", b"[1]"), spec("add", msgpack.packb([[], {"y": 2}]))]}
+    chain = {"task_id": str(uuid.uuid4()), "members": [spec("add", b"[5]"), {"group": group}, spec("total")]}
+    for _ in range(2):
+        reply = stub.SubmitWorkflow(pb.SubmitWorkflowRequest(workflow={"chain": chain}))
+        assert (reply.task_id, result(http, reply.task_id)) == (chain["task_id"], 13)
+
+
+def test_rest_lists_steps_and_sends_a_signal_once(http):
+    task_id = awaiting_approval(http)
+    page = StepList.model_validate_json(http.get(f"/tasks/{task_id}/steps").content, extra="forbid")
+    assert [(step.kind, step.status) for step in page.steps] == [
+        ("step", "done"),
+        ("call", "done"),
+        ("signal", "waiting"),
+    ]
+    assert page.steps[0].value_decoded.value == {"id": "ch_1"}
+    child = http.get(f"/workflows/{page.steps[1].child_id}").json()["nodes"][0]
+    assert child["parent_id"] == task_id
+
+    signals, other = f"/tasks/{task_id}/signals", {"name": "other", "signal_id": str(uuid.uuid4())}
+    assert http.post(signals, json=other).is_success and http.post(signals, json=other).is_success
+    assert [step["awaited"] for step in http.get(f"/tasks/{task_id}/steps?offset=3").json()["steps"]] == [
+        False
+    ]
+    assert http.post(signals, json={"name": "s", "value": 1, "value_base64": ""}).status_code == 400
+    http.post(signals, json={"name": "approved", "value": {"by": ["ops", 1.5, None]}})
+    assert result(http, task_id) == "{'by': ['ops', 1.5, None]}"
+    assert http.post(signals, json={"name": "approved"}).status_code == 409
+
+
+def test_grpc_lists_steps_and_sends_a_signal(http, stub):
+    task_id = awaiting_approval(http)
+    _, called, waiting = stub.ListSteps(pb.ListStepsRequest(task_id=task_id)).steps
+    assert (called.value_json, waiting.status, waiting.HasField("due_at")) == ("3", "waiting", True)
+    for text in ("{", "1" + " " * 70_000):
+        with pytest.raises(grpc.RpcError, match="value_json: is"):
+            stub.SendSignal(pb.SendSignalRequest(task_id=task_id, name="approved", value_json=text))
+
+    stub.SendSignal(pb.SendSignalRequest(task_id=task_id, name="approved", value_json="[true]"))
+    assert result(http, task_id) == "[True]"
+
+
+def test_page_of_steps_ends_when_it_has_enough_to_decode():
+    steps = tuple(Step(0, "s", n, 1, msgpack.packb("x" * 40_000)) for n in range(3))
+    page = json_views.of_steps(StepPage(steps, 8), 5)
+    assert (len(page["steps"]), page["next_offset"]) == (2, 7)
+
+
+@pytest.mark.parametrize(
+    ("words", "received"), [(['{"a": 1}'], "{'a': 1}"), (["yes"], "'yes'"), ([], "None")]
+)
+def test_admin_shows_steps_and_sends_a_signal(http, admin, words, received):
+    task_id = awaiting_approval(http)
+    printed = admin.run("status", task_id).out
+    assert "└─ label: chain" in printed and '{"id": "ch_1"}' in printed and "times out in" in printed
+    assert "VALUE: is not JSON" in admin.run("signal", task_id, "approved", "{a: 1}").errors
+
+    admin.document("signal", task_id, "approved", *words)
+    assert result(http, task_id) == received
+
+
+@pytest.mark.parametrize("position", [1, 15, 25])
+def test_admin_collapses_a_group_but_shows_its_failed_member(http, admin, position):
+    members = [task("fail_once", [position]) if n == position else task("add", [n]) for n in range(30)]
+    task_id = submit(http, {"chain": [{"group": members}, task("total")]})
+    assert finished(http, task_id)["status"] == "dead_letter"
+
+    printed = admin.run("status", task_id).out
+    assert "│  ├─ fail_once" in printed and f"│  └─ {27 if position == 1 else 26} more" in printed
+    root, group = admin.document("status", task_id)["workflow"]["nodes"][:2]
+    assert group["task_id"] in admin.run("status", root["failed_task_id"]).out.partition("part of")[2]
+
+    http.post(f"/tasks/{task_id}/retry")
+    assert result(http, task_id) == sum(range(30)) - position
+
+
+def test_admin_adds_nothing_for_an_ordinary_task(http, admin):
+    task_id = http.post("/tasks", json={"task_type": "t", "queue": "idle"}).json()["task_id"]
+    assert not {"workflow", "steps"} & admin.document("status", task_id).keys()

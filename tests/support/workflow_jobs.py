@@ -1,0 +1,38 @@
+"""Tasks for the tests that reach workflows through REST, gRPC, tq-admin and the dashboard."""
+
+import tq
+
+app = tq.App()
+APP = "tests.support.workflow_jobs:app"
+_repaired = set()
+
+
+@app.task(name="add", queue="flows")
+def add(x, y=0):
+    return x + y
+
+
+@app.task(name="total", queue="flows")
+def total(numbers):
+    return sum(numbers)
+
+
+@app.task(name="fail_once", queue="flows")
+def fail_once(key):
+    if key not in _repaired:
+        _repaired.add(key)
+        raise tq.Fatal("<b>out of paper</b>")
+    return 0
+
+
+@app.task(name="approve", queue="flows")
+def approve():
+    ctx = tq.current()
+    ctx.step("<i>charge</i>", lambda: {"id": "ch_1"})
+    ctx.call("label", tq.group(add.s(1), add.s(2)) | total.s())
+    return repr(ctx.wait_for_signal("approved", timeout="3d"))
+
+
+@app.handler("shout", queue="flows")
+def shout(payload):
+    return payload.upper() + b"!"
