@@ -40,18 +40,18 @@ def summarize(payload: bytes) -> str:
 
 
 class PageArguments:
-    """Summarizes the payloads of one page, within a budget. Runs on the disk thread."""
+    """Summarizes the payloads of one page, within a budget."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self) -> None:
         self._read_left = PAGE_READ_BYTES_MAX
         self._decoded_left = PAGE_DECODED_BYTES_MAX
 
-    def of(self, seq: int) -> str:
-        """Past the budget, return the payload's size, and later only an ellipsis."""
-        if self._read_left <= 0:
-            return "…"
-        payload = read_payload(self._store, seq)
+    def read(self, store: Store, seq: int) -> str:
+        """Summarize a stored payload, on the disk thread. Past the budget, return an ellipsis."""
+        return self.of(read_payload(store, seq)) if self._read_left > 0 else "…"
+
+    def of(self, payload: bytes) -> str:
+        """Past the budget, return only the payload's size."""
         self._read_left -= len(payload)
         if len(payload) > min(self._decoded_left, DISPLAY_BYTES_MAX):
             return _size(payload)

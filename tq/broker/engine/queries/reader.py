@@ -212,7 +212,7 @@ class TaskReader:
             for _, task_id in rows
             if (task := tasks.get(task_id)) is not None
         }
-        arguments = PageArguments(self._store) if request.with_arguments else None
+        arguments = PageArguments() if request.with_arguments else None
         if arguments is None and len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
             # Nothing is needed from the store.
             answer(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
@@ -229,7 +229,7 @@ class TaskReader:
                     view = self._views.ended(task_id, whole=False, with_result=may_read)
                 if view is not None:
                     if arguments is not None:
-                        view = view._replace(arguments=arguments.of(seq))
+                        view = view._replace(arguments=arguments.read(self._store, seq))
                     views.append(budget.fit(view))
             return views
 

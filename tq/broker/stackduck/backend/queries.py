@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 
 from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.engine.queries.arguments import PageArguments
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.names import job_type_of
@@ -187,7 +188,11 @@ class Queries:
         shown, cursor = jobs[: request.limit], 0
         if len(jobs) > request.limit:
             cursor = await paging.cursor_after(shown[-1].created_us or 0, shown[-1].job_id)
-        views = tuple(self.view(job)._replace(payload=None) for job in shown)
+        arguments = PageArguments() if request.with_arguments else None
+        views = tuple(
+            view._replace(payload=None, arguments=arguments.of(view.payload or b"") if arguments else "")
+            for view in map(self.view, shown)
+        )
         return TaskPage(views, total, request.limit, request.offset, cursor)
 
 
