@@ -67,6 +67,8 @@ def paths(evil: str, site: Site) -> list[tuple[str, str]]:
         ("tasks", "/tasks"),
         ("task", f"/tasks/{evil}"),
         ("task", f"/tasks/{done}"),
+        ("search", "/search"),
+        ("timings", "/timings"),
         ("workers", f"/workers?worker={WORKER}"),
         ("queues", "/queues"),
         ("dlq", f"/dlq?group={group}"),

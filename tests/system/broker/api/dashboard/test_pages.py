@@ -43,7 +43,7 @@ def test_overview_counts_draws_and_names_what_failed(tab: Tab, site: Site) -> No
     for chart in ("chart-throughput", "chart-depth"):
         tab.page.locator(f"svg[data-test={chart}]").wait_for()
     assert re.fullmatch(
-        r"≈ [\d.]+ m?s p50 ≈ [\d.]+ m?s p99 over the last 5 minutes", tab.find("run-time").inner_text()
+        r"≈ [\d.]+ m?s p50\n≈ [\d.]+ m?s p99\nlast 5 minutes, by type", tab.find("run-time").inner_text()
     )
     assert tab.find("active-workers").inner_text().startswith("1")
     assert tab.find("health").is_visible()
@@ -105,9 +105,9 @@ def test_invisible_names_are_shown_and_searched_as_escapes(tab: Tab, site: Site)
 
     tab.page.locator("#search [name=q]").fill(shown)
     tab.page.keyboard.press("Enter")
-    tab.wait_for("name => new URLSearchParams(location.search).get('task_type') === name", name)
-    tab.shown("tasks")
-    assert tab.rows("tasks") == [task_id]
+    tab.wait_for("name => new URLSearchParams(location.search).get('text') === name", name)
+    tab.row("found", task_id).wait_for()
+    assert tab.rows("found") == [task_id]
 
 
 def test_invalid_url_parameters_are_reported(tab: Tab) -> None:

@@ -120,6 +120,17 @@ async function parseResponse(response, accept) {
   });
 }
 
+/** Whether the backend, or an older leader, lacks the feature. @param {unknown} error */
+export function isUnsupported(error) {
+  return error instanceof ApiError && error.status === 501;
+}
+
+/** For `catch`. @param {unknown} error */
+export function nullIfUnsupported(error) {
+  if (isUnsupported(error)) return null;
+  throw error;
+}
+
 /** Whether the request was aborted by navigation. @param {unknown} error */
 export function isAbort(error) {
   return error instanceof DOMException && error.name === 'AbortError';

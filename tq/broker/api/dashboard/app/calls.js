@@ -1,6 +1,6 @@
 /** @file One function per REST endpoint that the dashboard uses. See `docs/rest.md`. */
 
-import { call } from './api.js';
+import { call, nullIfUnsupported } from './api.js';
 
 /** @typedef {import('./types.js').TaskFilter} TaskFilter */
 /** @typedef {AbortSignal|undefined} Signal */
@@ -46,12 +46,27 @@ export const queues = async (signal) => (await call('GET', `${API}/queues`, { si
 
 /**
  * A page of tasks without their results.
- * @param {TaskFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string}} query
+ * @param {TaskFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string, with_arguments?: boolean}} query
  * @param {Signal} [signal]
  * @returns {Promise<import('./types.js').TaskList>}
  */
 export const tasks = (query, signal) =>
   call('GET', `${API}/tasks`, { query: { ...query, with_result: false }, signal });
+
+/** A page with each task's arguments, unless the leader is too old to give them. @type {typeof tasks} */
+export const tasksWithArguments = async (query, signal) =>
+  (await tasks({ ...query, with_arguments: true }, signal).catch(nullIfUnsupported)) ?? tasks(query, signal);
+
+/**
+ * One step of a search.
+ * @param {import('./api.js').Query} query
+ * @param {Signal} [signal]
+ * @returns {Promise<{tasks: import('./types.js').Task[], scanned: number, next_cursor: string|null}>}
+ */
+export const searchTasks = (query, signal) => call('GET', `${API}/search`, { query, signal });
+
+/** @param {string|null} minutes @param {Signal} [signal] @returns {Promise<import('./types.js').Timings>} */
+export const timings = (minutes, signal) => call('GET', `${API}/timings`, { query: { minutes }, signal });
 
 /** How many tasks match. @param {TaskFilter} filter @param {Signal} [signal] @returns {Promise<number>} */
 export const matching = async (filter, signal) => (await tasks({ ...filter, limit: 1 }, signal)).total;

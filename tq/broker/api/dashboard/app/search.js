@@ -1,6 +1,6 @@
 /**
- * @file Search by task id or type. The broker looks up full ids only, so partial ids match tasks on the
- * current page.
+ * @file The search box. The broker looks up full ids only, so partial ids match tasks on the current page.
+ * Other text goes to the search page.
  */
 
 import { toastError } from '../components/toast.js';
@@ -34,7 +34,7 @@ export function setUpSearch(go) {
 function addressOf(text) {
   if (UUID.test(text)) return `/tasks/${text.toLowerCase()}`;
   const part = PART.exec(text.toLowerCase());
-  if (part === null) return `/tasks?task_type=${encodeURIComponent(unescapeName(text))}`;
+  if (part === null) return `/search?text=${encodeURIComponent(unescapeName(text))}`;
   const [begin, end] = [part[1] ?? part[3] ?? '', part[2] ?? ''];
   const ids = [...document.querySelectorAll('main a.id')].map((link) => link.getAttribute('title') ?? '');
   const found = [...new Set(ids)].filter((id) => id.startsWith(begin) && id.endsWith(end));

@@ -13,6 +13,8 @@ import { lacksLeader } from './watch.js';
 const LINKS = /** @type {const} */ ([
   ['/', 'overview', 'Overview'],
   ['/tasks', 'tasks', 'Tasks'],
+  ['/search', 'search', 'Search'],
+  ['/timings', 'timings', 'Timings'],
   ['/workers', 'workers', 'Workers'],
   ['/queues', 'queues', 'Queues'],
   ['/schedules', 'schedules', 'Schedules'],

@@ -54,6 +54,7 @@
  * @property {string|null} worker_id
  * @property {string|null} result base64
  * @property {number|null} [result_bytes]
+ * @property {string} [arguments] a one-line summary of the payload
  * @property {string|null} error
  * @property {{fraction: number, text: string}|null} progress
  * @property {Attempt[]} attempts
@@ -223,7 +224,23 @@
  * @property {string} first_seen
  * @property {string} last_seen
  * @property {string} sample_task_id
+ * @property {string|null} location where the error was raised
  */
+
+/**
+ * @typedef {object} TypeTimings
+ * @property {string} task_type
+ * @property {number} completed
+ * @property {number} failed
+ * @property {number} dead_lettered
+ * @property {number|null} error_rate
+ * @property {number} total_ms
+ * @property {number|null} mean_ms
+ * @property {number|null} p50_ms
+ * @property {number|null} p99_ms
+ */
+
+/** @typedef {{task_types: TypeTimings[], window_seconds: number}} Timings */
 
 /** @typedef {{groups: DeadGroup[], total: number, scanned: number, complete: boolean}} DeadGroups */
 /** @typedef {{status?: string, task_type?: string, queue?: string, fingerprint?: string}} TaskFilter */

@@ -12,6 +12,7 @@ const PATHS = /** @type {const} */ ({
   up: 'm3.5 10 4.5-4.5 4.5 4.5',
   overview: 'M2 9.5h3l2-6 3 9 2-4.5h2',
   tasks: 'M2.5 4h11M2.5 8h11M2.5 12h7',
+  timings: 'M8 4a5 5 0 1 1 0 10A5 5 0 0 1 8 4ZM8 6.5V9M6 1.5h4M12 4.5l1.2-1.2',
   workers: 'M3 3h10v10H3zM6 6h4v4H6zM6 1v2m4-2v2M6 13v2m4-2v2M1 6h2m-2 4h2m10-4h2m-2 4h2',
   limits: 'M2.5 12a6 6 0 1 1 11 0M8 10l2.5-4',
   queues: 'M2 3.5h5v3H2zM2 9.5h8v3H2zM10 3.5h4v3h-4z',

@@ -20,6 +20,13 @@ export function validName(value) {
   return CONTROLS.test(value) ? 'contains control characters' : null;
 }
 
+/** @type {Check} */
+export function validTime(value) {
+  return /^\d{4}-.*Z$/.test(value) && Date.parse(value) > 0
+    ? null
+    : 'is not a UTC time such as 2030-01-31T08:00Z';
+}
+
 /** @param {readonly string[]} values @returns {Check} */
 export function oneOf(values) {
   return (value) => (values.includes(value) ? null : `must be one of ${values.join(', ')}`);

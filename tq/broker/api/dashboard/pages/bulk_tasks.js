@@ -115,18 +115,20 @@ function stepper(action, { ids, filter }, retries) {
   };
   // Omit unset filters; the API rejects an empty status.
   const wanted = Object.fromEntries(Object.entries(filter).filter(([, value]) => value !== ''));
+  // Generated ids sort by time, so a retry reaches dependencies in the same step or an earlier one.
+  const ordered = ids?.toSorted() ?? null;
   let at = 0;
   /** @type {string|null} */
   let cursor = null;
   return async (limit, signal) => {
-    if (ids !== null) {
+    if (ordered !== null) {
       const { done, skipped } = await calls.bulk(
         action,
-        { task_ids: ids.slice(at, at + limit), ...more },
+        { task_ids: ordered.slice(at, at + limit), ...more },
         signal,
       );
       at += limit;
-      return { done, skipped, isOver: at >= ids.length };
+      return { done, skipped, isOver: at >= ordered.length };
     }
     const step = await calls.bulk(action, { filter: wanted, limit, cursor, ...more }, signal);
     cursor = step.next_cursor;

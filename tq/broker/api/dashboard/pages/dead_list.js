@@ -8,6 +8,7 @@ import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { actOnTasks } from './bulk_tasks.js';
 import { taskLink } from './links.js';
+import { argumentSummary } from './task_table.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 /** @typedef {import('../app/types.js').View} View */
@@ -44,7 +45,11 @@ export function deadList(view, fingerprint, group, list, state) {
     ),
     group === undefined
       ? h('p', { class: 'faint' }, 'This group is now empty.')
-      : h('pre', { class: 'error' }, group.error),
+      : h(
+          'pre',
+          { class: 'error' },
+          group.location ? `${group.error}\nraised at ${group.location}` : group.error,
+        ),
     dataTable({
       name: 'dead',
       caption: 'Dead letters of this group',
@@ -61,6 +66,7 @@ export function deadList(view, fingerprint, group, list, state) {
 function columns(view) {
   return [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
+    { title: 'Arguments', grows: true, minScreen: 'wide', cell: argumentSummary },
     { title: 'Dead-lettered', cell: (task) => ago(task.ended_at) },
     { title: 'Attempts', number: true, minScreen: 'wide', cell: (task) => task.attempts.length },
     { title: 'Error history', grows: true, cell: history },

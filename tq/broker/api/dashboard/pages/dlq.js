@@ -1,5 +1,6 @@
-/** @file Dead letters page: groups by type and error, with retry and delete. */
+/** @file Dead letters page: groups by type, error and location, with retry and delete. */
 
+import { nullIfUnsupported } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { count, pluralize, escapeName } from '../app/format.js';
@@ -17,7 +18,7 @@ import { queueLink, typeLink } from './links.js';
 /** @typedef {import('../app/types.js').DeadGroup} DeadGroup */
 /** @typedef {import('../app/types.js').DeadGroups} DeadGroups */
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {{found: DeadGroups, tasks: import('../app/types.js').TaskList|null}} Data */
+/** @typedef {{found: DeadGroups|null, tasks: import('../app/types.js').TaskList|null}} Data */
 /** @typedef {{trail: string[]}} State */
 
 const REFRESH_MS = 5_000;
@@ -49,14 +50,16 @@ export const dlq = {
   filters: deadLetterFilterBar,
   title: () => 'Dead letters',
   state: () => ({ trail: [] }),
-  refreshMs: (data) => (data?.found.complete === false ? PARTIAL_REFRESH_MS : REFRESH_MS),
+  refreshMs: (data) => (data?.found?.complete === false ? PARTIAL_REFRESH_MS : REFRESH_MS),
   load: async ({ route: { query }, signal }) => {
     const group = query.get('group');
     const [found, tasks] = await Promise.all([
-      calls.deadGroups({ queue: query.get('queue') ?? '', task_type: query.get('task_type') ?? '' }, signal),
+      calls
+        .deadGroups({ queue: query.get('queue') ?? '', task_type: query.get('task_type') ?? '' }, signal)
+        .catch(nullIfUnsupported),
       group === null
         ? null
-        : calls.tasks(
+        : calls.tasksWithArguments(
             {
               status: 'dead_letter',
               fingerprint: group,
@@ -73,6 +76,17 @@ export const dlq = {
 
 /** @param {View} view @param {Data} data @param {State} state */
 function draw(view, { found, tasks }, state) {
+  if (found === null) {
+    const link = h(
+      'a',
+      { href: address('/tasks', { status: 'dead_letter' }), 'data-link': true },
+      'List them',
+    );
+    return [
+      h('h1', null, 'Dead letters'),
+      notice('info', 'unsupported', 'This broker cannot group dead letters. ', link),
+    ];
+  }
   const order = orderOf(view.route.query.get('sort'), '-count');
   const chosen = view.route.query.get('group');
   const group = found.groups.find((one) => one.fingerprint === chosen);
@@ -119,8 +133,9 @@ function columns(view) {
     { title: 'Tasks', sort: 'count', number: true, cell: (group) => count(group.count) },
     { title: 'Type', sort: 'type', cell: (group) => typeLink(group.task_type) },
     { title: 'Error', grows: true, isHead: true, cell: (group) => groupLink(view, group) },
+    { title: 'Raised at', minScreen: 'wide', cell: location },
     { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (group) => queueLink(group.queue) },
-    { title: 'First seen', sort: 'first', minScreen: 'wide', cell: (group) => ago(group.first_seen) },
+    { title: 'First seen', sort: 'first', minScreen: 'widest', cell: (group) => ago(group.first_seen) },
     { title: 'Last seen', sort: 'last', cell: (group) => ago(group.last_seen) },
     {
       title: 'Actions',
@@ -129,6 +144,13 @@ function columns(view) {
       cell: (group) => groupActions(view, group),
     },
   ];
+}
+
+/** @param {DeadGroup} group */
+function location(group) {
+  if (!group.location) return h('span', { class: 'faint' }, '–');
+  const text = escapeName(group.location);
+  return h('span', { class: 'location', title: text }, text);
 }
 
 /** @param {View} view @param {DeadGroup} group */

@@ -25,6 +25,7 @@ const ORDERS = /** @type {[string, string][]} */ ([
   ['-priority', 'highest priority first'],
 ]);
 const NAMES = /** @type {const} */ (['status', 'task_type', 'queue']);
+export const SEARCH_FILTERS = [...NAMES, 'text', 'argument', 'metadata', 'since', 'until'];
 const OPTIONS_MAX = 200;
 /** Parameters to reset when a filter changes. */
 const RESET_PAGING = { cursor: null, group: null };
@@ -32,11 +33,10 @@ const RESET_PAGING = { cursor: null, group: null };
 /** @param {View} view */
 export function filterBar(view) {
   const { query } = view.route;
-  const statuses = STATUSES.map((status) => /** @type {[string, string]} */ ([status, statusLabel(status)]));
   return h(
     'div',
     { class: 'filters', role: 'search', 'aria-label': 'Filter tasks', key: 'filters' },
-    choice(view, 'status', 'Status', [['', 'any'], ...statuses]),
+    statusChoice(view),
     ...typeAndQueueFields(view),
     choice(view, 'sort', 'Order', orders(taskOrder(query))),
     clearButton(view),
@@ -53,11 +53,53 @@ export function deadLetterFilterBar(view) {
   );
 }
 
+/** @param {View} view */
+export function searchFilterBar(view) {
+  return h(
+    'div',
+    { class: 'filters', role: 'search', 'aria-label': 'Search tasks', key: 'filters' },
+    field(view, 'text', 'Anywhere', null),
+    field(view, 'argument', 'Arguments contain', null),
+    field(view, 'metadata', 'Metadata key or key=value', null),
+    ...typeAndQueueFields(view, 'Type contains'),
+    statusChoice(view),
+    timeField(view, 'since', 'Created from'),
+    timeField(view, 'until', 'Created before'),
+    clearButton(view),
+  );
+}
+
+/** @param {View} view */
+function statusChoice(view) {
+  const statuses = STATUSES.map((status) => /** @type {[string, string]} */ ([status, statusLabel(status)]));
+  return choice(view, 'status', 'Status', [['', 'any'], ...statuses]);
+}
+
+/** Shows local time and stores UTC, so a shared URL means the same. @param {View} view @param {string} name @param {string} text */
+function timeField(view, name, text) {
+  const time = new Date(view.route.query.get(name) ?? '');
+  const local = new Date(time.getTime() - time.getTimezoneOffset() * 60_000);
+  const value = Number.isNaN(local.getTime()) ? '' : local.toISOString().slice(0, 16);
+  const onchange = (/** @type {Event} */ event) => {
+    const input = /** @type {HTMLInputElement} */ (event.target);
+    const chosen = new Date(input.value);
+    // The event also fires for each digit of a year that is being typed.
+    if (chosen.getTime() > 0) view.setQuery({ [name]: chosen.toISOString() });
+    else if (input.value === '' && !input.validity.badInput) view.setQuery({ [name]: null });
+  };
+  return h(
+    'label',
+    null,
+    h('span', null, text),
+    h('input', { name, type: 'datetime-local', max: '9999-12-30T00:00', value, onchange }),
+  );
+}
+
 /** Type and queue. @param {View} view @returns {HTMLElement[]} */
-function typeAndQueueFields(view) {
+function typeAndQueueFields(view, typeLabel = 'Type') {
   const queues = (view.shared.stats?.queues ?? []).slice(0, OPTIONS_MAX).map((queue) => queue.queue);
   return [
-    field(view, 'task_type', 'Type', null),
+    field(view, 'task_type', typeLabel, null),
     field(view, 'queue', 'Queue', 'queues'),
     h(
       'datalist',
@@ -69,8 +111,9 @@ function typeAndQueueFields(view) {
 
 /** A button that clears the filters, if any are set. @param {View} view */
 function clearButton(view) {
-  if (!NAMES.some((name) => view.route.query.get(name))) return null;
-  const clear = () => view.setQuery({ status: null, task_type: null, queue: null, ...RESET_PAGING });
+  if (!SEARCH_FILTERS.some((name) => view.route.query.get(name))) return null;
+  const clear = () =>
+    view.setQuery({ ...Object.fromEntries(SEARCH_FILTERS.map((name) => [name, null])), ...RESET_PAGING });
   return h('button', { type: 'button', class: 'link', 'data-test': 'clear', onclick: clear }, 'Clear');
 }
 
@@ -91,7 +134,7 @@ function setter(view, name) {
 }
 
 /** @param {View} view @param {string} name @param {string} text @param {[string, string][]} options */
-function choice(view, name, text, options) {
+export function choice(view, name, text, options) {
   const chosen = view.route.query.get(name) ?? '';
   const found = options.some(([value]) => value === chosen) ? chosen : '';
   const lines = options.map(([value, word]) => h('option', { value, selected: value === found }, word));

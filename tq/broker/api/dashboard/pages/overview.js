@@ -251,7 +251,7 @@ function charts(view, state, series) {
 
 /** @param {Numbers} numbers @param {Stats} stats @param {import('../app/types.js').Latency} latency */
 function vitals(numbers, stats, latency) {
-  const over = ` over the last ${pluralize(latency.window_seconds / 60, 'minute')}`;
+  const over = `last ${pluralize(latency.window_seconds / 60, 'minute')}`;
   const active = numbers.workers.filter((worker) => worker.status === 'active');
   const slots = active.reduce((sum, worker) => sum + worker.capacity, 0);
   const busy = active.reduce((sum, worker) => sum + worker.tasks.length, 0);
@@ -260,33 +260,33 @@ function vitals(numbers, stats, latency) {
     { class: 'vitals', key: 'vitals' },
     vital(
       'Oldest pending',
-      stats.pending_count === 0 ? 'none' : duration(stats.oldest_pending_age_ms),
       'oldest',
+      stats.pending_count === 0 ? 'none' : duration(stats.oldest_pending_age_ms),
     ),
-    vital('Queue wait', percentiles(latency.queue_wait_ms, over), 'queue-wait'),
-    vital('Run time', percentiles(latency.run_ms, over), 'run-time'),
+    vital('Queue wait', 'queue-wait', ...percentiles(latency.queue_wait_ms), h('small', null, over)),
+    vital(
+      'Run time',
+      'run-time',
+      ...percentiles(latency.run_ms),
+      h('small', null, `${over}, `, h('a', { href: address('/timings', {}), 'data-link': true }, 'by type')),
+    ),
     vital(
       'Active workers',
-      [count(active.length), h('small', null, ` (busy slots: ${busy} of ${slots})`)],
       'active-workers',
+      count(active.length),
+      h('small', null, `busy slots: ${busy} of ${slots}`),
     ),
     vital(
       'Last hour',
-      [
-        compactCount(stats.completed_last_hour),
-        h('small', null, ` completed, ${compactCount(stats.failed_last_hour)} dead-lettered`),
-      ],
       'last-hour',
+      figure(compactCount(stats.completed_last_hour), 'completed'),
+      figure(compactCount(stats.failed_last_hour), 'dead-lettered'),
     ),
     vital(
       'Throughput',
-      [
-        rate(sum(stats, 'in_per_minute')),
-        h('small', null, ' in, '),
-        rate(sum(stats, 'out_per_minute')),
-        h('small', null, ' out'),
-      ],
       'rate',
+      figure(rate(sum(stats, 'in_per_minute')), 'in'),
+      figure(rate(sum(stats, 'out_per_minute')), 'out'),
     ),
   );
 }
@@ -296,17 +296,19 @@ function sum(stats, field) {
   return stats.queues.reduce((total, queue) => total + (queue[field] ?? 0), 0);
 }
 
-/** @param {string} title @param {import('../app/dom.js').Children} value @param {string} test */
-function vital(title, value, test) {
-  return h('div', null, h('dt', null, title), h('dd', { 'data-test': test }, value));
+/** A tile. @param {string} title @param {string} test @param {...import('../app/dom.js').Children} lines */
+function vital(title, test, ...lines) {
+  const rows = lines.map((line) => h('div', null, line));
+  return h('div', null, h('dt', null, title), h('dd', { 'data-test': test }, rows));
 }
 
-/**
- * Percentiles estimated from histogram buckets.
- * @param {import('../app/types.js').Percentiles} found
- * @param {string} over
- */
-function percentiles({ p50, p99 }, over) {
-  if (p50 === null || p99 === null) return ['–', h('small', null, ` no tasks ran${over}`)];
-  return [approximate(p50), h('small', null, ' p50'), ' ', approximate(p99), h('small', null, ` p99${over}`)];
+/** @param {string} value @param {string} label */
+function figure(value, label) {
+  return [value, h('small', null, ` ${label}`)];
+}
+
+/** Estimated from histogram buckets. @param {import('../app/types.js').Percentiles} found */
+function percentiles({ p50, p99 }) {
+  if (p50 === null || p99 === null) return [figure('–', 'no tasks ran')];
+  return [figure(approximate(p50), 'p50'), figure(approximate(p99), 'p99')];
 }

@@ -7,6 +7,7 @@
 import * as calls from '../app/calls.js';
 import { count, duration } from '../app/format.js';
 import { orderOf, ordersOf, sorted } from '../components/table.js';
+import { runMs } from './task_table.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 /** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
@@ -27,6 +28,7 @@ const ORDERS = /** @type {Record<string, (task: Task) => string|number>} */ ({
   queue: (task) => task.queue,
   status: (task) => task.status,
   priority: (task) => task.priority,
+  duration: (task) => runMs(task) ?? -1,
   updated: (task) => task.updated_at,
   worker: (task) => task.worker_id ?? '',
 });
@@ -61,7 +63,7 @@ export async function readRows(query, filter, signal) {
   const cursor = query.get('cursor') ?? '';
   const isOwn = cursor.startsWith(FROM);
   const isByCreation = order.by === 'created';
-  const found = await calls.tasks(
+  const found = await calls.tasksWithArguments(
     {
       ...filter,
       order: isByCreation && !order.isDown ? 'oldest' : '',
@@ -80,7 +82,7 @@ export async function readRows(query, filter, signal) {
     };
   }
   const isWhole = found.tasks.length === found.total;
-  const all = isWhole ? found : await calls.tasks({ ...filter, limit: SORTED_MAX }, signal);
+  const all = isWhole ? found : await calls.tasksWithArguments({ ...filter, limit: SORTED_MAX }, signal);
   return pageOf(all, order, isOwn ? Number(cursor.slice(FROM.length)) || 0 : 0);
 }
 

@@ -1,7 +1,8 @@
 /** @file The task table shared by several pages. */
 
+import { nowMs } from '../app/clock.js';
 import { h } from '../app/dom.js';
-import { firstLine, escapeName } from '../app/format.js';
+import { duration, firstLine, escapeName, escapeText } from '../app/format.js';
 import { badge } from '../components/badge.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
@@ -23,13 +24,21 @@ export function taskTable({ without = [], more = [], ...table }) {
   const columns = [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
     { title: 'Type', sort: 'type', cell: (task) => typeLink(task.task_type) },
+    { title: 'Arguments', grows: true, minScreen: 'wide', cell: argumentSummary },
     { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (task) => queueLink(task.queue) },
     { title: 'Status', sort: 'status', cell: (task) => badge(task.status) },
     { title: 'Reason', grows: true, minScreen: 'wider', cell: reason },
     { title: 'Priority', sort: 'priority', number: true, minScreen: 'wide', cell: (task) => task.priority },
+    {
+      title: 'Duration',
+      sort: 'duration',
+      number: true,
+      minScreen: 'wide',
+      cell: (task) => duration(runMs(task)),
+    },
     { title: 'Created', sort: 'created', cell: (task) => ago(task.created_at) },
-    { title: 'Updated', sort: 'updated', minScreen: 'wide', cell: (task) => ago(task.updated_at) },
-    { title: 'Worker', sort: 'worker', minScreen: 'wide', cell: (task) => workerLink(task.worker_id) },
+    { title: 'Updated', sort: 'updated', minScreen: 'widest', cell: (task) => ago(task.updated_at) },
+    { title: 'Worker', sort: 'worker', minScreen: 'widest', cell: (task) => workerLink(task.worker_id) },
   ];
   return dataTable({
     ...table,
@@ -37,6 +46,18 @@ export function taskTable({ without = [], more = [], ...table }) {
     label: (task) => `${escapeName(task.task_type)} ${task.task_id}`,
     columns: [...columns.filter((column) => !without.includes(column.title)), ...more],
   });
+}
+
+/** The duration of the current or final attempt, if there is one. @param {Task} task */
+export function runMs({ started_at, ended_at }) {
+  if (started_at === null) return null;
+  return Math.max(0, (ended_at === null ? nowMs() : Date.parse(ended_at)) - Date.parse(started_at));
+}
+
+/** @param {Task} task */
+export function argumentSummary(task) {
+  const text = escapeText(task.arguments ?? '');
+  return h('span', { class: 'arguments', title: text || null }, text);
 }
 
 /** The wait reason or the error. @param {Task} task */

@@ -3,6 +3,7 @@
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { count, pluralize, escapeName, statusLabel } from '../app/format.js';
+import { address } from '../app/router.js';
 import { statsKey } from '../app/watch.js';
 import { validName, matching, oneOf } from '../components/query_validation.js';
 import { emptyState } from '../components/notice.js';
@@ -131,10 +132,18 @@ function draw(view, page, state) {
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by), cursor: null }),
       ...(canAct ? { selection: selectionOf(view, page, state) } : {}),
-      empty: emptyState('No task matches', 'Remove a filter or submit a task.'),
+      empty: emptyState('No task matches', noMatchHint(view)),
     }),
     pager(view, page, state),
   ];
+}
+
+/** @param {View} view */
+function noMatchHint(view) {
+  const filter = filterOf(view.route.query);
+  if (!filter.task_type) return 'Remove a filter or submit a task.';
+  const link = h('a', { href: address('/search', filter), 'data-link': true }, 'Search for part of a type');
+  return ['The type must be exact here. ', link];
 }
 
 /**

@@ -45,7 +45,7 @@ export const workers = {
     const worker = route.query.get('worker');
     const [found, tasks] = await Promise.all([
       calls.workers(signal),
-      worker === null ? null : calls.tasks({ worker_id: worker, limit: TASKS_MAX }, signal),
+      worker === null ? null : calls.tasksWithArguments({ worker_id: worker, limit: TASKS_MAX }, signal),
     ]);
     return { workers: found, tasks };
   },

@@ -45,6 +45,8 @@ ASSETS = "/assets/"
 PAGES = {
     "/": "overview",
     "/tasks": "tasks",
+    "/search": "search",
+    "/timings": "timings",
     "/workers": "workers",
     "/queues": "queues",
     "/limits": "limits",
