@@ -9,7 +9,7 @@ from rich.text import Text
 from tq.admin.output.humanize import escape_line, escape_lines
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, View
 
-SHORTENED_CELLS_MIN = 20
+SHORTENED_CELLS_MIN = 16
 GAP_CELLS = 2
 
 

@@ -103,7 +103,7 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
         ),
         rows,
         shortened=("TYPE", "QUEUE", "ARGUMENTS", "WORKER OR REASON"),
-        optional=(">PRIO", ">RETRIES", "QUEUE", "WORKER OR REASON", ">AGE", ">DURATION", "ARGUMENTS"),
+        optional=(">PRIO", ">RETRIES", "QUEUE", ">AGE", "WORKER OR REASON", ">DURATION", "ARGUMENTS"),
     )
     return [grid, Styled(summary, "dim")] if rows else [Styled(summary, "dim")]
 
