@@ -13,7 +13,7 @@ from tq.errors import BadRequest
 
 ESCAPING_HINT = "write / # ? @ : in a user name or password as %2F %23 %3F %40 %3A"
 PORT_MAX = 65_535
-_NAMES = ("user", "username", "password")
+_NAMES = ("user", "username", "pass", "password")
 """Query parameters that may contain an unescaped @."""
 
 _REDIS_NAMES = frozenset({"db", "username", "password", "client_name"})
@@ -29,6 +29,9 @@ _REDIS_TLS_NAMES = frozenset(
     }
 )
 """The redis-py parameters that a URL may set; tq controls the others."""
+_SOCKET_SCHEMES = ("unix", "redis+unix")
+_SOCKET_ALIASES = {"user": "username", "pass": "password"}
+"""How Rust's Redis client spells the credentials in a socket URL."""
 
 
 class RedisUrl(NamedTuple):
@@ -41,12 +44,19 @@ class RedisUrl(NamedTuple):
 def parse_redis_url(url: str) -> RedisUrl:
     """Remove unsupported parameters. Rust's Redis client ignores them, but redis-py fails to connect."""
     parts = urlsplit(url)
-    known = _REDIS_NAMES | _REDIS_TLS_NAMES if parts.scheme == "rediss" else _REDIS_NAMES
     given = parse_qsl(parts.query)
+    if parts.scheme in _SOCKET_SCHEMES:
+        parts = parts._replace(scheme="unix")
+        given = [(_SOCKET_ALIASES.get(name, name), value) for name, value in given]
+    known = _REDIS_NAMES | _REDIS_TLS_NAMES if parts.scheme == "rediss" else _REDIS_NAMES
     own = urlencode([(name, value) for name, value in given if name in known])
     left_out = tuple(sorted({name for name, _ in given if name not in known}))
-    # Not urlunsplit, which turns unix:///path into unix:/path.
-    return RedisUrl(f"{parts.scheme}://{parts.netloc}{parts.path}?{own}".removesuffix("?"), left_out)
+    return RedisUrl(with_query(parts, own), left_out)
+
+
+def with_query(parts: SplitResult, query: str) -> str:
+    """Join a URL with a new query. `urlunsplit` would turn unix:///path into unix:/path."""
+    return f"{parts.scheme}://{parts.netloc}{parts.path}?{query}".removesuffix("?")
 
 
 def check_url(address: str, setting: str) -> None:
@@ -72,7 +82,9 @@ def url_problem(address: str) -> str:
         return "the URL has more than one @"
     if not all(map(_has_port, parts.netloc.rpartition("@")[2].split(","))):
         return f"the URL's port must be a number up to {PORT_MAX}"
-    if parts.scheme in ("redis", "rediss") and not _names_database(parts):
+    if parts.scheme in _SOCKET_SCHEMES and (parts.netloc.rpartition("@")[2] or not parts.path):
+        return "a socket needs an absolute path, as in unix:///run/redis.sock"
+    if parts.scheme in ("redis", "rediss", *_SOCKET_SCHEMES) and not _names_database(parts):
         return "the Redis database must be a number, as in redis://host:6379/0"
     return ""
 
@@ -90,5 +102,6 @@ def _has_port(host: str) -> bool:
 
 def _names_database(parts: SplitResult) -> bool:
     """Whether the database number is valid or omitted."""
-    numbers = (parts.path.strip("/"), dict(parse_qsl(parts.query)).get("db", ""))
+    in_path = "" if parts.scheme in _SOCKET_SCHEMES else parts.path.strip("/")
+    numbers = (in_path, dict(parse_qsl(parts.query)).get("db", ""))
     return all(not number or (number.isascii() and number.isdigit()) for number in numbers)

@@ -7,14 +7,17 @@ sends them as server settings and fails, so they are separated first.
 from __future__ import annotations
 
 import asyncio
+import os
+import ssl
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
-from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
+from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import asyncpg
 
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreRefused, StoreStatus
 from tq.telemetry.logs import get_logger
+from tq.urls import with_query
 
 _DRIVER_PARAMETERS = frozenset(
     {
@@ -42,6 +45,7 @@ _DRIVER_PARAMETERS = frozenset(
     }
 )
 """Parameters of asyncpg, plus `options`, which the server reads from the startup packet."""
+_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 _ALIASES = {
     "hostaddr": "host",
     "ssl-mode": "sslmode",
@@ -70,7 +74,31 @@ def read_url(url: str) -> DatabaseUrl:
         else:
             # `options[search_path]=duck` is sqlx's way to write a setting.
             others[name.removeprefix("options[").removesuffix("]")] = value
-    return DatabaseUrl(urlunsplit(parts._replace(query=urlencode(own))), others)
+    return DatabaseUrl(with_query(parts, urlencode(own | _system_trust(own))), others)
+
+
+def _system_trust(given: dict[str, str]) -> dict[str, str]:
+    """Return the parameters that trust the system's CAs, where libpq or sqlx would and asyncpg does not."""
+    mode = given.get("sslmode") or os.environ.get("PGSSLMODE", "")
+    root = given.get("sslrootcert") or os.environ.get("PGSSLROOTCERT")
+    paths = ssl.get_default_verify_paths()
+    bundle = paths.cafile or os.environ.get(paths.openssl_cafile_env, paths.openssl_cafile)
+    if root == "system":
+        # As in libpq: anyone can get a certificate from a public CA, so the host name must match.
+        return {"sslrootcert": bundle, "sslmode": "verify-full"}
+    has_own = root or "service" in given or os.path.exists(os.path.expanduser("~/.postgresql/root.crt"))
+    return {"sslrootcert": bundle} if mode.startswith("verify") and not has_own else {}
+
+
+async def _connect(url: str, **options: object) -> asyncpg.Connection:
+    try:
+        return await asyncpg.connect(url, timeout=CONNECT_S, **options)
+    except (FileNotFoundError, PermissionError) as error:
+        # Neither the ssl module nor the event loop names the file.
+        given = dict(parse_qsl(urlsplit(url).query))
+        files = (name for name in _FILE_PARAMETERS if name in given and not os.access(given[name], os.R_OK))
+        what = next((f"{name} {given[name]}" for name in files), "its socket or a TLS file")
+        raise OSError(f"cannot open {what}: {error.strerror}") from error
 
 
 _log = get_logger("stackduck")
@@ -159,8 +187,16 @@ class PostgresConnection:
             try:
                 connection = await self._connected()
                 was_sent = True
-                work = self._in_transaction(connection, use) if self._is_pooled else use(connection)
-                return await self._within(REPLY_TIMEOUT_S, connection, work)
+                try:
+                    return await self._use(connection, use)
+                except (asyncpg.InternalClientError, asyncpg.ConnectionDoesNotExistError) as error:
+                    if self._connection is not connection or not _was_idle(error):
+                        raise
+                was_sent = False
+                self._discard()
+                connection = await self._connected()
+                was_sent = True
+                return await self._use(connection, use)
             except (*UNAVAILABLE_ERRORS, asyncpg.PostgresError) as error:
                 is_locked = isinstance(error, asyncpg.LockNotAvailableError)
                 if is_locked and was_sent and not is_probe:
@@ -171,6 +207,10 @@ class PostgresConnection:
                 self._discard()
                 was_sent = was_sent and isinstance(error, INTERRUPTED_ERRORS)
                 raise self._store.mark_down(error, was_sent=was_sent) from error
+
+    async def _use(self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
+        work = self._in_transaction(connection, use) if self._is_pooled else use(connection)
+        return await self._within(REPLY_TIMEOUT_S, connection, work)
 
     async def _in_transaction(self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
         async with connection.transaction():
@@ -209,7 +249,7 @@ class PostgresConnection:
         connection = self._connection
         if connection is None or connection.is_closed():
             options = {"statement_cache_size": 0} if self._is_pooled else {}
-            connection = self._connection = await asyncpg.connect(self._url, timeout=CONNECT_S, **options)
+            connection = self._connection = await _connect(self._url, **options)
             if not self._is_pooled and await self._within(
                 REPLY_TIMEOUT_S, connection, _has_pooler(connection)
             ):
@@ -244,6 +284,11 @@ class PostgresConnection:
                 await connection.close(timeout=CONNECT_S)
             except UNAVAILABLE_ERRORS:
                 connection.terminate()
+
+
+def _was_idle(error: Exception) -> bool:
+    """Whether the server ended the session before it read the statement, which is then safe to resend."""
+    return isinstance(error.__cause__, asyncpg.InternalClientError | asyncpg.IdleSessionTimeoutError)
 
 
 async def _has_pooler(connection: Any) -> bool:

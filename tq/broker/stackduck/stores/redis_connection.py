@@ -21,6 +21,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, ResponseError
 
+from tq.broker.stackduck.model.stored import RUNNING_KEY
 from tq.broker.stackduck.stores.availability import StoreFull, StoreRefused, StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES
 from tq.errors import BadRequest
@@ -67,7 +68,7 @@ class ScriptConnection:
         tail = (len(keys), *(key.encode(errors="surrogateescape") for key in keys), *args)
         async with self._lock:
             self._check()
-            if self._is_stale:
+            if self._is_stale or await self._was_closed():
                 await self.close()
             try:
                 async with asyncio.timeout(self._timeout_s):
@@ -83,9 +84,9 @@ class ScriptConnection:
 
     async def messages(self, channel: str) -> AsyncGenerator[bytes]:
         """Subscribe and yield messages indefinitely. This takes over the connection."""
-        await self._execute(b"SUBSCRIBE", channel)
-        assert self._connection is not None
         try:
+            await self._execute(b"SUBSCRIBE", channel)
+            assert self._connection is not None
             while True:
                 message = await self._connection.read_response(disable_decoding=True, timeout=inf)
                 if message[0] == b"message":
@@ -102,6 +103,13 @@ class ScriptConnection:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.disconnect(nowait=True)
+
+    async def _was_closed(self) -> bool:
+        """Whether the server or a proxy closed the connection since its last use, as they do when idle."""
+        try:
+            return self._connection is not None and await self._connection.can_read()
+        except UNAVAILABLE_ERRORS:
+            return True
 
     async def _execute(self, *command: Argument, on_sent: OnSent = None) -> Any:
         connection = self._connection
@@ -215,7 +223,7 @@ class RedisClient:
             raise self._store.mark_down(_clean_error(error)) from error
 
     async def listen(self, channel: str) -> AsyncIterator[bytes]:
-        """Yield a channel's messages until StoreUnavailable, or StoreRefused if not permitted."""
+        """Yield a channel's messages until the connection closes. Raises StoreRefused if not permitted."""
         self._check()
         messages = self.script_connection().messages(channel)
         try:
@@ -223,8 +231,9 @@ class RedisClient:
                 yield message
         except exceptions.ResponseError as error:
             raise StoreRefused(f"Redis: {_clean_error(error)}") from error
-        except UNAVAILABLE_ERRORS as error:
-            raise self._store.mark_down(error) from error
+        except UNAVAILABLE_ERRORS:
+            # A proxy closes a quiet subscription. It is an outage only if other commands fail too.
+            await self.ask(self.client.exists(RUNNING_KEY))
         finally:
             await messages.aclose()
 
