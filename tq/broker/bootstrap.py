@@ -157,7 +157,13 @@ def _open_stackduck(context: BootContext) -> BackendStack:
         ) from error
     config = context.config
     redis_url, database_url = config.backend.stores
-    assert redis_url is not None and database_url is not None, "the configuration was checked"
+    assert database_url is not None, "the configuration was checked"
+    if redis_url is None:
+        _log.warning(
+            "without_redis",
+            "no Redis URL is set, so jobs are queued in PostgreSQL alone; a StackDuck server or a broker with"
+            " Redis must not use this database at the same time",
+        )
     settings = Settings(
         redis_url,
         database_url,

@@ -66,11 +66,14 @@ class Verdict(NamedTuple):
 
 
 class Campaign:
-    def __init__(self, directory: Path, rng: random.Random, *, broker: Sequence[str] = ()) -> None:
+    def __init__(
+        self, directory: Path, rng: random.Random, *, broker: Sequence[str] = (), with_redis: bool = True
+    ) -> None:
         """`broker` is the command that replaces tq-broker."""
         self._directory = directory
         self._rng = rng
         self._command = broker
+        self._with_redis = with_redis
         self._acknowledged: set[str] = set()
         self._completed: set[str] = set()
         self._refused = 0
@@ -118,9 +121,8 @@ class Campaign:
 
     def _start(self) -> Process:
         config = self._directory / "tq.yaml"
-        config.write_text(
-            f"backend: {{redis_url: '{self._redis.url}', database_url: '{self._postgres.url}'}}\n"
-        )
+        redis_url = repr(self._redis.url) if self._with_redis else "null"
+        config.write_text(f"backend: {{redis_url: {redis_url}, database_url: '{self._postgres.url}'}}\n")
         flags = ("--config", str(config), "--grpc-port", str(self._port.number))
         return start_broker(self._directory, *flags, command=self._command)
 

@@ -110,7 +110,7 @@ class Deployment:
     """Direct access to an initially empty deployment. The URLs are those given to brokers."""
 
     servers: Servers
-    redis_url: str
+    redis_url: str | None
     database_url: str
     redis: Any
     brokers: list[Broker] = field(default_factory=list)
@@ -124,11 +124,11 @@ class Deployment:
         service = Service(backend, OpenAccess(), admission, observer, defects.append)
         server = GrpcServer(service, admission, observer, feed, additions=(StackDuck,))
         host, port = await server.open("127.0.0.1", 0, None)
-        await backend.start()
         options = [("grpc.use_local_subchannel_pool", 1)]
         channel = grpc.aio.insecure_channel(f"{host}:{port}", options=options)
         made = Broker(backend, service, server, channel, defects)
-        self.brokers.append(made)
+        self.brokers.append(made)  # first, so that a failed start is cleaned up too
+        await backend.start()
         return made
 
     async def row(self, job_id: str) -> dict[str, Any]:
@@ -161,7 +161,7 @@ class Deployment:
 
 
 @asynccontextmanager
-async def deployed(servers: Servers) -> AsyncIterator[Deployment]:
+async def deployed(servers: Servers, *, with_redis: bool = True) -> AsyncIterator[Deployment]:
     """Provide an empty deployment, and fail if a broker hit an internal error."""
     name = f"d{new_id().hex()}"
     admin = await asyncpg.connect(servers.postgres.url)
@@ -169,7 +169,8 @@ async def deployed(servers: Servers) -> AsyncIterator[Deployment]:
     await admin.close()
     client = aioredis.Redis.from_url(servers.redis.url, protocol=2)
     await client.flushall()
-    here = Deployment(servers, servers.redis.url, f"{servers.postgres.url.rpartition('/')[0]}/{name}", client)
+    redis_url = servers.redis.url if with_redis else None
+    here = Deployment(servers, redis_url, f"{servers.postgres.url.rpartition('/')[0]}/{name}", client)
     try:
         yield here
     finally:

@@ -1,4 +1,4 @@
-"""The `Backend` conformance suite on real Redis and PostgreSQL servers."""
+"""The `Backend` conformance suite on real PostgreSQL, with and without Redis."""
 
 import pytest
 
@@ -7,9 +7,10 @@ from tests.system.broker.stackduck.serving import deployed, run
 
 
 @pytest.mark.parametrize("check", CONTRACT)
-def test_stackduck_backend(servers, check):
+@pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
+def test_stackduck_backend(servers, check, with_redis):
     async def scenario():
-        async with deployed(servers) as deployment:
+        async with deployed(servers, with_redis=with_redis) as deployment:
             broker = await deployment.broker()
             await check(Connection(broker.backend))
 

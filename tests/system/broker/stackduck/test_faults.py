@@ -18,12 +18,13 @@ QUICK = (sys.executable, "-m", "tests.system.broker.stackduck.quick_broker")
 
 
 @pytest.mark.timeout(900)
-def test_no_acknowledged_job_is_lost_and_none_completed_twice(tmp_path: Path) -> None:
+@pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
+def test_no_acknowledged_job_is_lost_and_none_completed_twice(tmp_path: Path, with_redis: bool) -> None:
     seed = 1
     print(f"seed {seed}")
 
-    campaign = Campaign(tmp_path, random.Random(seed), broker=QUICK)
-    verdict = asyncio.run(campaign.run(1, kinds=KINDS))
+    campaign = Campaign(tmp_path, random.Random(seed), broker=QUICK, with_redis=with_redis)
+    verdict = asyncio.run(campaign.run(1, kinds=KINDS if with_redis else KINDS[1:]))
 
     assert verdict.acknowledged
     assert verdict.is_fine, verdict

@@ -41,10 +41,14 @@ class PgBouncer(Server):
         return probe(self.port, bytes.fromhex("0000000804d2162f")) == b"N"  # SSLRequest
 
 
-@pytest.mark.parametrize("mode", ["transaction", "session"])
-def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(servers: Servers, mode: str) -> None:
+@pytest.mark.parametrize(
+    ("mode", "with_redis"), [("transaction", True), ("session", True), ("transaction", False)]
+)
+def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(
+    servers: Servers, mode: str, with_redis: bool
+) -> None:
     async def scenario(pool: PgBouncer) -> None:
-        async with deployed(servers) as here:
+        async with deployed(servers, with_redis=with_redis) as here:
             direct = here.database_url
             pooled = here.database_url = f"{pool.url}/{direct.rpartition('/')[2]}"
             broker = await here.broker()

@@ -243,7 +243,7 @@ class AdminHandlers:
     async def purge(self, request: Purge) -> Purged:
         if request.queue and request.queue not in QUEUES:
             return Purged(0, False)
-        self._need_redis()
+        self._need_queue()
         values: list[object] = [(self._context.clock.now_ms() - request.older_than_ms) * 1000]
         where = f"updated_at <= $1::timestamptz AND {where_of(request.state, request.task_type, values)}"
         order = "ORDER BY completed_at" if request.state == DEAD_LETTER else ""  # the order of the Redis scan
@@ -280,21 +280,21 @@ class AdminHandlers:
         cursor = await paging.cursor_after(*rows[-1].values()) if len(rows) == request.limit else 0
         return [row["id"] for row in rows], cursor
 
-    def _need_redis(self) -> None:
-        """Raise if Redis is down: only its row keeps a finished job that is still queued from running."""
-        store = self._context.redis.store
+    def _need_queue(self) -> None:
+        """Raise if the queue is down: only its row keeps a finished job that is still in it from running."""
+        store = self._context.queue.store
         if not store.is_up:
             raise store.unavailable_error()
 
     async def _delete(self, ids: list[bytes]) -> int:
         """Delete finished jobs with their results and Redis entries."""
-        self._need_redis()
-        cleanup = self._context.redis.cleanup
-        for group in await self._context.rows.fetch(_ENDED_BY_TYPE, ids):
-            named = dict(zip(map(str.encode, group["ids"]), group["ended_us"], strict=True))
-            await cleanup.drop_letters(group["job_type"], named)
-            if group["has_cancelled"]:
-                await cleanup.drop_queued(group["job_type"], named.keys())
+        self._need_queue()
+        if (redis := self._context.redis) is not None:
+            for group in await self._context.rows.fetch(_ENDED_BY_TYPE, ids):
+                named = dict(zip(map(str.encode, group["ids"]), group["ended_us"], strict=True))
+                await redis.cleanup.drop_letters(group["job_type"], named)
+                if group["has_cancelled"]:
+                    await redis.cleanup.drop_queued(group["job_type"], named.keys())
         rows = await self._context.rows.fetch(
             "WITH gone AS (DELETE FROM jobs WHERE id = ANY($1::uuid[]) AND"
             f" lower(status) IN {ENDED} RETURNING id),"

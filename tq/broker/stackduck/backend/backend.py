@@ -1,7 +1,7 @@
 """The `Backend` on StackDuck's stores.
 
-PostgreSQL is the source of truth, Redis is the queue, and memory replaces Redis during an outage. Brokers
-share jobs, and each has its own workers.
+PostgreSQL is the source of truth, Redis is the queue, and memory replaces Redis during an outage. In a
+deployment without Redis, PostgreSQL is the queue too. Brokers share jobs, and each has its own workers.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.events import EventBus
+from tq.broker.lifecycle import EXIT_CONFIGURATION, CannotStart
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackendSamples, Histogram, LogSamples, StoreSamples
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.stall_detector import StallDetector
@@ -33,7 +34,9 @@ from tq.broker.stackduck.backend.worker_handlers import WorkerHandlers
 from tq.broker.stackduck.model.names import QUEUE
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.postgres import PostgresRows
+from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
+from tq.broker.stackduck.stores.schema import UnusableSchema
 from tq.clock import Clock
 from tq.errors import Unsupported
 from tq.ids import to_text
@@ -103,7 +106,7 @@ _UNSUPPORTED_HINTS: dict[type[Request], str] = {
 class Settings(NamedTuple):
     """`grace_ms` is how long a disconnected worker keeps its leases."""
 
-    redis_url: str
+    redis_url: str | None
     database_url: str
     node_id: str = "node1"
     grace_ms: int = 5_000
@@ -131,17 +134,15 @@ class StackDuckBackend:
     ) -> None:
         """`new_id` generates this broker's name among those that share the stores."""
         self.log = NoLog()
-        self._redis_store, self._row_store = StoreStatus("Redis", clock), StoreStatus("PostgreSQL", clock)
+        self._row_store = StoreStatus("PostgreSQL", clock)
+        rows = PostgresRows(
+            settings.database_url, self._row_store, on_fatal, clock, is_queue=settings.redis_url is None
+        )
         registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         self._context = context = BackendContext(
             clock=clock,
-            redis=RedisQueue(
-                settings.redis_url,
-                self._redis_store,
-                broker=to_text(new_id()),
-                alive_ms=settings.intervals.alive_ms,
-            ),
-            rows=PostgresRows(settings.database_url, self._row_store, on_fatal, clock),
+            queue=_queue_of(settings, rows, clock, broker=to_text(new_id())),
+            rows=rows,
             registry=registry,
             sessions=Sessions(registry),
             waiters=Waiters(),
@@ -230,8 +231,11 @@ class StackDuckBackend:
         return len(tasks)
 
     async def start(self) -> None:
-        """Probe the stores and start, even if they are down."""
-        await self._monitor.probe()
+        """Probe the stores and start, even if they are down. Raises CannotStart for an unusable schema."""
+        try:
+            await self._monitor.probe()
+        except UnusableSchema as error:
+            raise CannotStart(f"cannot use the PostgreSQL database: {error}", EXIT_CONFIGURATION) from error
         self._monitor.begin()
         self._dispatch_task = self._context.spawn(self._dispatcher.run())
         self._stall_detector.reset()
@@ -264,7 +268,7 @@ class StackDuckBackend:
         await self._context.rows.close()
         await self._settler.stop()
         await self._wait_for_tasks()
-        await self._context.redis.close(leaves_leases=leaves_leases)
+        await self._context.queue.close(leaves_leases=leaves_leases)
 
     async def _wait_for_tasks(self) -> None:
         """Wait for all background tasks."""
@@ -276,12 +280,12 @@ class StackDuckBackend:
     # ------------------------------------------------------------ health and metrics
 
     def _health(self) -> Health:
-        problems = []
+        problems, redis = [], self._context.redis
         if not self._row_store.is_up:
-            ends = "are kept in Redis" if self._redis_store.is_up else "as well"
+            ends = "are kept in Redis" if redis is not None and redis.store.is_up else "as well"
             problems.append(f"{self._row_store.problem}; new tasks are refused, results {ends}")
-        if not self._redis_store.is_up:
-            problem = self._redis_store.problem
+        if redis is not None and not redis.store.is_up:
+            problem = redis.store.problem
             if self._row_store.is_up:
                 problem += f"; new tasks wait in memory ({len(self._context.fallback)}) and in PostgreSQL"
             problems.append(problem)
@@ -335,9 +339,11 @@ class StackDuckBackend:
 
     def store_measures(self) -> StoreSamples:
         context = self._context
+        stores = {} if context.redis is None else {"redis": context.redis.store}
+        stores["postgres"] = self._row_store
         return StoreSamples(
-            up={"redis": self._redis_store.is_up, "postgres": self._row_store.is_up},
-            outages={"redis": self._redis_store.outages, "postgres": self._row_store.outages},
+            up={name: store.is_up for name, store in stores.items()},
+            outages={name: store.outages for name, store in stores.items()},
             in_memory=len(context.fallback),
             pending_writes=self._settler.late_count,
             events=_events(context.counters),
@@ -359,6 +365,15 @@ class StackDuckBackend:
         for session_id in self._context.registry.take_lost():
             self._workers.close_lost(session_id)
         self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+
+
+def _queue_of(
+    settings: Settings, rows: PostgresRows, clock: Clock, *, broker: str
+) -> RedisQueue | PostgresQueue:
+    alive_ms = settings.intervals.alive_ms
+    if settings.redis_url is None:
+        return PostgresQueue(settings.database_url, rows, broker=broker, alive_ms=alive_ms)
+    return RedisQueue(settings.redis_url, StoreStatus("Redis", clock), broker=broker, alive_ms=alive_ms)
 
 
 def _events(counters: JobCounters) -> dict[str, int]:

@@ -20,6 +20,7 @@ from tq.broker.stackduck.model.names import QUEUE, task_type_of
 from tq.broker.stackduck.model.stored import StoredJob
 from tq.broker.stackduck.model.tasks import state_of, view_of
 from tq.broker.stackduck.stores.postgres import PostgresRows
+from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import Clock
 from tq.ids import to_text
@@ -64,7 +65,7 @@ class BackendContext:
     """`wake` triggers a dispatch round; `after_round` callbacks run once the next one has finished."""
 
     clock: Clock
-    redis: RedisQueue
+    queue: RedisQueue | PostgresQueue
     rows: PostgresRows
     registry: WorkerRegistry
     sessions: Sessions
@@ -79,13 +80,18 @@ class BackendContext:
     after_round: list[Callable[[], None]] = field(default_factory=list)
 
     @property
+    def redis(self) -> RedisQueue | None:
+        """The queue if it is in Redis, which also holds a cache, pending writes and dead letters."""
+        return self.queue if isinstance(self.queue, RedisQueue) else None
+
+    @property
     def now_us(self) -> int:
         return self.clock.now_ms() * 1000
 
     @property
     def is_spilling(self) -> bool:
         """Whether jobs are waiting in memory because Redis is full."""
-        return self.redis.is_full and bool(self.fallback)
+        return bool(self.fallback) and self.redis is not None and self.redis.is_full
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start a background task. An exception in it stops the broker."""

@@ -2,8 +2,8 @@
 
 - Rounds run one at a time: on a local change, on another broker's notification, and every POLL_S while a
   worker has capacity, because StackDuck servers send no notifications.
-- A job is leased in Redis, marked in PostgreSQL, then delivered, even if PostgreSQL is down or the row
-  locked.
+- A job is leased in the queue, marked in PostgreSQL, then delivered, even if PostgreSQL is down or the
+  row locked.
 - During a Redis outage, only jobs submitted since are dispatched. Other brokers may still reach the older
   ones.
 """
@@ -24,7 +24,7 @@ from tq.broker.stackduck.model.enqueue import LEASE_MS
 from tq.broker.stackduck.model.stored import RUNNING, RUNNING_KEY, BadJob, StoredJob, read_job
 from tq.broker.stackduck.stores.availability import StoreInterrupted, StoreUnavailable
 from tq.broker.stackduck.stores.postgres import Change
-from tq.broker.stackduck.stores.redis_queue import Finish, Taken, member_of
+from tq.broker.stackduck.stores.redis_queue import Finish, RedisQueue, Taken, member_of
 from tq.errors import TqError
 from tq.task import Cause
 from tq.telemetry.logs import get_logger
@@ -100,7 +100,7 @@ class JobDispatcher:
         context = self._context
         now_ms = context.clock.now_ms()
         try:
-            moved, has_more, taken = await context.redis.take(
+            moved, has_more, taken = await context.queue.take(
                 job_types, limit, now_ms=now_ms, deadline_ms=now_ms + LEASE_MS, now_text=format_time(now_ms)
             )
         except StoreUnavailable:
@@ -114,7 +114,7 @@ class JobDispatcher:
         self._deliver(admitted, group, now_ms)
         return len(admitted), has_more or context.is_spilling
 
-    # ------------------------------------------------------------ from Redis
+    # ------------------------------------------------------------ from the queue
 
     async def _admitted(
         self, job_types: Sequence[str], taken: Sequence[Taken]
@@ -182,7 +182,7 @@ class JobDispatcher:
                 member = member_of(job.job_id, queued)
             else:
                 member = await self._running_member(queued)
-            await context.redis.set_aside(
+            await context.queue.set_aside(
                 RUNNING_KEY, member, reason=reason, now_text=format_time(context.clock.now_ms())
             )
         except StoreUnavailable:
@@ -190,7 +190,7 @@ class JobDispatcher:
 
     async def _running_member(self, queued: bytes) -> bytes:
         """Find the running-set member by its text, since its id may be malformed."""
-        async for member, _ in self._context.redis.running():
+        async for member, _ in self._context.queue.running():
             if member.endswith(b":" + queued):
                 return bytes(member)
         return b""
@@ -218,7 +218,7 @@ class JobDispatcher:
                 self._token = max(self._token + 1, now_ms * 1000)
                 admitted.append((job, Taken(self._token, 0, b"")))
         self._deliver(admitted, group, now_ms)
-        if context.redis.store.is_up:
+        if context.queue.store.is_up:
             # Redis is only full, or recovered during the marking, so it lacks these leases.
             held = [context.sessions.held.get(job.job_id) for job, _ in admitted]
             with suppress(StoreUnavailable):
@@ -259,15 +259,15 @@ class JobDispatcher:
         for job, taken in admitted[len(turns) :]:
             self._release(job, taken)
         shown = [job for job, taken in admitted if taken.queued]
-        if shown:
-            context.spawn(self._cache_running(shown, now_ms * 1000))
+        if shown and context.redis is not None:
+            context.spawn(self._cache_running(context.redis, shown, now_ms * 1000))
 
     def _release(self, job: StoredJob, taken: Taken) -> None:
         transition = apply_outcome(job, cause=Cause.RELEASED, now_us=self._context.now_us)
         finish = finish_of(transition, taken.token, _member(job, taken))
         self._settler.end(Change(transition.job), finish, lambda _: None)
 
-    async def _cache_running(self, jobs: list[StoredJob], started_us: int) -> None:
+    async def _cache_running(self, redis: RedisQueue, jobs: list[StoredJob], started_us: int) -> None:
         """Update the cache for jobs that are still running after a short delay."""
         await asyncio.sleep(SHOW_AFTER_S)
         held = self._context.sessions.held
@@ -278,7 +278,7 @@ class JobDispatcher:
         ]
         if running:
             with suppress(StoreUnavailable):
-                await self._context.redis.cache_running(running)
+                await redis.cache_running(running)
 
 
 def _free_slots(group: Sequence[Session]) -> int:

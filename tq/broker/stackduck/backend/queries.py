@@ -112,7 +112,8 @@ class Queries:
         try:
             return await self._context.rows.result_of(job_id)
         except StoreUnavailable:
-            pending_writes = await self._context.redis.pending_writes.of(job_id)
+            redis = self._context.redis
+            pending_writes = [] if redis is None else await redis.pending_writes.of(job_id)
             if not pending_writes:
                 raise
             return pending_writes[0].result or None

@@ -116,7 +116,7 @@ class Settler:
         """Write an outcome to both stores and notify the job's waiters."""
 
         def changed(result: bool | TqError) -> None:
-            if isinstance(result, StoreUnavailable):
+            if isinstance(result, StoreUnavailable) and self._context.redis is not None:
                 self._finishes.add(
                     finish._replace(is_pending_write=True, result=change.result),
                     partial(pending_writes, result),
@@ -168,7 +168,8 @@ class Settler:
             except (BadJob, UnicodeDecodeError):
                 task_id = to_text(id_of(write.key))
                 _log.error("owed_unreadable", "a pending write is malformed", task_id=task_id)
-        if not pending_writes:
+        redis = self._context.redis
+        if not pending_writes or redis is None:
             return
         later: dict[bytes, str] = {}
         for job_id, refusal in (await self._context.rows.apply_pending(changes)).items():
@@ -180,7 +181,7 @@ class Settler:
                 later[job_id] = refusal.text
         written = [write for write in pending_writes if id_of(write.key) not in later]
         if written:
-            await self._context.redis.pending_writes.remove(written)
+            await redis.pending_writes.remove(written)
             _log.info(
                 "postgres_told", f"{len(written)} pending writes reached PostgreSQL", count=len(written)
             )
@@ -210,7 +211,7 @@ class Settler:
 
     async def _finish(self, items: Sequence[Finish]) -> list[bool]:
         now_us = self._context.now_us
-        return await self._context.redis.finish(items, now_us=now_us, now_text=format_time(now_us // 1000))
+        return await self._context.queue.finish(items, now_us=now_us, now_text=format_time(now_us // 1000))
 
     # ------------------------------------------------------------ afterwards
 

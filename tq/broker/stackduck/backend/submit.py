@@ -1,6 +1,7 @@
 """Submits: insert into PostgreSQL, enqueue in Redis, then reply.
 
 If Redis is down, jobs are queued in memory. If PostgreSQL is down, submits fail, since only it is durable.
+In a deployment without Redis, the insert alone enqueues a job.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Submitter:
 
         def inserted(new: set[bytes] | TqError) -> None:
             if isinstance(new, TqError):
-                if isinstance(new, StoreInterrupted):
+                if isinstance(new, StoreInterrupted) and self._context.redis is not None:
                     self._doubt(jobs)
                 finished(write_error(new))
             else:
@@ -88,7 +89,7 @@ class Submitter:
             self._context.fallback.add(
                 [row for row in found if row.status.lower() == "queued"], self._context.now_us
             )
-            if self._context.redis.store.is_up:
+            if self._context.queue.store.is_up:
                 await self.flush_fallback()
             self._context.wake.set()
 
@@ -100,7 +101,7 @@ class Submitter:
     async def flush_fallback(self) -> None:
         """Move the fallback queue to Redis, skipping known jobs. Raises StoreUnavailable."""
         context = self._context
-        while jobs := context.fallback.drain():
+        while context.redis is not None and (jobs := context.fallback.drain()):
             try:
                 await context.redis.push(jobs, now_us=context.now_us, only_unknown=True)
             except StoreUnavailable:
@@ -157,6 +158,8 @@ class Submitter:
 
     async def _push_page(self, jobs: Sequence[StoredJob], on_sent: OnSent) -> None:
         context = self._context
+        if context.redis is None:
+            return
         now_us = context.now_us
         try:
             await context.redis.push(jobs, now_us=now_us, on_sent=on_sent)

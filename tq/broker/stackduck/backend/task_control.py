@@ -29,8 +29,8 @@ from tq.messages import SettleItem, TaskRef
 from tq.task import CANCELLED, DEAD_LETTER, IN_PROGRESS, PENDING, STATUS_OF_STATE, Cause
 
 
-class RedisLocation(NamedTuple):
-    """A job's location in Redis: its running-set member and lease token, if any, or its queue."""
+class QueueLocation(NamedTuple):
+    """A job's location: its running-set member and lease token, if any, or its queue."""
 
     member: bytes
     token: int
@@ -45,15 +45,18 @@ class TaskControl:
 
     async def find(self, job_id: bytes) -> StoredJob | None:
         """Read a job from PostgreSQL after applying its pending write, or from Redis during an outage."""
+        redis = self._context.redis
+        if redis is None:
+            return (await self._context.rows.find([job_id])).get(job_id)
         pending_writes: Sequence[PendingWrite] = ()
         with suppress(StoreUnavailable):
-            pending_writes = await self._context.redis.pending_writes.of(job_id)
+            pending_writes = await redis.pending_writes.of(job_id)
         try:
             await self._settler.apply_pending(pending_writes)
             return (await self._context.rows.find([job_id])).get(job_id)
         except StoreUnavailable:
             # A pending write is newer than the cache.
-            text = pending_writes[0].text if pending_writes else await self._context.redis.cached(job_id)
+            text = pending_writes[0].text if pending_writes else await redis.cached(job_id)
             if text is None:
                 raise
             try:
@@ -87,9 +90,9 @@ class TaskControl:
         except TqError as error:
             done(error)
 
-    def _waits(self, job: StoredJob, location: RedisLocation) -> bool:
+    def _waits(self, job: StoredJob, location: QueueLocation) -> bool:
         """Whether the job is queued. StackDuck does not mark dispatched rows, so this can need Redis."""
-        store = self._context.redis.store
+        store = self._context.queue.store
         if store.is_up or location.member or location.is_queued:
             return location.is_queued
         state = state_of(job, self._context.now_us)
@@ -97,7 +100,7 @@ class TaskControl:
             raise store.unavailable_error()
         return state != IN_PROGRESS
 
-    async def _end(self, job: StoredJob, location: RedisLocation, item: SettleItem) -> bool:
+    async def _end(self, job: StoredJob, location: QueueLocation, item: SettleItem) -> bool:
         """Raises TqError."""
         transition = apply_outcome(
             job, cause=item.cause, now_us=self._context.now_us, error=item.error, delay_ms=item.delay_ms
@@ -111,20 +114,20 @@ class TaskControl:
             transition.lost,
         )
         change = Change(transition.job, result=item.result)
-        if location.is_queued:
+        if location.is_queued and self._context.redis is not None:
             # A leftover queue entry is harmless: dispatch sees that the row is finished.
             with suppress(StoreUnavailable):
                 await self._context.redis.withdraw(job.job_type, job.job_id)
         return await awaited(partial(self._settler.end, change, finish))
 
-    async def _locate(self, job: StoredJob) -> RedisLocation:
-        redis = self._context.redis
-        if not redis.store.is_up:
-            return RedisLocation(b"", 0, False)
-        lease = (await redis.lease_of([job.job_id]))[0]
-        member = await redis.running_member_of(job.job_id)
-        is_queued = not member and await redis.is_queued(job.job_type, job.job_id)
-        return RedisLocation(member, lease.token if lease else 0, is_queued)
+    async def _locate(self, job: StoredJob) -> QueueLocation:
+        queue = self._context.queue
+        if not queue.store.is_up:
+            return QueueLocation(b"", 0, False)
+        lease = (await queue.lease_of([job.job_id]))[0]
+        member = await queue.running_member_of(job.job_id)
+        is_queued = not member and await queue.is_queued(job.job_type, job.job_id)
+        return QueueLocation(member, lease.token if lease else 0, is_queued)
 
     # ------------------------------------------------------------ by operators
 

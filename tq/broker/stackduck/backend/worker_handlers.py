@@ -111,16 +111,16 @@ class WorkerHandlers:
 
     async def _adopt(self, session: Session, listed: Sequence[tuple[bytes, int]]) -> None:
         """Adopt valid leases from before a restart or from another broker. Raises StoreUnavailable."""
-        redis = self._context.redis
-        leases = await redis.lease_of([job_id for job_id, _ in listed])
+        queue = self._context.queue
+        leases = await queue.lease_of([job_id for job_id, _ in listed])
         valid = {
-            job_id: lease._replace(broker=redis.broker)
+            job_id: lease._replace(broker=queue.broker)
             for (job_id, token), lease in zip(listed, leases, strict=True)
             if lease is not None and lease.token == token
         }
-        async for members in redis.running_members_of(valid):
+        async for members in queue.running_members_of(valid):
             mine = [(valid[job_id], member) for job_id, member in members.items()]
-            await redis.hold(mine)
+            await queue.hold(mine)
             self._take_over(session, mine)
 
     def _take_over(self, session: Session, runs: Sequence[tuple[Lease, bytes]]) -> None:
@@ -181,11 +181,11 @@ class WorkerHandlers:
         leases: Sequence[Lease | None] = [None] * len(left)
         if left:
             with suppress(StoreUnavailable):
-                leases = await context.redis.lease_of([each.job.job_id for each in left])
+                leases = await context.queue.lease_of([each.job.job_id for each in left])
         for each, lease in zip(left, leases, strict=True):
             if each.settling:
                 continue
-            if lease is None or (lease.token, lease.broker) == (each.token, context.redis.broker):
+            if lease is None or (lease.token, lease.broker) == (each.token, context.queue.broker):
                 self._end(each, cause, error)
             else:
                 context.sessions.drop(each)
@@ -316,7 +316,7 @@ class WorkerHandlers:
         held = [context.sessions.find(session, item.task_id, item.token) for item in items]
         mine = [each for each in held if each is not None and each.member]
         try:
-            leases = await context.redis.lease_of([each.job.job_id for each in mine])
+            leases = await context.queue.lease_of([each.job.job_id for each in mine])
         except StoreUnavailable:
             leases = [Lease(each.job.job_id, each.token, 0, "") for each in mine]  # PostgreSQL decides alone
         for each, lease in zip(mine, leases, strict=True):
@@ -341,9 +341,9 @@ class WorkerHandlers:
 
     async def hold(self, extended: Sequence[LeasedJob]) -> None:
         """Write leases to Redis. After an outage, the monitor restores them."""
-        broker = self._context.redis.broker
+        broker = self._context.queue.broker
         try:
-            await self._context.redis.hold(
+            await self._context.queue.hold(
                 (Lease(held.job.job_id, held.token, held.deadline_ms, broker), held.member)
                 for held in extended
                 if held.member and not held.settling
@@ -369,10 +369,10 @@ class WorkerHandlers:
         ]
         for start in range(0, len(held), PAGE):
             page = held[start : start + PAGE]
-            leases = await context.redis.lease_of([each.job.job_id for each in page])
+            leases = await context.queue.lease_of([each.job.job_id for each in page])
             over = await context.rows.over([(each.job.job_id, each.job.retries) for each in page])
             ended = [each for each in page if each.job.job_id in over]
-            gone = await context.redis.let_go([(each.job.job_id, each.token, each.member) for each in ended])
+            gone = await context.queue.let_go([(each.job.job_id, each.token, each.member) for each in ended])
             for each, is_gone in zip(ended, gone, strict=True):
                 if is_gone and not each.settling and context.sessions.held.get(each.job.job_id) is each:
                     context.sessions.lose(each, "it was ended elsewhere")

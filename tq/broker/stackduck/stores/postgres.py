@@ -20,7 +20,7 @@ from tq.broker.stackduck.model.tasks import wrapped
 from tq.broker.stackduck.stores.availability import StoreRefused, StoreStatus, StoreUnavailable
 from tq.broker.stackduck.stores.batching import Batcher, batches, weight, weight_of, weight_of_all
 from tq.broker.stackduck.stores.postgres_connection import FIRST_US, PostgresConnection
-from tq.broker.stackduck.stores.schema import prepare
+from tq.broker.stackduck.stores.schema import UnusableSchema, prepare
 from tq.clock import Clock
 from tq.errors import BadRequest, TqError
 
@@ -137,8 +137,13 @@ class PostgresRows:
         clock: Clock,
         *,
         on_foreign: Callable[[bytes], None] = lambda job_id: None,
+        is_queue: bool = False,
     ) -> None:
-        """`on_foreign` is called for each job read whose payload StackDuck cannot parse."""
+        """`on_foreign` is called for each job read whose payload StackDuck cannot parse.
+
+        `is_queue` adds the tables of `PostgresQueue` to the schema.
+        """
+        self._is_queue = is_queue
         self.store = store
         self._on_foreign = on_foreign
         self._clock = clock
@@ -163,14 +168,18 @@ class PostgresRows:
         """Returns False for a change that did not apply."""
 
     async def probe(self, *, may_migrate: bool = True) -> None:
-        """Probe PostgreSQL, and migrate the schema after an outage or at startup."""
+        """Probe PostgreSQL, and migrate the schema after an outage or at startup. Raises UnusableSchema."""
 
         async def probe(connection: asyncpg.Connection) -> None:
             await connection.fetchval("SELECT 1")
             if may_migrate and not self.store.is_up:
-                await prepare(connection)
+                await prepare(connection, is_queue=self._is_queue)
 
-        await self._reading.run(probe, is_probe=True)
+        try:
+            await self._reading.run(probe, is_probe=True)
+        except UnusableSchema as error:
+            self.store.mark_down(error)
+            raise
         self.store.mark_up()
 
     async def mark_running(self, ids: Sequence[bytes], *, at_us: int, is_strict: bool) -> set[bytes]:

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 
 import asyncpg
@@ -56,9 +57,32 @@ CREATE TRIGGER update_jobs_updated_at BEFORE UPDATE ON jobs
 """
 _ERROR_MESSAGE = "ALTER TABLE jobs ADD COLUMN error_message TEXT DEFAULT ''"
 _RESULTS = "CREATE TABLE tq_results (job_id UUID PRIMARY KEY, result BYTEA NOT NULL)"
+_QUEUE_TABLES = {
+    "tq_leases": """
+        CREATE TABLE tq_leases (
+            job_id UUID PRIMARY KEY,
+            token BIGINT NOT NULL,
+            broker TEXT,
+            deadline_ms BIGINT NOT NULL,
+            retries INTEGER NOT NULL,
+            lost INTEGER NOT NULL DEFAULT 0
+        )
+    """,
+    "tq_brokers": "CREATE TABLE tq_brokers (name TEXT PRIMARY KEY, alive_until TIMESTAMPTZ NOT NULL)",
+}
+_QUEUE_INDEX = (
+    "tq_jobs_queue ON jobs (job_type, COALESCE(priority, 2), COALESCE(scheduled_at, created_at))"
+    " WHERE lower(status) = 'queued'"
+)
+INDEX_BUILD_S = 3
+"""The build blocks writes to the table, and must end before the connection's reply timeout."""
+_COLUMNS = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass('jobs') AND attnum > 0"
+_FIRST_COLUMNS = frozenset(re.findall(r"^    ([a-z_]+) [A-Z]", _JOBS, re.MULTILINE))
+"""The columns that the first migration creates."""
+_OWN_SCHEMA = "use a database of its own, or a schema with ?options[search_path]=NAME in the URL"
 _RIGHTS = """
 SELECT string_agg(needed || ' on ' || name, ', ')
-FROM unnest(ARRAY['jobs', 'tq_results']) AS name,
+FROM unnest($1::text[]) AS name,
   unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS needed
 WHERE NOT has_table_privilege(name, needed)
 """
@@ -80,52 +104,112 @@ MIGRATIONS = (
 """Version, description, SHA-384 of StackDuck's migration file, and statements."""
 
 
+class UnusableSchema(Exception):
+    """An operator must change the database first. The message says how."""
+
+
 def lock_key(database: str) -> int:
     """The advisory lock that sqlx takes for a database of this name."""
     return _LOCK_FACTOR * zlib.crc32(database.encode())
 
 
-async def prepare(connection: asyncpg.Connection) -> None:
-    """Ensure that the tables exist and are writable. A privilege error says what to grant."""
+async def prepare(connection: asyncpg.Connection, *, is_queue: bool = False) -> None:
+    """Ensure that the tables exist and are writable. `is_queue` adds those that replace Redis.
+
+    Raises UnusableSchema, or a privilege error that says what to grant.
+    """
     if await connection.fetchval("SELECT current_setting('transaction_read_only')") == "on":
         raise asyncpg.ReadOnlySQLTransactionError("it is read-only")
     try:
-        await migrate(connection)
+        await migrate(connection, is_queue=is_queue)
     except asyncpg.InsufficientPrivilegeError as error:
         text = (
             f"{error}; grant its user SELECT on _sqlx_migrations, "
             "and CREATE on the schema if a table is missing"
         )
         raise asyncpg.InsufficientPrivilegeError(text) from error
-    missing = await connection.fetchval(_RIGHTS)
+    except asyncpg.InvalidSchemaNameError as error:
+        raise UnusableSchema(f"{error.message}; create the schema that search_path names") from error
+    except asyncpg.SyntaxOrAccessError as error:
+        raise UnusableSchema(f"{error.message}; {_OWN_SCHEMA}") from error
+    missing = await connection.fetchval(_RIGHTS, ["jobs", "tq_results", *(_QUEUE_TABLES if is_queue else ())])
     if missing:
         raise asyncpg.InsufficientPrivilegeError(f"grant its user {missing}")
 
 
-async def migrate(connection: asyncpg.Connection) -> list[int]:
+async def migrate(connection: asyncpg.Connection, *, is_queue: bool = False) -> list[int]:
     """Migrate to the schema of StackDuck 0.1.3 and return the applied versions."""
     database = await connection.fetchval("SELECT current_database()")
     key = lock_key(database)
     async with connection.transaction():
         # Excludes sqlx's session lock, and cannot be left behind in a pooled session.
         await connection.execute("SELECT pg_advisory_xact_lock($1)", key)
-        await _create(connection, "_sqlx_migrations", _LEDGER)
+        is_new_ledger = await _create(connection, "_sqlx_migrations", _LEDGER)
         applied = {row["version"] for row in await connection.fetch("SELECT version FROM _sqlx_migrations")}
+        await _check_migratable(connection, applied, is_new_ledger=is_new_ledger)
         missing = [each for each in MIGRATIONS if each[0] not in applied]
-        for version, description, checksum, statements in missing:
-            await connection.execute(statements)
-            await connection.execute(
-                "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)"
-                " VALUES ($1, $2, TRUE, $3, 0)",
-                version,
-                description,
-                bytes.fromhex(checksum),
-            )
+        for migration in missing:
+            await connection.execute(migration[3])
+            await connection.execute(_record(migration))
         await _create(connection, "tq_results", _RESULTS)
+        if is_queue:
+            await _create_queue(connection)
         return [each[0] for each in missing]
 
 
-async def _create(connection: asyncpg.Connection, table: str, statement: str) -> None:
-    """Create a missing table. `IF NOT EXISTS` needs the CREATE privilege even if the table exists."""
-    if await connection.fetchval("SELECT to_regclass($1)", table) is None:
+async def _check_migratable(
+    connection: asyncpg.Connection, applied: set[int], *, is_new_ledger: bool
+) -> None:
+    """Raise UnusableSchema if the database is not in the state that the ledger describes."""
+    columns = {row["attname"] for row in await connection.fetch(_COLUMNS)}
+    if not columns and MIGRATIONS[0][0] in applied:
+        raise UnusableSchema(
+            "the table jobs is missing, but _sqlx_migrations records it; restore the table, or delete"
+            " StackDuck's rows from _sqlx_migrations to start empty"
+        )
+    if not columns and await connection.fetchval("SELECT to_regprocedure('gen_random_uuid()') IS NULL"):
+        raise UnusableSchema(
+            "gen_random_uuid() is missing, as it is before PostgreSQL 13; upgrade, or have a superuser run:"
+            " CREATE EXTENSION pgcrypto"
+        )
+    if columns and (lacking := sorted(_FIRST_COLUMNS - columns)):
+        raise UnusableSchema(
+            f"the table jobs is not StackDuck's: it lacks {', '.join(lacking)}; {_OWN_SCHEMA}"
+        )
+    present = MIGRATIONS if "error_message" in columns else MIGRATIONS[:1] if columns else ()
+    if unrecorded := [_record(each) for each in present if each[0] not in applied]:
+        statements = [" ".join(_LEDGER.split()), *unrecorded] if is_new_ledger else unrecorded
+        raise UnusableSchema(
+            "StackDuck's migrations were applied without being recorded in _sqlx_migrations, as by psql;"
+            f" to record them, run: {'; '.join(statements)}"
+        )
+
+
+def _record(migration: tuple[int, str, str, str]) -> str:
+    """Return the statement that enters a migration in the ledger."""
+    version, description, checksum, _ = migration
+    return (
+        "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)"
+        f" VALUES ({version}, '{description}', TRUE, decode('{checksum}', 'hex'), 0)"
+    )
+
+
+async def _create_queue(connection: asyncpg.Connection) -> None:
+    for table, statement in _QUEUE_TABLES.items():
+        await _create(connection, table, statement)
+    await connection.execute(f"SET LOCAL statement_timeout = '{INDEX_BUILD_S}s'")
+    try:
+        await _create(connection, "tq_jobs_queue", f"CREATE INDEX {_QUEUE_INDEX}")
+    except (asyncpg.InsufficientPrivilegeError, asyncpg.QueryCanceledError) as error:
+        raise UnusableSchema(
+            f"running without Redis needs an index that tq could not build ({error.message}); have the"
+            f" table's owner run: CREATE INDEX CONCURRENTLY {_QUEUE_INDEX}"
+        ) from error
+
+
+async def _create(connection: asyncpg.Connection, name: str, statement: str) -> bool:
+    """Create a missing table or index, and return whether it did. `IF NOT EXISTS` always needs CREATE."""
+    is_missing = await connection.fetchval("SELECT to_regclass($1)", name) is None
+    if is_missing:
         await connection.execute(statement)
+    return is_missing

@@ -27,5 +27,5 @@ async def restore_leases(context: BackendContext, held: Iterable[LeasedJob]) -> 
     for job_id, each in runs.items():
         if job_id not in over and not each.settling and context.sessions.held.get(job_id) is each:
             each.member = each.member or member_of(job_id, write_job(each.job).encode())
-            found.append((Lease(job_id, each.token, each.deadline_ms, context.redis.broker), each.member))
-    await context.redis.hold(found, are_new=True)
+            found.append((Lease(job_id, each.token, each.deadline_ms, context.queue.broker), each.member))
+    await context.queue.hold(found, are_new=True)

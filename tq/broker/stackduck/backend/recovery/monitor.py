@@ -14,6 +14,7 @@ from tq.broker.stackduck.backend.recovery.reaper import Reaper
 from tq.broker.stackduck.backend.settle import Settler
 from tq.broker.stackduck.backend.submit import Submitter
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreRefused, StoreUnavailable
+from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import id_of
 from tq.cancelling import cancel_all
 from tq.telemetry.logs import get_logger
@@ -99,21 +100,27 @@ class Monitor:
 
     # ------------------------------------------------------------ stores
 
+    @property
+    def _is_behind(self) -> bool:
+        """Whether jobs or outcomes are waiting for the queue to accept them."""
+        return bool(self._context.fallback or self._settler.late_count)
+
     async def _look_at_redis(self) -> None:
+        """Heartbeat to the queue, in Redis or not, and catch up after an outage."""
         context, clock = self._context, self._context.clock
-        store = context.redis.store
+        store = context.queue.store
         if (
             store.is_up
             and self._caught_up == store.outages
-            and not context.fallback
+            and not self._is_behind
             and clock.monotonic_ms() - self._settler.last_heartbeat_ms < context.intervals.heartbeat_ms
         ):
             return
-        await context.redis.probe()
+        await context.queue.probe()
         self._settler.last_heartbeat_ms = clock.monotonic_ms()
         # Read the count now: another outage may have been recorded during the probe.
         outages = store.outages
-        if self._caught_up != outages or context.fallback:
+        if self._caught_up != outages or self._is_behind:
             await self._restore()
             self._caught_up = outages
 
@@ -141,6 +148,8 @@ class Monitor:
 
     async def _flush_pending_writes(self) -> None:
         redis = self._context.redis
+        if redis is None:
+            return
         while redis.store.is_up and (pending_writes := await redis.pending_writes.next_batch()):
             await self._settler.apply_pending(pending_writes)
 
@@ -148,9 +157,11 @@ class Monitor:
 
     async def _measure(self) -> None:
         self._end_overdue()
-        redis = self._context.redis
-        if redis.store.is_up:
-            self.depth = sum(await redis.depths(self._reaper.job_types))
+        queue = self._context.queue
+        if isinstance(queue, PostgresQueue):
+            self.depth = await queue.depth()
+        elif queue.store.is_up:
+            self.depth = sum(await queue.depths(self._reaper.job_types))
 
     async def _look_at_awaited(self) -> None:
         awaited = self._context.waiters.awaited(AWAITED_MAX)
@@ -159,6 +170,8 @@ class Monitor:
             await self._poll_finished(ids)
 
     async def _listen(self) -> None:
+        if self._context.redis is None:
+            return  # polling finds what other brokers did
         async for message in self._context.redis.listen():
             word, _, rest = message.partition(" ")
             if word == "ready":

@@ -12,6 +12,7 @@ from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.submit import Submitter
 from tq.broker.stackduck.model.stored import QUEUED, BadJob, read_job
 from tq.broker.stackduck.stores.postgres import OLDEST
+from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import RedisQueue, id_of
 from tq.telemetry.logs import get_logger
 
@@ -42,10 +43,12 @@ class Orphans:
 
     async def scan(self, *, but: Sequence[str]) -> int:
         """Requeue confirmed orphans, except of the types in `but`, and return their number."""
-        context = self._context
+        context, queue = self._context, self._context.queue
+        if isinstance(queue, PostgresQueue):
+            return await self._requeue_unleased(queue)
         before_us = (context.clock.now_ms() - context.intervals.orphan_ms) * 1000
         rows = await context.rows.fetch(_SCAN, before_us, but, *self._after, ROWS_MAX)
-        lost = await self._lost({row["id"]: row["job_type"] for row in rows})
+        lost = await self._lost(queue, {row["id"]: row["job_type"] for row in rows})
         again = [job_id for job_id in lost if job_id in self.suspects]
         self.suspects = set(lost)
         if lost:
@@ -63,14 +66,28 @@ class Orphans:
             _log.warning("rows_requeued", f"{count} jobs were in no queue", count=count)
         return count
 
-    async def _lost(self, types: dict[bytes, str]) -> list[bytes]:
+    async def _requeue_unleased(self, queue: PostgresQueue) -> int:
+        """Without Redis every queued row is in the queue, so only running ones can be orphans."""
+        count = await queue.requeue_unleased(self._context.intervals.orphan_ms)
+        self._has_found = bool(count)
+        if count:
+            self._context.counters.requeued += count
+            self._context.wake.set()
+            text = (
+                f"{count} jobs were running without a lease; if a StackDuck server or a broker with Redis"
+                " still uses this database, jobs run twice until this broker has the same Redis"
+            )
+            _log.warning("rows_requeued", text, count=count)
+        return count
+
+    async def _lost(self, redis: RedisQueue, types: dict[bytes, str]) -> list[bytes]:
         """Return the jobs that are not queued, running, leased here or awaiting a pending write."""
         if not types:
             return []
-        known = await known_to_redis(self._context.redis, sorted(set(types.values())))
+        known = await known_to_redis(redis, sorted(set(types.values())))
         held = self._context.sessions.held
         lost = [job_id for job_id in types if job_id not in known and job_id not in held]
-        pending_writes = await self._context.redis.pending_writes.among(lost)
+        pending_writes = await redis.pending_writes.among(lost)
         return [job_id for job_id in lost if job_id not in pending_writes]
 
 

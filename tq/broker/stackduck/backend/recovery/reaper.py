@@ -32,7 +32,7 @@ from tq.broker.stackduck.model.stored import (
 from tq.broker.stackduck.stores.availability import StoreRefused
 from tq.broker.stackduck.stores.batching import batches, weight_of
 from tq.broker.stackduck.stores.postgres import Change
-from tq.broker.stackduck.stores.redis_queue import Finish, Lease, id_of
+from tq.broker.stackduck.stores.redis_queue import Finish, Lease, RedisQueue, id_of
 from tq.task import Cause
 from tq.telemetry.logs import get_logger
 
@@ -61,25 +61,26 @@ class Reaper:
     async def sweep(self) -> None:
         """Run one pass. Raises StoreUnavailable."""
         context = self._context
-        redis, intervals = context.redis, context.intervals
-        await self._refresh_queues()
-        is_reaper = await redis.try_become_reaper(2 * intervals.sweep_ms)
+        queue, intervals = context.queue, context.intervals
+        if context.redis is not None:
+            await self._refresh_queues(context.redis)
+        is_reaper = await queue.try_become_reaper(2 * intervals.sweep_ms)
         if is_reaper:
             await self.requeue_overdue()
-        if redis.store.up_for_ms > self._context.intervals.grace_ms:
+        if queue.store.up_for_ms > self._context.intervals.grace_ms:
             await self.requeue_abandoned(others=is_reaper)
         if not is_reaper or context.is_spilling:  # jobs in memory would look like orphans
             return
         now_ms = context.clock.now_ms()
         if (
-            min(redis.store.up_for_ms, context.rows.store.up_for_ms) > intervals.orphan_ms
+            min(queue.store.up_for_ms, context.rows.store.up_for_ms) > intervals.orphan_ms
             and now_ms > self._orphans_ms
         ):
             await self._orphans.scan(but=list(self._misused))
             self._orphans_ms = now_ms + (0 if self._orphans.is_urgent else intervals.orphans_every_ms)
 
-    async def _refresh_queues(self) -> None:
-        self.job_types, misused = await self._context.redis.queues()
+    async def _refresh_queues(self, redis: RedisQueue) -> None:
+        self.job_types, misused = await redis.queues()
         for job_type in misused.keys() - self._misused.keys():
             _log.error(
                 "queue_misused",
@@ -95,7 +96,7 @@ class Reaper:
         context = self._context
         now_ms = context.clock.now_ms()
         found = []
-        for member in await context.redis.overdue(now_ms // 1000):
+        for member in await context.queue.overdue(now_ms // 1000):
             job = await self._read(member)
             if job is not None and job.job_id not in context.sessions.held:
                 found.append((job, member))
@@ -106,13 +107,13 @@ class Reaper:
         context = self._context
         left: dict[bytes, Lease] = {}
         owners: dict[str, list[Lease]] = {}
-        async for lease in context.redis.leases():
-            if others or lease.broker == context.redis.broker:
+        async for lease in context.queue.leases():
+            if others or lease.broker == context.queue.broker:
                 owners.setdefault(lease.broker, []).append(lease)
-        alive = await context.redis.alive(list(owners)) if owners else set[str]()
+        alive = await context.queue.alive(list(owners)) if owners else set[str]()
         now_ms = context.clock.now_ms()
         for broker, leases in owners.items():
-            if broker == context.redis.broker:
+            if broker == context.queue.broker:
                 fresh_ms = (now_ms - self._context.intervals.grace_ms) * 1000
                 mine = [
                     one for one in leases if one.job_id not in context.sessions.held and one.token < fresh_ms
@@ -123,12 +124,12 @@ class Reaper:
         if not left:
             return
         found = []
-        async for member, _ in context.redis.running():
+        async for member, _ in context.queue.running():
             if id_of(member[:36]) in left and (job := await self._read(member)) is not None:
                 found.append((job, member))
         # A StackDuck server finished the rest.
         rest = left.keys() - {job.job_id for job, _ in found}
-        await context.redis.let_go([(job_id, left[job_id].token, b"") for job_id in rest])
+        await context.queue.let_go([(job_id, left[job_id].token, b"") for job_id in rest])
         # This uses no retry: a live worker resumes its jobs on another broker, and a StackDuck consumer may
         # not have seen them yet.
         await self._requeue(found, Cause.RELEASED, "its broker was lost", judged=left)
@@ -146,7 +147,7 @@ class Reaper:
         for page in batches(found, lambda one: weight_of(one[0])):
             ids = [job.job_id for job, _ in page]
             rows = await context.rows.find(ids)
-            leases = await context.redis.lease_of(ids)
+            leases = await context.queue.lease_of(ids)
             for (job, member), lease in zip(page, leases, strict=True):
                 if judged.get(job.job_id, lease) != lease or job.job_id in context.sessions.held:
                     continue  # its worker has reconnected
@@ -200,17 +201,20 @@ class Reaper:
         scheduled in the past can be anywhere in between, so each queue is also scanned fully from time to
         time. Types that this broker's workers serve are checked even if they had no queue at the last sweep.
         """
+        redis = self._context.redis
+        if redis is None:
+            return
         served = {job_type for session in self._context.sessions for job_type in session.job_types}
         for job_type in sorted(served.union(self.job_types)):
             with suppress(StoreRefused):  # a key of the wrong type must not block other queues
-                await self._rescore_type(job_type, self._context.clock.now_ms() // 1000)
+                await self._rescore_type(redis, job_type, self._context.clock.now_ms() // 1000)
 
-    async def _rescore_type(self, job_type: str, now_s: int) -> None:
+    async def _rescore_type(self, redis: RedisQueue, job_type: str, now_s: int) -> None:
         since = self._scanned.get(job_type)
         clock = self._context.clock
         began_ms = clock.monotonic_ms()
         if since is None or began_ms >= self._again_ms[job_type]:
-            await self._rescore_between(job_type, READY_BELOW, now_s + 2 * PRIORITY_OFFSET_S)
+            await self._rescore_between(redis, job_type, READY_BELOW, now_s + 2 * PRIORITY_OFFSET_S)
             took_ms = clock.monotonic_ms() - began_ms
             self._again_ms[job_type] = began_ms + max(
                 self._context.intervals.sweep_ms, SCAN_BACKOFF_FACTOR * took_ms
@@ -218,15 +222,15 @@ class Reaper:
         else:
             for offset in (0, PRIORITY_OFFSET_S, 2 * PRIORITY_OFFSET_S):
                 low = READY_BELOW if not offset else since - WINDOW_S + offset
-                await self._rescore_between(job_type, low, now_s + offset)
+                await self._rescore_between(redis, job_type, low, now_s + offset)
         self._scanned[job_type] = now_s
 
-    async def _rescore_between(self, job_type: str, low: int, high: int) -> None:
+    async def _rescore_between(self, redis: RedisQueue, job_type: str, low: int, high: int) -> None:
         offset = 0
-        while members := await self._context.redis.queue_page(job_type, low, high, offset):
-            offset += len(members) - await self._rescore_members(job_type, members)
+        while members := await redis.queue_page(job_type, low, high, offset):
+            offset += len(members) - await self._rescore_members(redis, job_type, members)
 
-    async def _rescore_members(self, job_type: str, members: Sequence[bytes]) -> int:
+    async def _rescore_members(self, redis: RedisQueue, job_type: str, members: Sequence[bytes]) -> int:
         """Return the number of members that left the score range."""
         context = self._context
         scored: list[tuple[float, bytes]] = []
@@ -241,7 +245,7 @@ class Reaper:
             if score < READY_BELOW:
                 scored.append((score, member))
         if scored:
-            await context.redis.rescore(job_type, scored)
+            await redis.rescore(job_type, scored)
             context.wake.set()
         return moved + len(scored)
 
@@ -249,6 +253,6 @@ class Reaper:
 async def set_aside(context: BackendContext, key: str, member: bytes, reason: str) -> bool:
     context.counters.set_aside += 1
     _log.warning("member_set_aside", f"a member of {key} was set aside: {reason[:200]}")
-    return await context.redis.set_aside(
+    return await context.queue.set_aside(
         key, member, reason=reason, now_text=format_time(context.clock.now_ms())
     )
