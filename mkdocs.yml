@@ -21,6 +21,7 @@ nav:
       - Use Django: django.md
       - Test tasks: testing.md
       - Deploy to production: production.md
+      - Kubernetes and Docker: kubernetes.md
       - Operate a cluster: cluster.md
       - Run behind a proxy: proxies.md
       - Secure a broker: security.md

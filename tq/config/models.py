@@ -432,7 +432,10 @@ class WorkerSection:
     )
 
 
-_REDIS_URL = Optional(ServerUrl(Text("redis://host:port/db", r"rediss?://\S+", secret=True)), "none")
+_REDIS_URL = Optional(
+    ServerUrl(Text("redis://host:port/db or unix:///path", r"(rediss?|(redis\+)?unix)://\S+", secret=True)),
+    "none",
+)
 _DATABASE_URL = Optional(
     ServerUrl(Text("postgres://user:password@host/database", r"postgres(ql)?://\S+", secret=True)), "none"
 )
@@ -458,9 +461,10 @@ class BackendSection:
         "native",
         Choice(("native", "stackduck")),
         "`native` is tq's own log and store. `stackduck` is a StackDuck deployment's Redis and PostgreSQL.",
+        flag="backend {native,stackduck}",
     )
     redis_url: str | None = setting(
-        None, _REDIS_URL, "StackDuck's Redis. Implies `kind: stackduck`.", secret=True
+        None, _REDIS_URL, "StackDuck's Redis, which is optional. Implies `kind: stackduck`.", secret=True
     )
     database_url: str | None = setting(
         None, _DATABASE_URL, "StackDuck's PostgreSQL. Implies `kind: stackduck`.", secret=True

@@ -258,12 +258,12 @@ _STORES = (("backend",), ("backend", "stackduck"))
 
 def _backend(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
     backend = config.backend
-    if backend.kind == "stackduck" and not all(backend.stores):
+    if backend.kind == "stackduck" and backend.stores[1] is None:
         urls = [(*section, name) for section in _STORES for name in ("redis_url", "database_url")]
         yield Violation(
             (("backend", "stackduck"), ("backend", "kind"), *urls),
-            "a StackDuck store URL is missing",
-            "set backend.redis_url and backend.database_url",
+            "the PostgreSQL URL is missing",
+            "set backend.database_url, or DATABASE_URL in the environment or in ./.env",
         )
     if backend.kind == "native" and any(backend.stores) and ("backend", "kind") in given:
         yield Violation(
