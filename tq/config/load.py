@@ -6,12 +6,13 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from tq.config import validation
+from tq.config import stackduck_variables, validation
 from tq.config.models import BrokerConfig, File, RaftSection, WorkerConfig
 from tq.config.parser import Collected, Path, read_settings
-from tq.config.problems import ConfigProblems, Place, Problem, problem_at
+from tq.config.problems import ConfigProblems, Place, problem_at
 from tq.config.settings import Flag, flags_of
-from tq.config.values import InvalidSetting
+from tq.config.values import is_service_link
+from tq.telemetry.logs import get_logger
 
 _Config = TypeVar("_Config", BrokerConfig, WorkerConfig)
 
@@ -26,7 +27,7 @@ def load_broker(
 
     `file` defaults to TQ_CONFIG in `env`. `flags` maps names without dashes to strings or typed values; None,
     or False for a switch, means not given. A `worker` section is validated too, but the variables that it
-    references need not be set.
+    references need not be set. The StackDuck backend also takes StackDuck's variables, from `env` and `.env`.
     """
     config = _load(BrokerConfig, file, env or {}, flags, validation.for_broker)
     return dataclasses.replace(config, raft=_without_itself(config.raft))
@@ -51,6 +52,8 @@ def _load(
     found = read_settings(file, File, env, own) if file else Collected()
     _overlay(found, flags_of(model), env, flags)
     _imply(found)
+    if model is BrokerConfig:
+        stackduck_variables.apply(found, env)
     config = _build(model, (), found.values)
     for violation in check(config, found.places):
         # Skip errors that follow only from the default of a value already reported as invalid.
@@ -68,27 +71,19 @@ def _load(
 def _overlay(
     found: Collected, known: Mapping[str, Flag], env: Mapping[str, str], flags: Mapping[str, object]
 ) -> None:
-    """Apply the environment, then the flags."""
+    """Apply each flag, or else its environment variable."""
     unknown = flags.keys() - known.keys()
     if unknown:
         raise ValueError(f"no setting has the flag {', '.join(sorted(unknown))}")
     for flag in known.values():
-        # Compose files and shells often pass an unset variable as empty.
-        if env.get(flag.variable):
-            _put(found, flag, env[flag.variable], Place("environment"), flag.variable)
-        given = flags.get(flag.name)
+        given, text = flags.get(flag.name), env.get(flag.variable)
         if given is not None and not (flag.setting.switch and given is False):
-            _put(found, flag, _as_text(given), Place("command line"), f"--{flag.name}")
-
-
-def _put(found: Collected, flag: Flag, text: str, place: Place, name: str) -> None:
-    try:
-        found.values[flag.path] = flag.setting.kind.read(text)
-    except InvalidSetting as error:
-        found.bad.add(flag.path)
-        found.problems.append(_flag_problem(error, text, place, name))
-        return
-    found.places[flag.path] = place
+            found.put(flag.path, flag.setting.kind, _as_text(given), Place("command line"), f"--{flag.name}")
+        elif text and flag.variable.endswith("_PORT") and is_service_link(text):
+            message = f"{flag.variable}={text} is ignored: it is a Kubernetes Service's address, not a port"
+            get_logger("config").warning("service_link_ignored", message, variable=flag.variable)
+        elif text:  # compose files and shells often pass an unset variable as empty
+            found.put(flag.path, flag.setting.kind, text, Place("environment"), flag.variable)
 
 
 def _imply(found: Collected) -> None:
@@ -100,13 +95,6 @@ def _imply(found: Collected) -> None:
     stores = (("backend", "stackduck"), ("backend", "redis_url"), ("backend", "database_url"))
     if any(path in found.places for path in stores):
         found.values.setdefault(("backend", "kind"), "stackduck")
-
-
-def _flag_problem(error: InvalidSetting, text: str, place: Place, name: str) -> Problem:
-    if name == "TQ_PORT" and text.startswith(("tcp://", "udp://")):
-        remedy = "Kubernetes sets this for a Service named tq; rename it or set enableServiceLinks: false"
-        return problem_at(place, name, error.text, remedy)
-    return problem_at(place, name, error.text, error.remedy)
 
 
 def _without_itself(raft: RaftSection) -> RaftSection:

@@ -52,7 +52,7 @@ _UNICODE_SPACE = re.compile(r"(?:^ *-?|^[^#\n]*?:) *([\u00a0\u2000-\u200b\u202f\
 
 def read_settings(file: str, model: type[Any], env: Mapping[str, str], own: frozenset[str]) -> Collected:
     """Read a file's values and errors. Raises ConfigProblems if it is not readable YAML."""
-    text = _read(file)
+    text = read_text(file)
     try:
         node = parse_document(text, file)
     except ConfigProblems as error:
@@ -133,7 +133,8 @@ class _UnsupportedYaml(yaml.MarkedYAMLError):
         self.remedy = remedy
 
 
-def _read(file: str) -> str:
+def read_text(file: str) -> str:
+    """Read a UTF-8 file of at most FILE_BYTES_MAX. Raises ConfigProblems."""
     try:
         with open(file, "rb") as stream:
             content = stream.read(FILE_BYTES_MAX + 1)
@@ -204,6 +205,16 @@ class Collected:
     places: dict[Path, Place] = dataclasses.field(default_factory=dict)
     bad: set[Path] = dataclasses.field(default_factory=set)
     problems: list[Problem] = dataclasses.field(default_factory=list)
+
+    def put(self, path: Path, kind: Kind, text: str, place: Place, name: str) -> None:
+        """Set a value from the variable or flag `name`, or record why it is invalid."""
+        try:
+            self.values[path] = kind.read(text)
+        except InvalidSetting as error:
+            self.bad.add(path)
+            self.problems.append(problem_at(place, name, error.text, error.remedy))
+        else:
+            self.places[path] = place
 
 
 class SettingsReader:

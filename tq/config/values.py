@@ -28,6 +28,10 @@ _HOST = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*{_LABEL}|\[[0-9A-Fa-f:.]+\]")
 _NULL_WORDS = frozenset({"", "null", "none", "~"})
 _SYNONYMS = {"warn": "warning", "err": "error", "fatal": "critical"}
 _BARE_VARIABLE = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)")
+_SERVICE_LINK_REMEDY = (
+    "expected a number; Kubernetes sets NAME_PORT to such a value for each Service, unless the pod has"
+    " enableServiceLinks: false"
+)
 
 
 class InvalidSetting(Exception):
@@ -71,7 +75,8 @@ class Integer:
     def read(self, text: str) -> int:
         # int() would also accept non-ASCII digits and strings of any length.
         if not re.fullmatch(r"[+-]?[0-9][0-9_]{0,18}", text):
-            raise InvalidSetting(f"{quoted(text)} is not an integer", f"expected {self.expected}")
+            remedy = _SERVICE_LINK_REMEDY if is_service_link(text) else f"expected {self.expected}"
+            raise InvalidSetting(f"{quoted(text)} is not an integer", remedy)
         number = int(text.replace("_", ""))
         if not self.minimum <= number <= self.maximum:
             side = "smaller" if number < self.minimum else "larger"
@@ -301,6 +306,11 @@ class Optional:
 
     def read(self, text: str) -> object:
         return None if text.lower() in _NULL_WORDS else self.kind.read(text)
+
+
+def is_service_link(text: str) -> bool:
+    """Whether this is what Kubernetes and Docker links put in the variable NAME_PORT."""
+    return text.startswith(("tcp://", "udp://", "sctp://"))
 
 
 def quoted(text: str) -> str:

@@ -327,7 +327,7 @@ TOGETHER = {
         "backend: {kind: stackduck}",
         "backend.stackduck",
         "URL is missing",
-        "redis_url",
+        "database_url",
     ),
     "native with StackDuck's stores": (
         "backend: {kind: native, stackduck: {redis_url: 'redis://r'}}",
@@ -453,9 +453,10 @@ def test_a_faulty_variable_or_flag_is_reported_by_its_name() -> None:
     ]
 
 
-def test_a_port_variable_made_by_kubernetes_is_explained() -> None:
+def test_a_reference_to_a_port_variable_made_by_kubernetes_is_explained(tmp_path: Path) -> None:
+    (tmp_path / "tq.yaml").write_text("broker: {port: '${TQ_PORT:-6379}'}")
     with pytest.raises(ConfigProblems, match="enableServiceLinks"):
-        load_broker(None, {"TQ_PORT": "tcp://10.0.0.1:6379"})
+        load_broker(str(tmp_path / "tq.yaml"), {"TQ_PORT": "tcp://10.0.0.1:6379"})
 
 
 def test_an_unknown_flag_raises_value_error() -> None:
