@@ -1,9 +1,12 @@
-# tq with all its programs; the build context is the repository.
+# tq with all its programs; the build context is the repository, filtered by its .dockerignore.
 FROM python:3.11-slim
 COPY . /usr/src/tq
-RUN pip install --no-cache-dir --constraint /usr/src/tq/constraints.txt /usr/src/tq && rm -rf /usr/src/tq \
- && useradd --system --home-dir /var/lib/tq --create-home tq
-USER tq
+RUN pip install --no-cache-dir --constraint /usr/src/tq/constraints.txt '/usr/src/tq[rustq,stackduck]' \
+ && rm -rf /usr/src/tq \
+ && groupadd --system --gid 999 tq \
+ && useradd --system --uid 999 --gid 999 --home-dir /var/lib/tq --create-home tq
+# Numeric, so that Kubernetes can verify runAsNonRoot.
+USER 999:999
 ENV TQ_DATA_DIR=/var/lib/tq
 VOLUME /var/lib/tq
 EXPOSE 6379 7379 8080 9090

@@ -1,12 +1,16 @@
 # Three brokers and two workers. From this directory:
 #   echo "TQ_RAFT_SECRET=$(openssl rand -hex 24)" > .env     # once
 #   docker compose up --build
-# REST and dashboard: ports 8081-8083. Clients must list localhost:6381,localhost:6382,localhost:6383, because
+# REST and dashboard: ports 8081-8083. Clients must list 127.0.0.1:6381,127.0.0.1:6382,127.0.0.1:6383, because
 # redirects use host names that resolve only inside the containers.
-# For evaluation and tests only: the host is a single point of failure.
+# For evaluation and tests only: the host is a single point of failure. There are no API keys, so the ports are
+# published on 127.0.0.1 alone.
+
+# Without `image`, each service tags the one cached build under its own name, and none is pulled.
+x-build: &build {context: ../.., dockerfile: deploy/compose/Dockerfile}
+
 x-broker: &broker
-  image: tq
-  build: {context: ../.., dockerfile: deploy/compose/Dockerfile}
+  build: *build
   command: [tq-broker, --config, /etc/tq/cluster.yaml]
   restart: unless-stopped
   stop_grace_period: 15s
@@ -22,25 +26,25 @@ services:
     <<: *broker
     hostname: host1
     environment: {TQ_NODE_ID: node1, ADVERTISE: "host1:7379", TQ_RAFT_SECRET: "${TQ_RAFT_SECRET:?the secret that the nodes share}"}
-    ports: ["6381:6379", "8081:8080", "9091:9090"]
+    ports: ["127.0.0.1:6381:6379", "127.0.0.1:8081:8080", "127.0.0.1:9091:9090"]
     volumes: ["../../config/cluster.yaml:/etc/tq/cluster.yaml:ro", "data1:/var/lib/tq"]
     networks: {tq: {aliases: [host1]}}
   broker2:
     <<: *broker
     hostname: host2
     environment: {TQ_NODE_ID: node2, ADVERTISE: "host2:7379", TQ_RAFT_SECRET: "${TQ_RAFT_SECRET}"}
-    ports: ["6382:6379", "8082:8080", "9092:9090"]
+    ports: ["127.0.0.1:6382:6379", "127.0.0.1:8082:8080", "127.0.0.1:9092:9090"]
     volumes: ["../../config/cluster.yaml:/etc/tq/cluster.yaml:ro", "data2:/var/lib/tq"]
     networks: {tq: {aliases: [host2]}}
   broker3:
     <<: *broker
     hostname: host3
     environment: {TQ_NODE_ID: node3, ADVERTISE: "host3:7379", TQ_RAFT_SECRET: "${TQ_RAFT_SECRET}"}
-    ports: ["6383:6379", "8083:8080", "9093:9090"]
+    ports: ["127.0.0.1:6383:6379", "127.0.0.1:8083:8080", "127.0.0.1:9093:9090"]
     volumes: ["../../config/cluster.yaml:/etc/tq/cluster.yaml:ro", "data3:/var/lib/tq"]
     networks: {tq: {aliases: [host3]}}
   worker:
-    image: tq
+    build: *build
     # Without MODULE:APP it serves the built-in handlers: echo, sleep, compute, fail.
     command: [tq-worker, --broker-addr, "host1:6379,host2:6379,host3:6379", --concurrency, "8"]
     restart: unless-stopped
