@@ -1,0 +1,57 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: tq-worker
+spec:
+  # `replicas` is left to the autoscaler, so that applying this file does not reset it.
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 25%}
+  selector:
+    matchLabels: {app.kubernetes.io/name: tq, app.kubernetes.io/component: worker}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: tq, app.kubernetes.io/component: worker}
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      # On SIGTERM, running tasks get TQ_GRACEFUL_SHUTDOWN_TIMEOUT. The rest is for requeuing and hooks.
+      terminationGracePeriodSeconds: 75
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: worker
+          # Use an image with your application, and set TQ_APP to its MODULE:APP. Without that, the worker
+          # serves the built-in handlers: echo, sleep, compute, fail.
+          image: tq
+          command: [tq-worker]
+          env:
+            - name: TQ_BROKER_ADDR
+              value: tq-0.tq-peers:6379,tq-1.tq-peers:6379,tq-2.tq-peers:6379
+            - {name: TQ_API_KEY, valueFrom: {secretKeyRef: {name: tq, key: worker-key}}}
+            - {name: TQ_WORKER_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: TQ_QUEUES, value: default}
+            - {name: TQ_CONCURRENCY, value: "8"}
+            - {name: TQ_GRACEFUL_SHUTDOWN_TIMEOUT, value: "60"}
+            - {name: TQ_METRICS_HOST, value: 0.0.0.0}
+            - {name: TQ_METRICS_PORT, value: "9100"}
+          ports:
+            - {name: metrics, containerPort: 9100}
+          # Holds back a rollout whose application fails to import. There is no liveness probe, because a
+          # task that holds the GIL would fail it.
+          startupProbe:
+            httpGet: {path: /metrics, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
+          resources:
+            requests: {cpu: 500m, memory: 256Mi}
+            limits: {memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}

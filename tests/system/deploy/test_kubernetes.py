@@ -1,0 +1,123 @@
+"""The Kubernetes manifests fit their schemas and each other, and their pods work as local processes."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import kubernetes_validate
+import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+
+from lab.processes import READY_SECONDS_MAX, program
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
+from tests.system.deploy.pods import DIRECTORY, Cluster, Pod, resource, resources
+from tq import Client
+from tq.broker.node import STOP_S_MAX
+
+BROKERS, WORKERS = resource("StatefulSet", "tq"), resource("Deployment", "tq-worker")
+AUTOSCALER = resource("HorizontalPodAutoscaler", "tq-worker")["spec"]
+METRIC = AUTOSCALER["metrics"][0]["external"]["metric"]
+
+
+@pytest.mark.parametrize("version", ["1.27", "1.37"])
+def test_manifests_fit_the_strict_schemas(version):
+    assert {kubernetes_validate.validate(each, version, strict=True) for each in resources()} == {version}
+
+
+def test_schemas_reject_a_misspelt_field():
+    misspelt = resource("StatefulSet", "tq")
+    misspelt["spec"]["template"]["spec"]["containers"][0]["readynessProbe"] = {}
+    with pytest.raises(kubernetes_validate.ValidationError, match="readynessProbe"):
+        kubernetes_validate.validate(misspelt, "1.37", strict=True)
+
+
+def test_services_and_the_budget_select_the_brokers_and_keep_a_quorum():
+    spec, budget = BROKERS["spec"], resource("PodDisruptionBudget", "tq")["spec"]
+    labels = spec["template"]["metadata"]["labels"]
+    ports = {
+        port["name"]: port["containerPort"] for port in spec["template"]["spec"]["containers"][0]["ports"]
+    }
+    peers, clients = (resource("Service", name)["spec"] for name in (spec["serviceName"], "tq"))
+    assert peers["selector"] == clients["selector"] == budget["selector"]["matchLabels"] == labels
+    assert labels != WORKERS["spec"]["template"]["metadata"]["labels"]
+    assert all(ports[port["targetPort"]] == port["port"] for port in peers["ports"] + clients["ports"])
+    assert spec["replicas"] - budget["maxUnavailable"] > spec["replicas"] / 2
+    # No broker is ready before a second one runs and can be resolved.
+    assert (spec["podManagementPolicy"], peers["publishNotReadyAddresses"]) == ("Parallel", True)
+
+
+def test_grace_periods_cover_the_shutdowns_and_the_autoscaler_watches_the_workers_queue():
+    worker = WORKERS["spec"]["template"]["spec"]
+    env = {each["name"]: each.get("value") for each in worker["containers"][0]["env"]}
+    assert BROKERS["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] > STOP_S_MAX
+    assert worker["terminationGracePeriodSeconds"] >= int(env["TQ_GRACEFUL_SHUTDOWN_TIMEOUT"]) + 15
+    assert resource(AUTOSCALER["scaleTargetRef"]["kind"], AUTOSCALER["scaleTargetRef"]["name"]) == WORKERS
+    assert METRIC["selector"]["matchLabels"] == {"queue": env["TQ_QUEUES"]}
+    (rule,) = yaml.safe_load((DIRECTORY / "prometheus-adapter.values.yaml").read_text())["rules"]["external"]
+    assert rule["seriesQuery"].startswith(METRIC["name"] + "{")
+
+
+def generate_secrets(directory):
+    """Run the guide's commands."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "kubernetes.md").read_text(), re.DOTALL)
+    script = next(block for block in blocks if "hash-key" in block)
+    path = f"{Path(program('tq-admin')).parent}{os.pathsep}{os.environ['PATH']}"
+
+    def run():
+        env = os.environ | {"PATH": path}
+        return subprocess.run(["sh", "-c", script], cwd=directory, env=env, capture_output=True, text=True)
+
+    assert (first := run()).returncode == 0, first.stderr
+    assert run().returncode != 0, "it must not overwrite the secrets"
+    assert (directory / "tq.secrets").stat().st_mode & 0o777 == 0o600
+    return dict(line.split("=", 1) for line in (directory / "tq.secrets").read_text().splitlines())
+
+
+def await_probe(pod, kind, status):
+    wait_until(lambda: pod.probe(kind) == status, READY_SECONDS_MAX, what=pod.process.log_tail, every=0.1)
+
+
+def queue_age(pod, key):
+    page = pod.get("http", "/metrics", authorization=f"Bearer {key}").raise_for_status().text
+    samples = (sample for family in text_string_to_metric_families(page) for sample in family.samples)
+    wanted = (METRIC["name"], METRIC["selector"]["matchLabels"])
+    return next((sample.value for sample in samples if (sample.name, sample.labels) == wanted), None)
+
+
+def test_pods_form_a_cluster_answer_probes_and_drain(tmp_path):
+    secrets = generate_secrets(tmp_path)
+    with Cluster(tmp_path, {"tq": secrets}) as cluster:
+        first, *others = brokers = list(cluster.brokers.values())
+        first.start()
+        await_probe(first, "startupProbe", 200)
+        assert (first.probe("livenessProbe"), first.probe("readinessProbe")) == (200, 503)
+        for pod in others:
+            pod.start()
+        for pod in brokers:
+            await_probe(pod, "readinessProbe", 200)
+        assert first.get("http", "/api/v1/stats").status_code == 401
+
+        with Client(first.address("tcp"), api_key=secrets["app-key"]) as client:
+            assert {member.node_id for member in client.cluster().members} == set(cluster.brokers)
+            running = client.submit_task("sleep", b"3")
+            for pod in brokers:
+                wait_until(lambda pod=pod: queue_age(pod, secrets["metrics-key"]), every=0.1)
+
+            worker = Pod("tq-worker-abc", WORKERS, cluster)
+            worker.start()
+            await_probe(worker, "startupProbe", 200)
+            wait_until(lambda: client.get_task(running).status != "pending", READY_SECONDS_MAX, every=0.05)
+            worker.process.terminate()
+            assert worker.process.wait() == 0
+            assert client.get_task(running).status == "completed"
+            for pod in brokers:
+                wait_until(lambda pod=pod: queue_age(pod, secrets["metrics-key"]) == 0, every=0.1)
+
+            evicted = cluster.brokers[client.cluster().leader]
+        evicted.process.terminate()
+        assert evicted.process.wait() == 0
+        for pod in set(brokers) - {evicted}:
+            await_probe(pod, "readinessProbe", 200)
