@@ -33,8 +33,8 @@ from tq.limits import TEXT_CHARS_MAX
 from tq.messages import ListTasks, SearchPage, SearchTasks
 from tq.task import TaskView
 
-INDEX_ROWS = 1_000
-"""Rows per read of the index."""
+FIRST_INDEX_ROWS, INDEX_ROWS = 200, 1_000
+"""Rows per read of the index. The first is short, because a throttled request examines few."""
 STEP_NS_MAX = 4_000_000
 """A step examines no more tasks after this long."""
 REQUEST_ROWS_MAX = 50_000
@@ -125,7 +125,8 @@ class _Scan:
 
     async def _step(self, wanted: int) -> list[TaskView]:
         if not self._rows:
-            page = await self._read_index(self._cursor, INDEX_ROWS)
+            limit = min(FIRST_INDEX_ROWS + self._scanned, INDEX_ROWS)
+            page = await self._read_index(self._cursor, limit)
             self._rows.extend(page.rows)
             self._has_more_rows = bool(page.next_cursor)
         matches = await self._read(partial(self._examine, self._live_tasks(self._rows), wanted))

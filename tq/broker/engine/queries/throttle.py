@@ -13,8 +13,8 @@ from typing import TypeVar
 
 from tq.broker.engine.queries.batcher import ReadBatcher
 
-PAUSE_FACTOR_MAX = 32
-"""On a busy broker, searches get about 3 % of the time."""
+PAUSE_FACTOR_MAX = 19
+"""On a busy broker, searches get at most 5 % of the time."""
 BUSY_CHANGES_PER_SECOND = 1_000
 """Task state changes at which the pause is longest. Below this it is proportional."""
 PAUSE_SECONDS_MAX = 2.0
