@@ -33,7 +33,7 @@ def main() -> int:
 
 
 def _one(arguments: argparse.Namespace) -> int:
-    schedule = (short_schedule if arguments.short else from_seed)(arguments.seed).with_kv().with_flow()
+    schedule = (short_schedule if arguments.short else from_seed)(arguments.seed).with_everything()
     if arguments.keep is not None:
         schedule = schedule.keep([int(position) for position in arguments.keep.split(",") if position])
     report = run(schedule, MAKES[arguments.kind])

@@ -11,14 +11,18 @@ from tests.sim.consensus import Consensus, Environment
 from tests.sim.flow import LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.applier import Applier
+from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
 from tq.broker.engine.leadership import on_elected, on_step_down
 from tq.broker.engine.primitives import Primitives
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.worker_handlers import WorkerHandlers
+from tq.broker.engine.workflows.handlers import WorkflowHandlers
+from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
@@ -29,7 +33,7 @@ from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.messages import Heartbeat, Prefetch, Register, Request, Settle
-from tq.task import TaskSpec
+from tq.task import COMPLETED, TaskSpec
 
 GRACE_MS = 2_000
 PERIODIC_JOB_SECONDS = 0.25
@@ -107,6 +111,15 @@ class Broker:
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
         reads = ReadBatcher(around.disk_thread, self._applier.flush, around.clock.monotonic_ns)
         self.primitives = Primitives(self._loop, store, reads, self.machine, self._proposer, self._stamp)
+        limits = DepthLimits(
+            self.machine.state, queue_max=0, scheduled_max=0, now_ms=self._stamp, count_new=len
+        )
+        self._handlers = {
+            **self.primitives.handlers(),
+            **TaskHandlers(self._loop, self._proposer, limits, self.machine.state).handlers(),
+            **WorkflowHandlers(self._proposer, limits).handlers(),
+            **WorkflowReader(self.machine).handlers(),
+        }
 
     # ------------------------------------------------------------ life
 
@@ -171,10 +184,11 @@ class Broker:
             return
         size = sum(len(spec.payload) for spec in tasks)
         options = self._around.options
+        needs_version_2 = options.kv_rate or options.has_flow or options.workflow_rate
         self._proposer.add(SubmitTasks(tasks), answer, tasks=len(tasks), size=size)
         if self.machine.state.version == SUPPORTED_VERSION:
             self._proposer.add(ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0), ignore_reply)
-        elif self._applied >= (EARLY_RAISE_INDEX if options.kv_rate or options.has_flow else RAISE_INDEX):
+        elif self._applied >= (EARLY_RAISE_INDEX if needs_version_2 else RAISE_INDEX):
             self._proposer.add(RaiseVersion(SUPPORTED_VERSION), ignore_reply)
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
@@ -194,9 +208,9 @@ class Broker:
             self._workers.heartbeat(peer, Heartbeat(), answer)
 
     def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
-        """A request of the key-value store or of topics."""
+        """A request that needs no session."""
         if self._may_attend(answer):
-            self.primitives.handlers()[type(request)](peer, request, answer)
+            self._handlers[type(request)](peer, request, answer)
 
     def gone(self, peer: Peer) -> None:
         self._workers.disconnected(peer)
@@ -225,7 +239,8 @@ class Broker:
         outcome = self._applier.apply(index, now_ms, commands)
         self._applied = index
         for head in outcome.ended:
-            self.ended[head.task_id] += 1
+            is_resumable = head.extras is not None and head.extras.member and head.state != COMPLETED
+            self.ended[head.task_id] += not is_resumable
         if self.machine.state.flow.keys:
             self._limits.check(self.machine.state)
         if index % CHECK_ENTRIES == 0:

@@ -76,7 +76,7 @@ class Totals:
 
 def run_seed(name: str, seed: int, *, is_short: bool = False) -> Report:
     """In a process of its own: what is run is named, not sent."""
-    return run((short_schedule if is_short else from_seed)(seed).with_kv().with_flow(), MAKES[name])
+    return run((short_schedule if is_short else from_seed)(seed).with_everything(), MAKES[name])
 
 
 def run_many(name: str, seeds: Iterable[int], *, processes: int, is_short: bool = False) -> Iterator[Report]:

@@ -9,6 +9,8 @@
 - I16: a leader is elected, states converge and new writes commit.
 
 - I17-I20: see `kv`.
+
+- I21-I24: see `workflows`.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ STUCK_SECONDS = 10.0
 """Longer than any lease lives without its worker, and any retry waits."""
 STEP_SECONDS = 0.2
 PROBES = 3
+WORKFLOW_SECONDS = 120.0
+"""A workflow takes dozens of commits in a row, which adds up on slow links."""
 
 
 class Checker:
@@ -47,6 +51,7 @@ class Checker:
             self._violated("I16 no leader", "", f"{leader_s:.2f} s after everything was healed")
         self._probe()
         self._workload.clients.is_stopped = True
+        self._look_at_workflows()
         is_drained = self._drain()
         self._look_at_kv()
         if not self._wait(self._are_equal, EQUAL_SECONDS):
@@ -108,6 +113,13 @@ class Checker:
             f"{node.name}: {node.broker.applied_index}" if node.broker is not None else f"{node.name}: down"
             for node in self._cluster.nodes
         )
+
+    def _look_at_workflows(self) -> None:
+        workflows = self._workload.workflows
+        if workflows is not None:
+            workflows.is_stopped = True
+            if not self._wait(lambda: not workflows.unfinished, WORKFLOW_SECONDS):
+                self._violated("I21 workflow does not end", "", f"{len(workflows.unfinished)} are left")
 
     def _look_at_kv(self) -> None:
         kv = self._workload.kv

@@ -63,6 +63,7 @@ BRISK = Pace(1.5, 0.3, (0.1, 0.6), (0.05, 1.2))
 BRISK_SECONDS = 4.5
 BRISK_RATE_MAX = 15.0
 KV_RATE = 20.0
+WORKFLOW_RATE = 0.7
 
 
 class Fault(NamedTuple):
@@ -85,6 +86,7 @@ class Options(NamedTuple):
     is_pipelined: the library sends an append per entry. batch_bytes: per append. compact_entries: between
     snapshots. is_late: replaced sockets stay readable. is_torn: a power loss can tear a write.
     kv_rate: key-value writes and published messages per second. has_flow: tasks use flow control.
+    workflow_rate: random workflows per second.
     """
 
     nodes: int = 3
@@ -99,6 +101,7 @@ class Options(NamedTuple):
     is_torn: bool = True
     kv_rate: float = 0.0
     has_flow: bool = False
+    workflow_rate: float = 0.0
 
 
 class Schedule(NamedTuple):
@@ -113,6 +116,13 @@ class Schedule(NamedTuple):
     def with_flow(self) -> Schedule:
         """Give tasks limits and fairness keys. Opt-in, like `with_kv`."""
         return self._replace(options=self.options._replace(has_flow=True))
+
+    def with_workflows(self) -> Schedule:
+        """Add random chains and groups with durable steps. Opt-in, like `with_kv`."""
+        return self._replace(options=self.options._replace(workflow_rate=WORKFLOW_RATE))
+
+    def with_everything(self) -> Schedule:
+        return self.with_kv().with_flow().with_workflows()
 
     def with_kv(self) -> Schedule:
         """Add key-value and topic traffic. It is opt-in, so that pinned seeds keep their timing."""

@@ -55,6 +55,8 @@ class Connection:
 class Worker:
     """It knows who leads when it looks for a broker, and then only what that one tells it."""
 
+    task_type = TASK_TYPE
+
     def __init__(self, name: str, world: World, nodes: Sequence[SimNode], history: History) -> None:
         self._world = world
         self._nodes = nodes
@@ -69,7 +71,7 @@ class Worker:
         self._prefetched: list[Lease] = []
         self._unconfirmed: list[Lease] = []
         self._limit = 0
-        self._finished: dict[Lease, Cause] = {}
+        self._finished: dict[Lease, SettleItem] = {}
         self._sent: set[Lease] = set()
         self.is_dead = False
 
@@ -122,7 +124,7 @@ class Worker:
             self._session_id,
             self._name,
             ("default",),
-            (TASK_TYPE,),
+            (self.task_type,),
             CAPACITY,
             holds,
             int(HEARTBEAT_SECONDS * 1000),
@@ -218,11 +220,11 @@ class Worker:
 
         connection.process.loop.call_soon(connection.process.broker.prefetch, connection, request, answer)
 
-    def _finish(self, lease: Lease) -> None:
+    def _finish(self, lease: Lease, item: SettleItem | None = None) -> None:
         if self.is_dead or lease not in self._running:
             return
         self._running.discard(lease)
-        self._finished[lease] = self._rng.choice(CAUSES)
+        self._finished[lease] = item or SettleItem(*lease, int(self._rng.choice(CAUSES)), delay_ms=200)
         self._fill_slots()
         self._settle()
 
@@ -233,7 +235,7 @@ class Worker:
         if connection is None or not self._is_registered or not sent:
             return
         self._sent.update(lease for lease, _ in sent)
-        items = tuple(SettleItem(lease[0], lease[1], int(cause), delay_ms=200) for lease, cause in sent)
+        items = tuple(item for _, item in sent)
 
         def answer(reply: Reply | TqError) -> None:
             self._hop(lambda: self._settled(connection, sent, reply))
@@ -243,17 +245,17 @@ class Worker:
         process.loop.call_soon(process.broker.settle, connection, Settle(items), answer)
 
     def _settled(
-        self, connection: Connection, sent: tuple[tuple[Lease, Cause], ...], reply: Reply | TqError
+        self, connection: Connection, sent: tuple[tuple[Lease, SettleItem], ...], reply: Reply | TqError
     ) -> None:
         if not isinstance(reply, Settled):
             if connection is self._connection:
                 self._leave()
             return
         self._asked = max(self._asked, self._world.now)
-        for (lease, cause), code in zip(sent, reply.codes, strict=True):
+        for (lease, item), code in zip(sent, reply.codes, strict=True):
             if self._finished.pop(lease, None) is None:
                 continue
             self._sent.discard(lease)
             self._history.counts["settled" if code == SETTLED_OK else "fenced"] += 1
-            if code == SETTLED_OK and cause is Cause.DONE:
+            if code == SETTLED_OK and item.cause == Cause.DONE:
                 self._history.done.setdefault(lease[0], []).append(lease[1])

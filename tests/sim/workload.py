@@ -13,6 +13,7 @@ from tests.sim.node import SimNode
 from tests.sim.readers import Readers
 from tests.sim.schedule import Options
 from tests.sim.workers import Worker
+from tests.sim.workflows import WorkflowClients
 from tests.sim.world import World
 
 BEGIN_SECONDS = 1.5
@@ -30,6 +31,11 @@ class Workload:
         self.kv = (
             KvClients(world, nodes, self.history, invariants, options.kv_rate) if options.kv_rate else None
         )
+        self.workflows = (
+            WorkflowClients(world, nodes, self.history, invariants, options.workflow_rate)
+            if options.workflow_rate
+            else None
+        )
         self._workers: list[Worker] = []
         self._hired = 0
         self._count = options.workers
@@ -37,8 +43,8 @@ class Workload:
     def start(self) -> None:
         self._world.after(BEGIN_SECONDS, self.clients.start)
         self._readers.start()
-        if self.kv is not None:
-            self._world.after(BEGIN_SECONDS, self.kv.start)
+        for clients in filter(None, (self.kv, self.workflows)):
+            self._world.after(BEGIN_SECONDS, clients.start)
         for _ in range(self._count):
             self._hire()
 

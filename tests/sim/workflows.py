@@ -1,0 +1,244 @@
+"""Clients that send random workflows, workers that run them, and their checks.
+
+- I21: every workflow ends. One that lost too many workers is resumed, and then completes.
+- I22: each task receives the right input, so a join starts only after its whole group, with results in order.
+- I23: a task completes under one lease only, and a workflow has the right result.
+- I24: a step whose save was acknowledged is not run under a later lease, and keeps its value.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import count
+
+import msgpack
+
+from tests.sim.history import History
+from tests.sim.workers import Worker
+from tq.broker.machine.records import EndedRecord
+from tq.errors import LeaseLost, TqError
+from tq.messages import AwaitStep, Deliver, LoadSteps, Retry, SaveStep, SettleItem, Signal, StepRef
+from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, GROUP, SIGNAL, SLEEP, STEP, WAITING
+from tq.task import COMPLETED, Cause, TaskSpec
+from tq.workflow import Call, Composite, plan
+
+TASK_TYPE = "node"
+WORKERS = 2
+WORKER_LIFE_SECONDS = 3.0
+DURABLE_SHARE = 0.25
+PART_NODES = 3
+SLEEP_MS = 150
+RESEND_SECONDS = 0.4
+HOP_SECONDS = 0.005
+
+
+class WorkflowClients:
+    """Requests go to whichever node leads, and are resent until one succeeds."""
+
+    def __init__(self, world, nodes, history, invariants, rate):
+        self.world, self.nodes, self._rate = world, nodes, rate
+        self.counts, self.violated = history.counts, invariants.violated
+        self._rng = world.stream("workflows")
+        self._numbers = count(1 << 64)
+        self._history = History()
+        self._workers = []
+        self.inputs = {}
+        """Task id -> the arguments it must receive."""
+        self.children = {}
+        """Id of a durable task -> (the workflow it calls, its result)."""
+        self.saved = {}
+        """(task id, step name) -> (the token it was saved under, its value)."""
+        self.unfinished = {}
+        self.is_stopped = False
+
+    def start(self):
+        for _ in range(WORKERS):
+            self._hire()
+        self._submit()
+        self._replace_worker()
+
+    def new_id(self):
+        return next(self._numbers).to_bytes(16)
+
+    def _hire(self):
+        self._workers.append(WorkflowWorker(f"node-{next(self._numbers)}", self, self._history))
+        self._workers[-1].start()
+
+    def _replace_worker(self):
+        if not self.is_stopped:
+            self.world.after(self._rng.expovariate(1 / WORKER_LIFE_SECONDS), self._replace_worker)
+            self._workers.pop(0).die()
+            self._hire()
+
+    def _leader(self):
+        leading = [node for node in self.nodes if node.is_leading and node.broker is not None]
+        return self._rng.choice(leading) if leading else None
+
+    def send(self, request, on_reply, is_wanted=lambda: True):
+        """Call `on_reply` once, with the reply or LeaseLost."""
+        is_answered = False
+
+        def receive(reply):
+            nonlocal is_answered
+            if (
+                not is_answered
+                and is_wanted()
+                and (isinstance(reply, LeaseLost) or not isinstance(reply, TqError))
+            ):
+                is_answered = True
+                on_reply(reply)
+
+        def attempt():
+            if is_answered or not is_wanted():
+                return
+            self.world.after(RESEND_SECONDS, attempt)
+            if (node := self._leader()) is not None:
+                answer = lambda reply: self.world.after(HOP_SECONDS, partial(receive, reply))  # noqa: E731
+                node.process.loop.call_soon(node.broker.handle, None, request, answer)
+
+        attempt()
+
+    # ------------------------------------------------------------ random workflows
+
+    def _tree(self, depth, inputs, *, may_be_durable):
+        """Return a node and its result. A task returns its number and its arguments."""
+        rng = self._rng
+        if not depth or rng.random() < 0.5 - depth / 4:
+            return self._task(inputs, is_durable=may_be_durable and rng.random() < DURABLE_SHARE)
+        role, members, results = rng.choice((CHAIN, GROUP)), [], []
+        for _ in range(rng.randint(role == CHAIN, 3)):
+            previous = results[-1:] if role == CHAIN and results else inputs
+            member, result = self._tree(
+                depth - rng.randint(1, depth), previous, may_be_durable=may_be_durable
+            )
+            members.append(member)
+            results.append(result)
+        return Composite(role, tuple(members), task_id=self.new_id()), results[
+            -1
+        ] if role == CHAIN else results
+
+    def _task(self, inputs, *, is_durable):
+        task_id = self.new_id()
+        self.inputs[task_id] = inputs
+        if is_durable:
+            self.children[task_id] = self._tree(1, [], may_be_durable=False)
+            signal = Signal(task_id, "go", self.new_id(), task_id)
+            self.world.after(self._rng.uniform(0, 3), partial(self.send, signal, lambda _: None))
+        return Call(TaskSpec(task_id, TASK_TYPE, max_retries=100), AS_ARGUMENT), [task_id[-2:], inputs]
+
+    def _submit(self):
+        if self.is_stopped:
+            return
+        self.world.after(self._rng.expovariate(self._rate), self._submit)
+        if not any(node.broker and node.broker.machine.state.version > 1 for node in self.nodes):
+            return
+        root, result = self._tree(2, [], may_be_durable=True)
+        (whole,) = plan(root, self.new_id)
+        self.unfinished[whole.workflow_id] = result
+        self._send_part(whole, 0)
+
+    def _send_part(self, whole, offset, _=None):
+        if offset >= whole.total:
+            self._watch(whole.workflow_id)
+            return
+        part = whole._replace(nodes=whole.nodes[offset : offset + PART_NODES], offset=offset)
+        self.send(part, partial(self._send_part, whole, offset + PART_NODES))
+
+    def _watch(self, workflow_id):
+        node = self._leader()
+        found = None if node is None else node.broker.find(workflow_id)
+        if isinstance(found, EndedRecord) and found.state == COMPLETED:
+            self._check_result(workflow_id, node.broker.machine.state.archive.member_result(found.seq))
+            return
+        if isinstance(found, EndedRecord):
+            self.counts["workflows resumed"] += 1
+            node.process.loop.call_soon(node.broker.handle, None, Retry(workflow_id), lambda _: None)
+        self.world.after(RESEND_SECONDS, partial(self._watch, workflow_id))
+
+    def _check_result(self, workflow_id, result):
+        self.counts["workflows"] += 1
+        if msgpack.unpackb(result) != self.unfinished.pop(workflow_id):
+            self.violated("I23 wrong result", "", workflow_id.hex())
+        if any(len(set(tokens)) > 1 for tokens in self._history.done.values()):
+            self.violated("I23 completed twice", "", workflow_id.hex())
+
+
+class WorkflowWorker(Worker):
+    """Runs each task as a generator that yields requests and receives their replies."""
+
+    task_type = TASK_TYPE
+
+    def __init__(self, name, clients, history):
+        super().__init__(name, clients.world, clients.nodes, history)
+        self._clients = clients
+        self._deliveries = {}
+
+    def arrived(self, connection, push):
+        if isinstance(push, Deliver):
+            self._deliveries.update({(task.task_id, task.token): task for task in push.tasks})
+        super().arrived(connection, push)
+
+    def _start(self, lease):
+        self._running.add(lease)
+        self._world.after(
+            self._rng.uniform(0, 0.05),
+            partial(self._advance, lease, self._handle(self._deliveries[lease]), None),
+        )
+
+    def _advance(self, lease, handler, reply):
+        if isinstance(reply, LeaseLost):
+            self._finish(lease, SettleItem(*lease, int(Cause.CANCELLED)))
+            return
+        try:
+            request = handler.send(reply)
+        except StopIteration as end:
+            self._finish(lease, SettleItem(*lease, **end.value))
+            return
+        self._clients.send(
+            request,
+            partial(self._advance, lease, handler),
+            lambda: not self.is_dead and lease in self._running,
+        )
+
+    def _handle(self, task):
+        clients = self._clients
+        inputs = msgpack.unpackb(task.payload)[0] if task.payload else []
+        if inputs != clients.inputs[task.task_id]:
+            clients.violated("I22 wrong input", "", task.task_id.hex())
+        state = (yield from self._durable_part(task)) if task.task_id in clients.children else DONE
+        if state == WAITING:
+            clients.counts["suspensions"] += 1
+            return {"cause": int(Cause.SNOOZED), "delay_ms": 0}
+        if state != DONE:
+            return {"cause": int(Cause.FATAL)}
+        return {"result": msgpack.packb([task.task_id[-2:], inputs])}
+
+    def _durable_part(self, task):
+        """Save a step, sleep, wait for a signal, call a workflow and save another step."""
+        loaded = (yield LoadSteps(task.task_id, task.token)).steps if task.saved_steps else ()
+        steps = {(step.kind, step.name): step for step in loaded}
+        child, result = self._clients.children[task.task_id]
+        yield from self._step(task, steps, "first")
+        for kind, value in (SLEEP, None), (SIGNAL, task.task_id), (CALL, msgpack.packb(result)):
+            ref, step = StepRef(task.task_id, task.token, "go"), steps.get((kind, "go"))
+            if kind == CALL and step is None:
+                yield plan(child, self._clients.new_id, ref)[0]
+                return WAITING
+            if step is None or step.state != DONE:
+                step = yield AwaitStep(ref, kind, SLEEP_MS if kind == SLEEP else -1)
+            if step.state != DONE:
+                return step.state
+            if step.value != value:
+                self._clients.violated("I22 wrong outcome", "", task.task_id.hex())
+        yield from self._step(task, steps, "last")
+        return DONE
+
+    def _step(self, task, steps, name):
+        clients, key = self._clients, (task.task_id, name)
+        step = steps.get((STEP, name))
+        if step is None:
+            if key in clients.saved and clients.saved[key][0] < task.token:
+                clients.violated("I24 saved step ran again", "", task.task_id.hex())
+            step = yield SaveStep(StepRef(task.task_id, task.token, name), self._rng.randbytes(4))
+        if clients.saved.setdefault(key, (task.token, step.value))[1] != step.value:
+            clients.violated("I24 step changed", "", task.task_id.hex())

@@ -1,0 +1,36 @@
+"""Random workflows under faults. `make sim` runs them with every seed."""
+
+from collections import Counter
+
+from tests.sim.hardened import HARDENED
+from tests.sim.run import run
+from tests.sim.schedule import Options, Schedule, from_seed
+from tests.unit.sim.test_kv_seeds import KINDS
+from tests.unit.sim.test_seeds import check
+from tq.broker.engine import dispatcher
+from tq.broker.engine.workflows.reader import WorkflowReader
+from tq.messages import StepPage
+
+
+def schedule(seed):
+    return from_seed(seed, seconds=10.0, kinds=KINDS).with_workflows()
+
+
+def test_seeds_violate_no_invariant():
+    counts = Counter()
+    for seed in range(1, 3):
+        report = run(schedule(seed), HARDENED)
+        check(report)
+        counts += report.counts
+
+    assert counts["workflows"] > 8
+    assert counts["suspensions"] > 5
+
+
+def test_checker_notices_lost_inputs_and_steps(monkeypatch):
+    monkeypatch.setattr(dispatcher, "delivered_payload", lambda member, payload, result_of: payload)
+    monkeypatch.setattr(WorkflowReader, "_page", lambda *_: StepPage((), 0))
+
+    kinds = run(Schedule(1, Options(seconds=5.0, workflow_rate=2.0), ()), HARDENED).kinds
+
+    assert {"I22 wrong input", "I23 wrong result", "I24 saved step ran again"} <= set(kinds)
