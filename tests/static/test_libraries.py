@@ -33,6 +33,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/protocol/",
         "tq/payloads.py",
         "tq/json_values.py",
+        "tq/workflow_values.py",
+        "tq/broker/machine/workflows/rows.py",
         "tq/broker/api/workflows.py",
         "tq/app/value_types.py",
         "tq/broker/engine/versioning.py",
