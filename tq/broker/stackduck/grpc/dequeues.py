@@ -86,6 +86,8 @@ class Dequeues:
             finally:
                 pooled.users -= 1
                 pooled.used_s = self._loop.time()
+                if not pooled.users and pooled.session.buffered:  # claimed for a call that has left
+                    pooled.session.release_unsent()
 
     def renew(self) -> None:
         """Heartbeat the sessions without extending their leases. Call every few minutes."""
@@ -118,20 +120,23 @@ class Dequeues:
         return None
 
     async def _claim(self, pooled: _PooledSession, caller: Caller, task_type: str) -> Delivery | None:
-        """Claim the next task, reopening the session if it was closed."""
+        """Return the next task, reopening the session if it was closed.
+
+        One claim serves every call that waits for the session, so that they share a commit.
+        """
         session = pooled.session
         if not session.buffered:
             if session.task_types != (task_type,):
                 await self._register(pooled, caller, task_type)
             try:
-                await self._send_claim(session, caller)
+                await self._send_claim(session, caller, pooled.users)
             except LeaseLost:
                 await self._register(pooled, caller, task_type)
-                await self._send_claim(session, caller)
+                await self._send_claim(session, caller, pooled.users)
         return session.pop_next() if session.buffered else None
 
-    async def _send_claim(self, session: ClaimSession, caller: Caller) -> None:
-        """Claim one task into the buffer. It is released if the caller cancels first."""
+    async def _send_claim(self, session: ClaimSession, caller: Caller, limit: int) -> None:
+        """Claim tasks into the buffer. They are released if the caller cancels first."""
 
         def begin(answer: ReplyCallback) -> None:
             def claimed(reply: Reply | TqError) -> None:
@@ -139,7 +144,7 @@ class Dequeues:
                     session.accept(reply.tasks)
                 answer(reply)
 
-            self._service.handle(caller, Claim(1), claimed)
+            self._service.handle(caller, Claim(limit), claimed)
 
         try:
             await awaited(begin)

@@ -121,6 +121,35 @@ def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
     run(scenario())
 
 
+@pytest.mark.parametrize("is_last_cancelled", [False, True])
+def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool) -> None:
+    async def scenario() -> None:
+        async with serving() as here:
+            assert await dequeue(here) is None
+            job_ids = [await enqueue(here) for _ in range(9)]
+            here.engine.log.holds = True
+            calls = []
+            for _ in range(8):
+                calls.append(asyncio.ensure_future(dequeue(here)))
+                await here.until(lambda: here.server.calls_count == len(calls))
+            await workers(here)  # a round trip, so that the last call has reached the session
+            here.engine.log.commit_held()
+            here.engine.log.holds = True
+            await here.until(lambda: here.observer.requests[Claim] == 3)
+            if is_last_cancelled:
+                await calls[0]
+                calls.pop().cancel()
+                await here.until(lambda: here.server.calls_count == 6)
+            here.engine.log.commit_held()
+
+            assert [job.id for job in await asyncio.gather(*calls)] == job_ids[: len(calls)]
+            assert here.observer.requests[Claim] == 3
+            await here.until_settled(job_ids[len(calls)])
+            assert (await dequeue(here)).id == job_ids[len(calls)]
+
+    run(scenario())
+
+
 def test_cancellation_during_registration_leaks_no_session() -> None:
     async def scenario() -> None:
         async with serving(idle_s=0.02) as here:
