@@ -40,7 +40,7 @@ COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery interop bench-stackduck protoc bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -81,6 +81,9 @@ tracers:  ## install strace, for the fsync ordering test
 h2load:  ## install h2load, for the gRPC benchmark
 	@$(call debian,h2load,nghttp2-client)
 
+protoc:  ## install protoc, for StackDuck and the Go and Rust examples
+	@$(call debian,protoc,protobuf-compiler libprotobuf-dev)
+
 chromium:  ## install headless Chromium, for the dashboard tests
 	@$(call debian,chromium-headless-shell,chromium-headless-shell)
 
@@ -120,6 +123,10 @@ test-celery: setup servers  ## run Celery's own integration suite on tq
 	@$(PIP_INSTALL) pytest-rerunfailures pytest-click cryptography </dev/null
 	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
+interop: setup servers protoc  ## test against StackDuck, Go, Rust, generated clients and the lowest dependency versions
+	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
+	@$(PYTEST_SERIAL) --timeout 3600 tests/interop </dev/null
+
 # Compile once, before several test processes and their brokers would each do so.
 bytecode: setup
 	@$(BIN)/python -m compileall -q -x node_modules tq lab examples
@@ -156,6 +163,9 @@ pictures: setup chromium  ## retake the dashboard screenshots in docs/images
 
 bench: setup servers node h2load  ## run every benchmark and print a Markdown table
 	@$(BIN)/python -m benchmarks.run
+
+bench-stackduck: setup servers protoc h2load  ## compare the speed of tq and the StackDuck server
+	@$(BIN)/python -m benchmarks.stackduck_server
 
 peers: setup servers tracers  ## compare tq with other task queues and update docs/comparison.md
 	@$(PIP_INSTALL) --editable '.[dev,peers]' </dev/null

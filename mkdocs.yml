@@ -39,6 +39,7 @@ nav:
       - Configuration: configuration.md
       - REST: rest.md
       - gRPC: grpc.md
+      - Interoperability: interop.md
       - TCP protocol: protocol.md
       - Metrics: metrics.md
       - Limits: limits.md

@@ -24,6 +24,7 @@ MADE = frozenset(
         "data",
         "dist",
         "node_modules",
+        "target",
     }
 )
 """Directories that hold what programs made."""
