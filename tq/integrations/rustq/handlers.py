@@ -102,7 +102,8 @@ class Handlers:
         """Run one attempt with the job's timeout. Raises CancelledError only if the caller is cancelled."""
         handler = self._handlers.get(job.job_type)
         if handler is None:
-            return Outcome(OutcomeKind.FAILED, f"Handler error: no handler for job type {job.job_type!r}")
+            shown = job.job_type[:NAME_CHARS_MAX]
+            return Outcome(OutcomeKind.FAILED, f"Handler error: no handler for job type {shown!r}")
         try:
             data = decoded(handler, job.payload)
         except PayloadError as error:

@@ -189,7 +189,7 @@ def _job(value: dict[str, object]) -> Job:
         raise BadJob("status is not one of rustq's")
     return Job(
         _name(value, "id"),
-        _name(value, "job_type"),
+        _string(value, "job_type"),  # rustq allows any; one that has no handler fails the job
         _payload(_required(value, "payload")),
         JobStatus(status),
         _number(value, "created_at", -SECONDS_MAX, SECONDS_MAX),

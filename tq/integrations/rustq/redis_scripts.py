@@ -55,6 +55,17 @@ STORE = (
     _WATCH
     + """
 -- queue, then id, document, type, created_at, watch ms ...
+
+-- Rust workers do not unwatch the jobs they run. Sampling two entries for each new one keeps the finished
+-- ones to about half of the set, also where no tq worker runs.
+local FINISHED = {Completed = true, Failed = true, Cancelled = true}
+local function unwatch_finished(key)
+  for _, id in ipairs(redis.call('ZRANDMEMBER', key, 2)) do
+    local status = redis.pcall('GET', 'job:status:' .. id)
+    if FINISHED[status] then redis.call('ZREM', key, id) end
+  end
+end
+
 local before = {} -- each job's previous status; '' if new
 for i = 2, #ARGV, 5 do
   local id = ARGV[i]
@@ -68,6 +79,8 @@ for i = 2, #ARGV, 5 do
     redis.call('SADD', 'jobs:Pending', id)
     redis.call('ZADD', 'jobs:by_created', ARGV[i + 3], id)
     redis.call('SADD', 'job:types', ARGV[i + 2])
+    -- pcall, because Redis before 6.2 lacks ZRANDMEMBER.
+    if tonumber(ARGV[i + 4]) > 0 then pcall(unwatch_finished, 'tq:rustq:due:' .. ARGV[1]) end
     watch(ARGV[1], id, ARGV[i + 4])
     before[#before + 1] = ''
   end

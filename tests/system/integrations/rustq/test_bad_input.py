@@ -38,7 +38,6 @@ BAD = {
     "no payload": (without("payload"), "the key payload is missing"),
     "id a number": (changed(id=7), "id is int"),
     "id empty": (changed(id=""), "id has 0 characters"),
-    "type endless": (changed(job_type="x" * 300), "job_type has 300 characters"),
     "an unpaired surrogate": (
         changed().replace(b'"send_email"', b'"\\ud800"'),
         "an unpaired surrogate",

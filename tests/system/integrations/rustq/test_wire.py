@@ -167,3 +167,40 @@ def test_a_delay_queue_deletes_itself_and_a_dead_letter_says_why(deployment: Dep
             assert rust.read(letter.body).id == job_id
 
     asyncio.run(scene())
+
+
+@pytest.mark.parametrize("job_type", ["", "t" * 200_000], ids=["empty", "long"])
+def test_a_job_type_that_only_rust_allows_fails_as_one_without_a_handler(
+    deployment: Deployment, job_type: str
+) -> None:
+    async def scene() -> None:
+        produced = rust.PRODUCED.replace(b"send_email", job_type.encode())
+        body, job_id = own(produced.replace(b'"max_retries":3', b'"max_retries":0'))
+        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+            await rust.store_job(redis, body)
+            await rust.push(channel, deployment.name, body)
+            async with serving(queue, send_email=print):
+                await ended(queue, job_id, JobStatus.FAILED)
+            job = await queue.get_job(job_id)
+            await redis.srem("job:types", job_type)
+
+        assert job.job_type == job_type
+        assert job.last_error.startswith("Handler error: no handler")
+
+    asyncio.run(scene())
+
+
+def test_delayed_jobs_that_rust_completed_stop_being_watched(deployment: Deployment) -> None:
+    async def scene() -> None:
+        async with deployment.queue() as queue, deployment.stores() as (redis, _):
+            waiting = await queue.add(deployment.name, 0, JobOptions(delay="1h"))
+            for number in range(10):
+                await rust.update_status(
+                    redis, await queue.add(deployment.name, number, JobOptions(delay="1h")), "Completed"
+                )
+            watched = await redis.zrange(f"tq:rustq:due:{deployment.name}", 0, -1)
+
+        assert waiting.encode() in watched
+        assert len(watched) == 2, "a sample of two sees the whole set, so only the last job is left with it"
+
+    asyncio.run(scene())
