@@ -34,8 +34,7 @@ function run(delivery) {
 }
 
 function settle(stream, settlements) {
-  requests += 1;
-  open.set(String(requests), settlements);
+  open.set(String(++requests), settlements);
   stream.write({ request_id: requests, settlements });
 }
 
@@ -55,7 +54,11 @@ function work() {
   if (unsettled.length) settle(stream, unsettled);
   const heartbeatTimer = setInterval(() => stream.write({ heartbeat: {} }), HEARTBEAT_MS);
   stream.on('data', ({ answers = [], deliveries = [] }) => {
-    for (const answer of answers) open.delete(answer.request_id);
+    for (const { request_id, error } of answers) {
+      // Unless the request was invalid, register again and resend it.
+      if (error && (error.outcome !== 'rejected' || error.code === 'LEASE_LOST')) stream.cancel();
+      else open.delete(request_id);
+    }
     if (deliveries.length) settle(stream, deliveries.map(run));
   });
   stream.on('error', () => {});  // handled by 'status', which fires however the stream ends
