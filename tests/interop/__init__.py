@@ -1,0 +1,1 @@
+"""tq against real programs from other ecosystems. Only `make interop` runs these."""
