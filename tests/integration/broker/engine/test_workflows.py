@@ -6,6 +6,7 @@ import pytest
 from tests.integration.broker.engine.harness import spec, with_engine
 from tests.integration.broker.engine.test_result_ttl import pass_time
 from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept
+from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.workflows import reader
 from tq.broker.replication.memory import MemoryLog
@@ -74,6 +75,25 @@ def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_resta
 
     root, clock = with_engine(before, store=store, log=log, settings=WEEK)
     with_engine(after, store=store, log=log, settings=WEEK, clock=clock)
+
+
+def test_a_purge_gets_past_any_number_of_members(monkeypatch):
+    monkeypatch.setattr(retention, "STEP_ROWS", 2)
+    monkeypatch.setattr(retention, "SEARCHED_ROWS_MAX", 2)
+
+    async def run(engine):
+        await send(engine, Composite(GROUP, (call(),) * 8))
+        await engine.submit(spec())
+        worker = await engine.worker(capacity=9)
+        for delivery in await worker.delivered(9):
+            await settle(engine, worker, delivery)
+        for _ in range(20):
+            engine.clock.advance(10)
+            if not (await engine.call(Purge(COMPLETED))).more:
+                break
+        assert await kept(engine) == set()
+
+    with_engine(run)
 
 
 def test_a_failed_workflow_shows_its_members_error_and_its_tree():

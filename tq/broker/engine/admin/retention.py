@@ -10,6 +10,8 @@ update time of each span it has read and skips the span until that is old enough
   tasks come after all spans.
 - Past the spans, tasks are in creation order, so a search stops at the first that is too recent. Imports
   break this order, so everything up to `MachineState.imported_seq` is read once.
+- Members of workflows are deleted only with their root. Any number of them can lie in a search's way, so a
+  search that reached its row limit is continued if the same request follows soon.
 - Spans are in memory only. A restarted node or first-time leader scans again.
 - The disk thread owns the spans. It owns a search during a step; the loop owns it between steps.
 """
@@ -46,6 +48,8 @@ BUCKET_ROWS = 5
 """The cost of seeking to a bucket, in rows."""
 SEARCHED_ROWS_MAX = 20_000
 """Rows per search. At the limit the client gets a reply, and the next search continues from there."""
+CONTINUE_MS = 10_000
+"""How long a search that reached SEARCHED_ROWS_MAX can be continued."""
 SPAN_MS = 60_000
 """Adjacent spans with update times this close are merged, since the same pass would reread both."""
 
@@ -234,6 +238,8 @@ class Purger:
             DEAD_LETTER: dead_letter_retention_ms,
         }
         self._is_enforcing = False
+        # By request: when the search was interrupted, and the search.
+        self._interrupted: dict[Purge, tuple[int, AgeSearch]] = {}
 
     def handlers(self) -> HandlerTable:
         return {Purge: lambda peer, request, answer: self.purge(request, answer)}
@@ -242,7 +248,7 @@ class Purger:
         if request.state not in STATES or request.state == IN_PROGRESS:
             answer(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
             return
-        self._advance(self._purge_scanner, self._search(request), answer, pause_s=0)
+        self._run(self._purge_scanner, request, answer, pause_s=0)
 
     def enforce_retention(self) -> None:
         """Delete tasks past their retention, in chunks, then free unused kinds. Call about once a minute."""
@@ -279,7 +285,7 @@ class Purger:
             more = isinstance(reply, Purged) and reply.more
             self._purge_next_state(states if more else states[1:])
 
-        self._advance(self._retention_scanner, self._search(request), purged, pause_s=PAUSE_SECONDS)
+        self._run(self._retention_scanner, request, purged, pause_s=PAUSE_SECONDS)
 
     def _trim_history(self) -> None:
         """Delete completed tasks until the limits on their number and on the size of history are met."""
@@ -336,6 +342,19 @@ class Purger:
             self._call_later(0, lambda: self._free_kinds(kinds))
         else:
             self._is_enforcing = False
+
+    def _run(self, scanner: OldTaskScanner, request: Purge, answer: ReplyCallback, *, pause_s: float) -> None:
+        since_ms = self._now_ms() - CONTINUE_MS
+        self._interrupted = {key: one for key, one in self._interrupted.items() if one[0] > since_ms}
+        search = self._interrupted.pop(request)[1] if request in self._interrupted else self._search(request)
+        search.found, search.read_rows = [], 0
+
+        def on_deleted(reply: Reply | TqError) -> None:
+            if isinstance(reply, Purged) and search.has_more and len(search.found) <= search.limit:
+                self._interrupted[request] = self._now_ms(), search
+            answer(reply)
+
+        self._advance(scanner, search, on_deleted, pause_s=pause_s)
 
     def _search(self, request: Purge) -> AgeSearch:
         state = request.state
