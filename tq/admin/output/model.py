@@ -23,7 +23,7 @@ class KeyValues(NamedTuple):
 
 
 class Grid(NamedTuple):
-    """A table. A header starting with `>` right-aligns its column. The first column never wraps.
+    """A table. A header starting with `>` right-aligns its column. The first `unwrapped` never wrap.
 
     To fit a narrow terminal, the `shortened` columns are cut instead of wrapped, and then the `optional` ones
     are left out, in that order. Both are given by header.
@@ -31,6 +31,7 @@ class Grid(NamedTuple):
 
     headers: Sequence[str]
     rows: Sequence[Sequence[Cell]]
+    unwrapped: int = 1
     shortened: Sequence[str] = ()
     optional: Sequence[str] = ()
 

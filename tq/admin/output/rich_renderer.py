@@ -45,7 +45,8 @@ def _grid(part: Grid) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for position, header in enumerate(part.headers):
         side = "right" if header.startswith(">") else "left"
-        table.add_column(header.lstrip(">"), justify=side, no_wrap=position == 0)  # type: ignore[arg-type]
+        no_wrap = position < part.unwrapped
+        table.add_column(header.lstrip(">"), justify=side, no_wrap=no_wrap)  # type: ignore[arg-type]
     for row in part.rows:
         table.add_row(*(_text(cell) for cell in row))
     return table

@@ -155,7 +155,7 @@ function bodyOf(input, taskId, payload, like) {
 }
 
 /** A random UUID. `crypto.randomUUID` is unavailable over plain HTTP. */
-function newId() {
+export function newId() {
   const random = crypto.getRandomValues(new Uint8Array(UUID_BYTES));
   const [version, variant] = [random[6] ?? 0, random[8] ?? 0];
   random[6] = (version & 0x0f) | 0x40;
