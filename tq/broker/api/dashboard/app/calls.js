@@ -101,6 +101,28 @@ export const retry = (id, maxRetries) =>
   });
 
 /**
+ * The tree below a task, depth first.
+ * @param {string} id
+ * @param {{offset: number, members: number}} query
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./types.js').WorkflowNode[]>}
+ */
+export const workflow = async (id, query, signal) =>
+  (await call('GET', `${API}/workflows/${part(id)}`, { query: { ...query, limit: 500 }, signal })).nodes;
+
+/**
+ * @param {string} id
+ * @param {number} offset
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./types.js').StepList>}
+ */
+export const steps = (id, offset, signal) =>
+  call('GET', `${API}/tasks/${part(id)}/steps`, { query: { offset }, signal });
+
+/** @param {string} id @param {{name: string, value_base64: string, signal_id: string}} body */
+export const sendSignal = (id, body) => call('POST', `${API}/tasks/${part(id)}/signals`, { body });
+
+/**
  * One step of a bulk action: at most `limit` tasks.
  * @param {import('./types.js').BulkAction} action
  * @param {object} body

@@ -319,4 +319,41 @@
 
 /** @typedef {{schedules: Schedule[], total: number, next_start: string|null}} ScheduleList */
 
+/**
+ * @typedef {object} WorkflowNode
+ * @property {string} task_id
+ * @property {string|null} parent_id
+ * @property {number} depth
+ * @property {'task'|'chain'|'group'} role
+ * @property {string} task_type
+ * @property {string} status
+ * @property {string} state_reason
+ * @property {number} members listed or not
+ * @property {number} done
+ * @property {number} total
+ * @property {string|null} failed_task_id
+ * @property {number} steps
+ * @property {string|null} step_name
+ * @property {string|null} started_at
+ * @property {string|null} ended_at
+ */
+
+/**
+ * @typedef {object} Step
+ * @property {'step'|'sleep'|'call'|'signal'} kind
+ * @property {string} name
+ * @property {number} occurrence
+ * @property {'waiting'|'done'|'failed'|'timed_out'} status
+ * @property {boolean} awaited
+ * @property {string|null} created_at
+ * @property {string|null} ended_at
+ * @property {string|null} due_at
+ * @property {string|null} child_id
+ * @property {string|null} error
+ * @property {number|null} value_bytes
+ * @property {string|null} value_base64
+ */
+
+/** @typedef {{steps: Step[], total: number, next_offset: number|null}} StepList */
+
 export {};

@@ -1,4 +1,4 @@
-/** @file Task page: status, payload, result, attempts and actions. */
+/** @file Task page: status, workflow, steps, payload, result, attempts and actions. */
 
 import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
@@ -16,22 +16,30 @@ import {
   ENDED,
   canCancel,
   cancel,
+  cancelWorkflow,
   canRetry,
   canRunNow,
   canSetPriority,
   clone,
+  resume,
   retry,
   runNow,
+  sendSignal,
   setPriority,
   closeObsoleteDialog,
 } from './task_actions.js';
 import { facts } from './task_facts.js';
+import { stepsSection } from './task_steps.js';
+import { loadTree, workflowGraph } from './workflow_graph.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{data: Uint8Array|null, choice: {form: import('../components/payload.js').Form|null}}} Part */
+/** @typedef {import('./workflow_graph.js').Branch} Branch */
+/** @typedef {{found: Task, tree: Branch|null, steps: import('../app/types.js').StepList|null}} Loaded */
 /**
- * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null} &
+ * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
+ *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[]} &
  *   import('./task_actions.js').DialogState} State
  */
 
@@ -39,13 +47,22 @@ const REFRESH_MS = 2_000;
 /** First bytes of a call to a Python task, whose result is msgpack: a msgpack pair, `[` or `{`. */
 const CALL_STARTS = [0x92, 0x5b, 0x7b];
 
-/** @type {import('../app/types.js').Page<Task|null, State>} */
+/** @type {import('../app/types.js').Page<Loaded|null, State>} */
 export const task = {
   name: 'task',
   heading: 'Task',
   parameters: {},
   title: ({ params }) => `Task ${params[0]?.slice(0, 8)}`,
-  state: () => ({ payload: part(), result: part(), isEnded: false, socket: null, dialog: null }),
+  state: () => ({
+    payload: part(),
+    result: part(),
+    isEnded: false,
+    socket: null,
+    dialog: null,
+    hasWorkflows: true,
+    pages: new Map(),
+    stepOffsets: [],
+  }),
   refreshMs: REFRESH_MS,
   load,
   draw,
@@ -57,6 +74,9 @@ const part = () => ({ data: null, choice: { form: null } });
 
 /** @param {View} view */
 const idOf = (view) => view.route.params[0] ?? '';
+
+/** Whether it is a chain or group. @param {Branch|null} tree */
+const isComposite = (tree) => tree !== null && tree.node.role !== 'task';
 
 /**
  * Subscribe to an unfinished task's updates, which the shared stream omits. A closed socket is reopened on
@@ -84,12 +104,28 @@ async function load(view, state) {
   state.isEnded = isEnded;
   listen(view, state);
   const payloadBytes = found.payload_bytes ?? 0;
+  // A member's payload grows when it receives the previous result.
+  if (state.payload.data?.length !== payloadBytes) state.payload.data = null;
   const wantsPayload = state.payload.data === null && payloadBytes > 0 && payloadBytes <= SMALL_BYTES;
   const resultBytes = found.result_bytes ?? 0;
   const wantsResult = state.result.data === null && resultBytes > 0 && resultBytes <= SMALL_BYTES;
   if (wantsPayload || wantsResult)
     await fetchParts(view, state, { with_payload: wantsPayload, with_result: wantsResult });
-  return found;
+  return { found, ...(await loadWorkflow(view, state)) };
+}
+
+/** @param {View} view @param {State} state */
+async function loadWorkflow(view, state) {
+  try {
+    const tree = state.hasWorkflows ? await loadTree(idOf(view), state.pages, view.signal) : null;
+    const offset = state.stepOffsets.at(-1) ?? 0;
+    return { tree, steps: tree?.node.steps ? await calls.steps(idOf(view), offset, view.signal) : null };
+  } catch (error) {
+    // 501: the backend has no workflows. 404: the task has just been deleted.
+    if (!(error instanceof ApiError) || ![404, 501].includes(error.status)) throw error;
+    state.hasWorkflows = error.status !== 501;
+    return { tree: null, steps: null };
+  }
 }
 
 /** @param {View} view @param {State} state @param {{with_payload?: boolean, with_result?: boolean}} parts */
@@ -99,9 +135,9 @@ async function fetchParts(view, state, parts) {
   if (parts.with_result && found.result !== null) state.result.data = fromBase64(found.result);
 }
 
-/** @param {View} view @param {Task|null} found @param {State} state */
-function draw(view, found, state) {
-  if (found === null) {
+/** @param {View} view @param {Loaded|null} loaded @param {State} state */
+function draw(view, loaded, state) {
+  if (loaded === null) {
     return [
       h('h1', null, 'No such task'),
       emptyState(
@@ -111,31 +147,25 @@ function draw(view, found, state) {
       ),
     ];
   }
+  const { found, tree, steps } = loaded;
+  const details = parts(view, loaded, state);
   return [
-    head(view, found, state),
-    reason(found),
+    head(view, loaded, state),
+    reason(loaded),
+    ...(steps === null ? [] : [stepsSection(view, steps, state.stepOffsets)]),
+    ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
       'div',
       { class: 'columns', key: 'columns' },
-      h('div', null, parts(view, found, state), timeline(found)),
-      facts(found),
+      h('div', null, details, isComposite(tree) ? null : timeline(found)),
+      facts(found, tree?.node),
     ),
   ];
 }
 
-/** @param {View} view @param {Task} found @param {State} state */
-function head(view, found, state) {
-  const offersCancel = canCancel(found.status) && view.may('cancel_tasks');
-  const offersRetry = canRetry(found.status) && view.may('submit_tasks');
-  /** @type {(test: string, label: string, action: typeof runNow) => HTMLElement|null} */
-  const updateButton = (test, label, action) =>
-    view.may('submit_tasks')
-      ? h(
-          'button',
-          { type: 'button', 'data-test': test, onclick: () => void action(view, found, state) },
-          label,
-        )
-      : null;
+/** @param {View} view @param {Loaded} loaded @param {State} state */
+function head(view, loaded, state) {
+  const { found } = loaded;
   return h(
     'header',
     { class: 'page-head', key: 'head' },
@@ -146,45 +176,53 @@ function head(view, found, state) {
       badge(found.status),
       h('p', { class: 'faint' }, h('code', { 'data-test': 'task-id' }, found.task_id)),
     ),
-    canRunNow(found.status) ? updateButton('run-now', 'Run now', runNow) : null,
-    canSetPriority(found.status) ? updateButton('set-priority', 'Change priority', setPriority) : null,
-    offersCancel
-      ? h(
-          'button',
-          {
-            type: 'button',
-            class: 'danger-quiet',
-            'data-test': 'cancel',
-            onclick: () => void cancel(view, found, state),
-          },
-          'Cancel',
-        )
-      : null,
-    offersRetry
-      ? h(
-          'button',
-          {
-            type: 'button',
-            class: 'primary',
-            'data-test': 'retry',
-            onclick: () => void retry(view, found, state),
-          },
-          icon('retry'),
-          'Retry',
-        )
-      : null,
-    view.may('submit_tasks')
-      ? h('button', { type: 'button', 'data-test': 'clone', onclick: () => void clone(found) }, 'Clone')
-      : null,
+    actions(view, loaded, state),
   );
 }
 
-/** @param {Task} found */
-function reason(found) {
+/** @param {View} view @param {Loaded} loaded @param {State} state */
+function actions(view, { found, tree, steps }, state) {
+  const { status } = found;
+  /** @type {(test: string, style: string|null, action: typeof runNow, ...label: (string|Node)[]) => Node} */
+  const button = (test, style, action, ...label) => {
+    const onclick = () => void action(view, found, state);
+    return h('button', { type: 'button', class: style, 'data-test': test, onclick }, label);
+  };
+  const maySubmit = view.may('submit_tasks');
+  const offersCancel = canCancel(status) && view.may('cancel_tasks');
+  const offersRetry = canRetry(status) && maySubmit;
+  if (isComposite(tree)) {
+    return [
+      offersCancel && button('cancel', 'danger-quiet', cancelWorkflow, 'Cancel'),
+      offersRetry && button('resume', 'primary', resume, icon('retry'), 'Resume'),
+    ];
+  }
+  const awaited = (steps?.steps ?? []).filter((step) => step.kind === 'signal' && step.status === 'waiting');
+  const names = awaited.map((step) => step.name);
+  return [
+    maySubmit &&
+      steps !== null &&
+      !ENDED.has(status) &&
+      button(
+        'signal',
+        names.length > 0 ? 'primary' : null,
+        () => sendSignal(view, found, state, names),
+        'Send signal',
+      ),
+    maySubmit && canRunNow(status) && names.length === 0 && button('run-now', null, runNow, 'Run now'),
+    maySubmit && canSetPriority(status) && button('set-priority', null, setPriority, 'Change priority'),
+    offersCancel && button('cancel', 'danger-quiet', cancel, 'Cancel'),
+    offersRetry && button('retry', 'primary', retry, icon('retry'), 'Retry'),
+    maySubmit && button('clone', null, () => clone(found), 'Clone'),
+  ];
+}
+
+/** @param {Loaded} loaded */
+function reason({ found, tree }) {
   if (found.status === 'completed') return h('span', { key: 'no-why' });
   const title = ENDED.has(found.status)
     ? 'Outcome'
-    : found.status === 'in_progress'
+    : found.status === 'in_progress' || isComposite(tree)
       ? 'Progress'
       : 'Why it is not running';
   return h(
@@ -201,21 +239,32 @@ function reason(found) {
   );
 }
 
-/** @param {View} view @param {Task} found @param {State} state */
-function parts(view, found, state) {
+/** @param {View} view @param {Loaded} loaded @param {State} state */
+function parts(view, { found, tree }, state) {
   const shown = (/** @type {'payload'|'result'} */ name, /** @type {number} */ length) => {
     const fetch = () =>
       void fetchParts(view, state, { [`with_${name}`]: true }).then(view.redraw, toastError);
-    const prefersMsgpack = name === 'result' && CALL_STARTS.includes(state.payload.data?.[0] ?? 0);
+    const prefersMsgpack =
+      name === 'result' && (isComposite(tree) || CALL_STARTS.includes(state.payload.data?.[0] ?? 0));
     return payloadView({ name, prefersMsgpack, ...state[name], length, redraw: view.redraw, fetch });
   };
   return [
-    h(
-      'section',
-      { 'aria-labelledby': 'payload-title', key: 'payload' },
-      h('h2', { id: 'payload-title' }, 'Payload'),
-      shown('payload', found.payload_bytes ?? 0),
-    ),
+    isComposite(tree) && found.error !== null && ENDED.has(found.status)
+      ? h(
+          'section',
+          { 'aria-labelledby': 'error-title', key: 'error' },
+          h('h2', { id: 'error-title' }, 'Error'),
+          h('pre', { class: 'error', tabindex: '0', 'data-test': 'error' }, found.error),
+        )
+      : null,
+    isComposite(tree)
+      ? null
+      : h(
+          'section',
+          { 'aria-labelledby': 'payload-title', key: 'payload' },
+          h('h2', { id: 'payload-title' }, 'Payload'),
+          shown('payload', found.payload_bytes ?? 0),
+        ),
     found.status === 'completed'
       ? h(
           'section',

@@ -2,9 +2,11 @@
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { statusLabel } from '../app/format.js';
+import { escapeName, statusLabel, unescapeName } from '../app/format.js';
+import { packJson } from '../app/msgpack_write.js';
 import { showDialog } from '../components/dialog.js';
-import { submitTask } from '../components/task_form.js';
+import { isJson, toBase64 } from '../components/payload.js';
+import { newId, submitTask } from '../components/task_form.js';
 import { toast, toastError } from '../components/toast.js';
 
 /** @typedef {import('../app/types.js').Task} Task */
@@ -109,6 +111,65 @@ export async function cancel(view, task, state) {
   const spec = { title: 'Cancel this task?', confirm: 'Cancel the task', isDanger: true, body, act };
   if ((await showDialogWhile(state, canCancel, spec)) === null) return;
   toast('Cancelled');
+  void view.reload();
+}
+
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export async function cancelWorkflow(view, task, state) {
+  const values = await showDialogWhile(state, canCancel, {
+    title: 'Cancel this workflow?',
+    confirm: 'Cancel the workflow',
+    isDanger: true,
+    body: h('p', null, 'Its unfinished members are cancelled, and running ones are told to stop.'),
+    act: () => calls.cancel(task.task_id, true),
+  });
+  if (values === null) return;
+  toast('Cancelled');
+  void view.reload();
+}
+
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export async function resume(view, task, state) {
+  const values = await showDialogWhile(state, canRetry, {
+    title: 'Resume this workflow?',
+    confirm: 'Resume the workflow',
+    body: h('p', null, 'Failed and cancelled members run again. Completed ones keep their results.'),
+    act: () => calls.retry(task.task_id, null),
+  });
+  if (values === null) return;
+  toast('Resumed');
+  void view.reload();
+}
+
+/**
+ * @param {View} view
+ * @param {Task} task
+ * @param {DialogState} state
+ * @param {string[]} awaited the signals that the task is waiting for
+ */
+export async function sendSignal(view, task, state, awaited) {
+  // One id per dialog, so that confirming again after a lost response sends no duplicate.
+  const id = newId();
+  const suggestions = awaited.map(escapeName);
+  const values = await showDialogWhile(state, canCancel, {
+    title: 'Send a signal',
+    confirm: 'Send signal',
+    fields: [
+      { name: 'name', label: 'Name', required: true, value: suggestions[0] ?? '', suggestions },
+      { name: 'value', label: 'Value', type: 'textarea', hint: 'JSON. Leave it empty to send None.' },
+    ],
+    act: (input) => {
+      const json = input['value']?.trim() || 'null';
+      if (!isJson(json)) throw new Error('The value is not valid JSON. Put text in double quotes.');
+      return calls.sendSignal(task.task_id, {
+        name: unescapeName(input['name'] ?? ''),
+        value_base64: toBase64(packJson(json)),
+        signal_id: id,
+      });
+    },
+  });
+  if (values === null) return;
+  toast('Signal sent');
   void view.reload();
 }
 

@@ -18,10 +18,15 @@ const CAUSES = /** @type {Record<string, string>} */ ({
   snoozes: 'snooze',
 });
 
-/** @param {Task} task */
-export function facts(task) {
+/** Facts that apply to a chain or group, which no worker runs. */
+const COMPOSITE_FACTS = new Set(['Part of', 'Type', 'Created', 'Updated', 'Ended']);
+
+/** @param {Task} task @param {import('../app/types.js').WorkflowNode|undefined} node */
+export function facts(task, node) {
   const { dependencies, metadata } = task;
+  const isComposite = node !== undefined && node.role !== 'task';
   const rows = /** @type {[string, import('../app/dom.js').Children][]} */ ([
+    ['Part of', node?.parent_id ? h('span', { 'data-test': 'parent' }, taskLink(node.parent_id)) : null],
     ['Type', typeLink(task.task_type)],
     ['Queue', queueLink(task.queue)],
     [
@@ -51,7 +56,7 @@ export function facts(task) {
     'dl',
     { class: 'facts', 'data-test': 'facts' },
     rows
-      .filter(([, value]) => value !== null)
+      .filter(([name, value]) => value !== null && (!isComposite || COMPOSITE_FACTS.has(name)))
       .map(([name, value]) => [h('dt', null, name), h('dd', null, value)])
       .flat(),
   );

@@ -1,0 +1,86 @@
+"""The workflow graph, steps and signals on the task page."""
+
+import pytest
+from playwright.sync_api import expect
+
+from lab.processes import start_worker
+from tests.support.paths import ROOT
+from tests.support.workflow_jobs import APP
+from tests.system.broker.api.dashboard.site import WAIT_S, eventually
+
+
+@pytest.fixture(scope="module", autouse=True)
+def worker(site):
+    with start_worker(site.directory, site.address, APP, name="flows", python_path=ROOT):
+        yield
+
+
+def task(task_type, *arguments, queue="flows"):
+    return {"task": {"task_type": task_type, "queue": queue, "payload_json": arguments}}
+
+
+def submit(site, body):
+    return site.call("POST", "/workflows", body)["task_id"]
+
+
+def test_failed_workflow_is_collapsed_paged_and_resumed(tab, site):
+    members = [task("fail_once", 1) if n == 24 else task("add", n) for n in range(30)]
+    root = submit(site, {"chain": [{"group": members}, task("total")]})
+    site.wait_for_status("dead_letter", root)
+    tab.open(f"/tasks/{root}", "task")
+    group = tab.find("graph").locator("[data-role=group]")
+    assert "29 of 30 done" in group.inner_text() and group.locator(".node").count() == 0
+    assert "<b>out of paper</b>" in tab.find("error").inner_text()
+
+    group.get_by_text("Show 30 members").click()
+    group.get_by_text("Next").click()
+    group.get_by_text("fail_once").wait_for()
+    assert group.locator(".node").count() == 10
+
+    tab.find("failed").locator("a").click()
+    tab.find("parent").locator("a").click()
+    tab.page.get_by_role("heading", name="tq.group").wait_for()
+    tab.find("parent").locator("a").click()
+    tab.page.get_by_role("heading", name="tq.chain").wait_for()
+    tab.find("resume").click()
+    tab.confirm()
+    expect(tab.find("result").locator("pre")).to_have_text("411", timeout=WAIT_S * 1000)
+
+
+def test_graph_follows_its_members_and_cancels_them(tab, site):
+    root = submit(site, {"group": [task("<img src=x onerror=hacked=1>", queue="idle"), task("add", 1)]})
+    tab.open(f"/tasks/{root}", "task")
+    tab.find("graph").get_by_text("1 of 2 done").wait_for()
+    assert "<img src=x" in tab.find("graph").inner_text()
+
+    tab.find("cancel").click()
+    tab.confirm()
+    tab.find("graph").locator("[data-role=task][data-kind=cancelled]").wait_for()
+
+
+def test_waiting_task_shows_its_steps_and_takes_a_signal(tab, site):
+    task_id = submit(site, task("approve"))
+    eventually(lambda: len(site.client.list_steps(task_id)) == 3, "it does not wait")
+    tab.open(f"/tasks/{task_id}", "task")
+    steps = tab.find("steps").inner_text()
+    assert "<i>charge</i>" in steps and "ch_1" in steps and "times out in" in steps
+    assert "label: chain" in tab.find("graph").inner_text()
+
+    tab.find("signal").click()
+    tab.page.locator("dialog [name=value]").fill("yes")
+    tab.find("confirm").click()
+    assert "not valid JSON" in tab.find("problem").inner_text()
+    tab.confirm(value='{"n": 9007199254740993}')
+    tab.find("result").get_by_text("{'n': 9007199254740993}").wait_for()
+
+
+def test_task_page_works_on_a_backend_without_workflows(tab, site):
+    tab.may_fail = True
+    tab.page.route("**/api/v1/workflows/**", lambda route: route.fulfill(status=501, json={"error": "no"}))
+    task_id = submit(site, task("t", queue="idle"))
+    tab.open(f"/tasks/{task_id}", "task")
+
+    tab.find("cancel").click()
+    tab.confirm()
+    tab.find("retry").wait_for()
+    assert sum("/workflows/" in url for url in tab.requests) == 1
