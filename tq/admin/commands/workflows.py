@@ -12,7 +12,7 @@ from tq import ids, json_views
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.output import humanize, tables
-from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled
+from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import call, connected_for_write, options_of
 from tq.errors import BadRequest, TaskNotFound, Unsupported
@@ -35,6 +35,8 @@ COLLAPSED_MEMBERS = 3
 STEPS_SHOWN_MAX = 30
 """The table shows the latest steps and every open wait. JSON has them all."""
 DETAIL_CHARS_MAX = 60
+_WORKER_FACTS = ("queue", "priority", "timeout", "retries")
+"""Left out for a chain or group, which no worker runs."""
 _STEP_STYLES = {"waiting": "blue", "done": "green", "failed": "red", "timed out": "magenta"}
 
 
@@ -88,12 +90,16 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         document["steps"] = [json_views.of_step(step) for step in steps]
     facts: list[tuple[str, Cell]] = [("part of", ids.to_text(tree.parent_id))] if tree.parent_id else []
     if rows:
-        parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows))
+        parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows, unwrapped=3))
     if steps:
         parts += _steps(steps, now_ms)
     summary, *rest = task.view
     assert isinstance(summary, KeyValues)
-    return Result(document, [KeyValues([*summary.pairs, *facts]), *parts, *rest])
+    own = summary.pairs
+    if root.role != TASK:
+        own = [pair for pair in own if pair[0] not in _WORKER_FACTS]
+        rest = [part for part in rest if not (isinstance(part, TextBlock) and not part.text)]
+    return Result(document, [KeyValues([*own, *facts]), *parts, *rest])
 
 
 class _Branch(NamedTuple):
