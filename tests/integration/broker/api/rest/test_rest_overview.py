@@ -99,7 +99,7 @@ def test_tasks_of_a_group_are_listed_retried_and_deleted_in_steps(tmp_path: Path
                 broker, "/tasks/bulk/delete", {"filter": {"status": "dead_letter"}, "cursor": None}
             )
             assert last == {"done": 1, "skipped": 0, "next_cursor": None}
-            done = await post(broker, "/tasks/bulk/cancel", {"task_ids": ids[1:]})
+            done = await post(broker, "/tasks/bulk/cancel", {"task_ids": ids[:2]})
             assert done == {"done": 2, "skipped": 0, "next_cursor": None}
 
     run(scenario())
