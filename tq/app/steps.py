@@ -22,6 +22,7 @@ from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
 from tq.app.workflows import Workflow, check_workflow
 from tq.errors import BadRequest, LeaseLost, Outcome, QueueFull, TaskFailed, TqError
+from tq.limits import STEPS_MAX
 from tq.messages import Request
 from tq.messages.workflows import (
     CALL,
@@ -39,6 +40,7 @@ from tq.messages.workflows import (
     StepRef,
 )
 from tq.protocol.validate import check_request
+from tq.task import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -220,10 +222,12 @@ class Steps:
             raise mark_final(BadRequest(f"the first argument is the step's name, not {name!r:.80}"))
         # setdefault and next are atomic, so threads need no lock.
         key = _Key(kind, name, next(self._uses.setdefault((kind, name), count(1))))
-        try:
-            check_request(SaveStep(self._ref(key)))  # before the step has any effect
-        except BadRequest as error:
-            raise _refusal(key, error) from None
+        # Validate before the step has any effect. The full check is slow, so plainly valid keys skip it.
+        if not (0 < len(name) <= NAME_CHARS_MAX and name.isprintable() and key.occurrence <= STEPS_MAX):
+            try:
+                check_request(SaveStep(self._ref(key)))
+            except BadRequest as error:
+                raise _refusal(key, error) from None
         return key
 
     def _ref(self, key: _Key) -> StepRef:

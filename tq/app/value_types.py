@@ -15,7 +15,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
 from operator import attrgetter, methodcaller
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
 
 from msgpack import ExtType
@@ -57,8 +57,13 @@ class ValueTypes:
 
     def extended(self, function: Callable[..., object]) -> ValueTypes:
         """Return these classes and those of another function."""
+        inner: Any = function
+        if (type(inner) is not FunctionType or inner.__dict__) and not _is_class(inner):
+            inner = underlying(inner)
+            inner = getattr(inner, "__func__", inner)  # the entry must not keep a method's instance alive
+            if type(inner) is not FunctionType:
+                return self  # a builtin has no annotations
         # A lambda or nested function is a new object in each run, but its code is not.
-        inner = function if _is_class(function) else underlying(function)
         key = id(getattr(inner, "__code__", inner))  # the entry keeps it alive
         if (found := self._extensions.get(key)) is None:
             found = ValueTypes([*self._functions, inner], self.registered)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from datetime import date
+from functools import cache, partial
 
 import pytest
 
@@ -103,6 +104,13 @@ def test_a_step_returns_the_same_typed_value_in_every_run(tq_app, app, effects):
 
     assert effects == [(parcels.Parcel((1, 2)), (1, b"x"))] * 2
     assert [type(pair[1]) for _, pair in effects] == [bytes, bytes]
+
+
+@pytest.mark.parametrize("function", [parcels.Parcel, partial(parcels.pack), cache(parcels.pack)])
+def test_any_callable_names_the_classes_of_its_result(tq_app, app, function):
+    task = app.task(name="kind")(lambda: type(current().step("pack", function, 1)).__name__)
+
+    assert tq_app.finish(task.send()) == "Parcel"
 
 
 def test_a_retry_resumes_after_more_than_a_page_of_steps(tq_app, app, effects):
@@ -369,6 +377,7 @@ async def nothing():
         (lambda ctx: ctx.step("big", bytes, limits.STEP_BYTES_MAX), "step 'big': .* limit is 1,048,576"),
         (lambda ctx: ctx.step("odd", object), r"step 'odd': cannot serialize the result \(object\)"),
         (lambda ctx: ctx.step("x" * 256, pytest.fail), "255"),
+        (lambda ctx: ctx.step("a\nb", pytest.fail), "name"),
         (lambda ctx: ctx.step("", pytest.fail), "name"),
         (lambda ctx: ctx.sleep(5, "1h"), "the first argument is the step's name"),
         (lambda ctx: ctx.step("called", 5), "needs a function"),
