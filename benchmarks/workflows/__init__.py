@@ -1,0 +1,1 @@
+"""Benchmarks of chains, groups and durable steps, and their fault campaign."""
