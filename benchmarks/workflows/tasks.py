@@ -1,0 +1,69 @@
+"""tq's side of the workflow benchmarks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import tq
+from benchmarks.harness import ROOT
+from benchmarks.workflows.connection import connected
+from lab.processes import Process, start_worker
+
+WAIT_S = 300.0
+WORKER_OPTIONS = "--concurrency 1000"
+
+app = tq.App()
+
+
+@app.task
+async def echo(number: int) -> int:
+    return number
+
+
+@app.task
+async def body(numbers: list[int]) -> list[int]:
+    return numbers
+
+
+def increment(number: int) -> int:
+    return number + 1
+
+
+@app.task
+async def count_to(steps: int) -> int:
+    ctx, number = tq.current(), 0
+    for _ in range(steps):
+        number = await ctx.astep("increment", increment, number)
+    return number
+
+
+@app.task
+async def remind(text: str) -> None:
+    ctx = tq.current()
+    await ctx.astep("prepare", len, text)
+    await ctx.asleep("wait", "1d")
+
+
+@contextmanager
+def serving(directory: Path, addresses: str) -> Iterator[Process]:
+    """Connect the App and run one worker process for the block."""
+    arguments = (f"{__name__}:app", *WORKER_OPTIONS.split())
+    with (
+        connected(app, addresses),
+        start_worker(directory, addresses, *arguments, python_path=ROOT) as worker,
+    ):
+        worker.wait_for_event("ready")
+        yield worker
+
+
+def time_group(members: int) -> float:
+    """Return the seconds from building a group with a join to having the join's result."""
+    started_s = time.perf_counter()
+    result = (tq.group(echo.s(number) for number in range(members)) | body.s()).send().result(WAIT_S)
+    elapsed_s = time.perf_counter() - started_s
+    if result != list(range(members)):
+        raise RuntimeError(f"a group of {members:,} returned wrong results")
+    return elapsed_s
