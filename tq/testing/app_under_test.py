@@ -268,14 +268,12 @@ class AppUnderTest:
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
     async def _claim(self, connection: ClientConnection) -> Claimed:
+        # The broker starts and joins a large group over several ticks, which must be over first.
+        due_ms = self._broker.next_timer_ms()
+        if due_ms is not None and due_ms <= self.clock.now_ms():
+            self.advance(0)
         claimed = await connection.request(Claim(1))
         assert isinstance(claimed, Claimed)
-        due_ms = None if claimed.tasks else self._broker.next_timer_ms()
-        if due_ms is not None and due_ms <= self.clock.now_ms():
-            # The broker releases a large group over several ticks.
-            self.advance(0)
-            claimed = await connection.request(Claim(1))
-            assert isinstance(claimed, Claimed)
         return claimed
 
     def _registry(self) -> dict[str, tuple[App, Definition]]:
