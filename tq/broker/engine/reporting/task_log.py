@@ -12,6 +12,7 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.clock import Clock
 from tq.json_views import cause_name
+from tq.messages.workflows import TASK
 from tq.task import COMPLETED, DEAD_LETTER, Attempt, Cause
 from tq.telemetry.logs import LogThrottle, get_logger
 
@@ -83,7 +84,9 @@ class TaskLogger:
         if not self._limiter.allows("error", "task_failed", kind.task_type):
             return
         if attempt is None:
-            text = f"{kind.task_type}: dead-lettered because a dependency did not complete"
+            member = None if task.extras is None else task.extras.member
+            cause = "a dependency" if member is None or member.role == TASK else "a member"
+            text = f"{kind.task_type}: dead-lettered because {cause} did not complete"
         else:
             text = f"{kind.task_type}: dead-lettered ({cause_name(attempt.cause)})"
         _log.error("task_failed", text, **_fields(task, attempt))
