@@ -8,6 +8,7 @@ Handlers never run on the main loop, so they cannot block heartbeats, timeouts o
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import socket
@@ -189,9 +190,18 @@ class Worker:
     async def check(self) -> str:
         """Start as `run` does, but take no task and stop at once. Returns the broker's address.
 
-        Raises whatever would end a real start.
+        Raises whatever would end a real start, but only warns of a metrics port that is in use: the check
+        often runs beside the worker that is about to be replaced.
         """
         try:
+            try:
+                await self._open_metrics()
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                log.warning(
+                    "metrics_port_in_use", f"a start needs port {self._options.metrics_port}, which is in use"
+                )
             await self._open()
             return str(await self._connection.check())
         finally:
@@ -278,13 +288,13 @@ class Worker:
     # Internals
 
     async def _open(self) -> None:
-        await self._open_metrics()
         for executor in self._executors.values():
             await executor.open()
         self._consumer.open(self._executors)
 
     async def _work(self) -> None:
         """Start the executors and stay connected until cancelled. Raises hook and registration errors."""
+        await self._open_metrics()
         await self._open()
         async with asyncio.TaskGroup() as group:
             if (startup := self._options.startup) is not None:

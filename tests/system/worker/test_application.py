@@ -166,23 +166,29 @@ def test_an_import_error_shows_only_the_applications_frames(project):
     ("source", "flags", "cause"),
     [
         ("@app.on_startup\ndef connect(): raise OSError('no database')\n", (), "no database"),
-        ("", ("--metrics-host", "127.0.0.1", "--metrics-port", "{port}"), "already in use"),
         (
             "import sys\nassert 'tq-worker' in sys.argv[0], 'not in a child'\n",
             ("--kind", "process"),
             "child process could not load",
         ),
     ],
-    ids=["hook", "metrics port", "child process"],
+    ids=["hook", "child process"],
 )
 def test_check_fails_where_a_start_fails(project, source, flags, cause):
     project.write(source + PING)
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        flags = [each.format(port=taken.getsockname()[1]) for each in flags]
-        assert project.start(*flags).wait() == 70
-        checked = project.start("--check", *flags)
-        assert checked.wait() == 1
+    assert project.start(*flags).wait() == 70
+    checked = project.start("--check", *flags)
+    assert checked.wait() == 1
     assert cause in str(checked.wait_for_event("check_failed"))
+
+
+def test_check_passes_beside_a_worker_that_holds_the_metrics_port(project):
+    project.write(PING)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        checked = project.start("--check", "--metrics-host", "127.0.0.1", "--metrics-port", port)
+        assert checked.wait() == 0
+    assert port in checked.wait_for_event("metrics_port_in_use")["message"]
 
 
 def test_check_takes_no_task(project):
