@@ -69,7 +69,8 @@ def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_resta
         assert msgpack.unpackb(delivery.payload) == [["first"], {}]
         assert (await engine.call(GetTask(delivery.task_id, with_payload=True))).payload == delivery.payload
         await settle(engine, worker, delivery, "last")
-        assert msgpack.unpackb((await engine.call(GetTask(root))).result) == "last"
+        view = await engine.call(GetTask(root))
+        assert (msgpack.unpackb(view.result), view.attempts) == ("last", ())
         await pass_time(engine, 8 * DAY_MS)
         assert await kept(engine) == set()
 

@@ -181,7 +181,7 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
     counters = record.counters or NO_COUNTERS
     extras = extras_from_record(record.extras) or _NO_EXTRAS
     completed = record.state == COMPLETED
-    if completed:
+    if completed and record.attempts:  # a chain or group makes none
         last = Attempt(
             record.attempts,
             record.worker_id,
