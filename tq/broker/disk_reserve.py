@@ -71,7 +71,7 @@ class DiskReserve:
     def add_to_health(self, health: Health) -> Health:
         """Report low space. Readiness is unaffected, because workers and purges must still reach the node."""
         if rejection := self.refuse_tasks():
-            health = health._replace(status="degraded", problems=(*health.problems, rejection.text))
+            health = health.degraded(rejection.text)
         elif self.free_bytes < WARNING_FACTOR * self.reserve_bytes:
             health = health._replace(problems=(*health.problems, self._local_problem()))
         return health._replace(is_disk_full=self.is_full)

@@ -174,7 +174,10 @@ class Cluster(NamedTuple):
 
 
 class Health(NamedTuple):
-    """`status` is healthy or degraded, `problems` says why, and `takes_tasks` whether submits work."""
+    """`status` is healthy or degraded, `problems` says why, and `takes_tasks` whether submits work.
+
+    is_only_missing_nodes: it is degraded for no other reason, and the cluster has a quorum.
+    """
 
     status: str
     is_leader: bool
@@ -185,6 +188,17 @@ class Health(NamedTuple):
     problems: tuple[LongText, ...] = ()
     takes_tasks: bool = True
     is_disk_full: Annotated[bool, Since(2)] = False
+    is_only_missing_nodes: Annotated[bool, Since(2)] = False
+
+    @property
+    def passes(self) -> bool:
+        """Whether a probe should succeed. One that failed for a missing node would drop the working ones."""
+        return self.status == "healthy" or self.is_only_missing_nodes
+
+    def degraded(self, *problems: str) -> Health:
+        return self._replace(
+            status="degraded", problems=(*self.problems, *problems), is_only_missing_nodes=False
+        )
 
 
 class BackedUp(NamedTuple):

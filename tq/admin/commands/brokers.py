@@ -88,7 +88,7 @@ def health(
 ) -> None:
     """Check the broker's health.
 
-    Exits with 1 if the broker is degraded. Problems that do not stop it are listed too.
+    Exits with 1 if the broker is degraded, unless only a minority of nodes is missing.
     """
     result = run_query(options_of(context), lambda client: _health(client.health()))
     if not result.is_healthy or (strict and result.document["problems"]):
@@ -201,7 +201,7 @@ def _cluster(reply: Cluster) -> Result:
 
 
 def _health(reply: Health) -> Result:
-    return Result(json_views.of_health(reply), tables.of_health(reply), is_healthy=reply.status == "healthy")
+    return Result(json_views.of_health(reply), tables.of_health(reply), is_healthy=reply.passes)
 
 
 COMMANDS = (

@@ -55,7 +55,7 @@ def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
 
     def is_named_by(name):
         code, health = brokers.ask(name, "GET", "/health")
-        return (code, health["status"], health["problems"]) == (200, "healthy", [problem])
+        return (code, health["status"], health["problems"]) == (200, "degraded", [problem])
 
     wait_until(lambda: is_named_by(brokers.leader()) and is_named_by(other), ANSWER_SECONDS, every=0.1)
     brokers.kill(missing)

@@ -86,10 +86,10 @@ class HealthReporter:
         health = health._replace(problems=(*health.problems, *self._cluster.problems))
         if not leader:
             waits = "no leader: writes are unavailable until one is elected"
-            problems = (*health.problems, waits, *self._cluster.no_leader_reasons)
-            health = health._replace(status="degraded", problems=problems, takes_tasks=False)
-        # A missing node leaves the status alone, or load balancers would drop the nodes that still work.
-        answer(health._replace(leader=leader, problems=(*health.problems, *self._cluster.missing_nodes)))
+            health = health.degraded(waits, *self._cluster.no_leader_reasons)._replace(takes_tasks=False)
+        if missing := self._cluster.missing_nodes:
+            health = health.degraded(*missing)._replace(is_only_missing_nodes=health.passes)
+        answer(health._replace(leader=leader))
 
     def cluster(self, peer: Peer, request: GetCluster, answer: ReplyCallback) -> None:
         last = self._log.last_index

@@ -365,6 +365,7 @@ class HealthShown(BaseModel):
     problems: list[str]
     takes_tasks: bool
     is_disk_full: bool
+    is_only_missing_nodes: bool
 
 
 class Alive(BaseModel):

@@ -22,7 +22,6 @@ from tq.messages import GetHealth, GetStats, Health, Ping
 
 RenderMetrics: TypeAlias = Callable[[str], tuple[str, bytes]]
 """Maps an Accept header to a content type and body."""
-HEALTHY = "healthy"
 
 
 def add_health_routes(
@@ -32,11 +31,11 @@ def add_health_routes(
     probe_caller = Caller(NULL_PEER, prober())
 
     async def health(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
-        """Get the broker's health. Returns 503 if it is degraded. `problems` may also accompany a 200."""
+        """Get the broker's health. Returns 503 if it is degraded by more than a missing node."""
         found = await dispatcher.send(probe_caller, GetHealth(), Health)
         if stopping.is_set():
-            found = found._replace(status="degraded", problems=(*found.problems, "the broker is stopping"))
-        return json_response(json_views.of_health(found), 200 if found.status == HEALTHY else 503)
+            found = found.degraded("the broker is stopping")
+        return json_response(json_views.of_health(found), 200 if found.passes else 503)
 
     spec = route_spec(GetHealth, response=HealthShown, text="Healthy")
     spec["responses"][503] = response_spec("Degraded", HealthShown)
