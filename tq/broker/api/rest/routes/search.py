@@ -74,7 +74,7 @@ class TimingsShown(BaseModel):
 def add_search_routes(router: APIRouter, dispatcher: RestDispatcher) -> None:
 
     @router.get("/search", **route_spec(SearchTasks, response=SearchResults, text="One step of the scan"))
-    async def search(request: Request, query: Annotated[SearchQuery, Query()]) -> Response:
+    async def search_tasks(request: Request, query: Annotated[SearchQuery, Query()]) -> Response:
         """Search tasks, newest first. Parts are literal and ignore case. An empty page may have a cursor."""
         message = SearchTasks(
             query.text,
@@ -92,7 +92,7 @@ def add_search_routes(router: APIRouter, dispatcher: RestDispatcher) -> None:
         return json_response(json_views.of_search(found))
 
     @router.get("/timings", **route_spec(GetTimings, response=TimingsShown, text="Timings by task type"))
-    async def timings(request: Request, query: Annotated[TimingsQuery, Query()]) -> Response:
+    async def get_timings(request: Request, query: Annotated[TimingsQuery, Query()]) -> Response:
         """Get the run times and error rate of each task type."""
         found = await dispatcher.call(request, GetTimings(query.minutes), Timings)
         return json_response(json_views.of_timings(found))
