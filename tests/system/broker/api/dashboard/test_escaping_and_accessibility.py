@@ -23,7 +23,17 @@ SERIOUS = ("serious", "critical")
 PHONE = {"width": 360, "height": 740}
 INVISIBLE = "\u202e\u200b"
 """A right-to-left override and a zero-width space."""
-UNTRUSTED = {"error", "state_reason", "paused_reason", "worker_id", "host", "version", "metadata"}
+UNTRUSTED = {
+    "arguments",
+    "location",
+    "error",
+    "state_reason",
+    "paused_reason",
+    "worker_id",
+    "host",
+    "version",
+    "metadata",
+}
 """Fields whose text comes from clients or workers."""
 
 
@@ -94,11 +104,13 @@ def test_invisible_and_bidi_characters_are_escaped(tab: Tab, site: Site, evil: s
         answer = route.fetch()
         route.fulfill(response=answer, json=with_invisible(answer.json()))
 
-    tab.page.route(re.compile("/api/v1/(tasks|workers|queues|failures|dead-letters)"), inject)
+    tab.page.route(re.compile("/api/v1/(tasks|workers|queues|failures|dead-letters|search)"), inject)
     for name, path in paths(evil, site):
         tab.open(path + (INVISIBLE if "worker=" in path else ""), name)
+        if name == "search":
+            tab.find("found").wait_for()
         shown = str(tab.page.evaluate("() => document.title + document.body.innerText"))
-        assert ("\\u{202e}" in shown) == (name != "cluster"), name
+        assert ("\\u{202e}" in shown) == (name not in ("cluster", "timings")), name
         assert not set(INVISIBLE) & set(shown), name
     tab.page.unroute_all(behavior="wait")
 
