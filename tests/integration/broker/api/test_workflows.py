@@ -4,7 +4,8 @@ import asyncio
 import json
 import uuid
 from base64 import b64decode
-from threading import Thread
+from concurrent.futures import Future, ThreadPoolExecutor
+from threading import Event
 
 import grpc
 import httpx
@@ -31,23 +32,23 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory):
-    directory, loop = tmp_path_factory.mktemp("workflows"), asyncio.new_event_loop()
-    thread = Thread(target=loop.run_forever)
-    thread.start()
+    directory, started, is_done = tmp_path_factory.mktemp("workflows"), Future(), Event()
 
-    async def start():
+    async def serve():
         broker = node(config(directory))
-        return broker, await broker.start()
+        started.set_result(await broker.start())
+        await asyncio.to_thread(is_done.wait)
+        await broker.stop(asyncio.Event())
 
-    try:
-        broker, found = asyncio.run_coroutine_threadsafe(start(), loop).result()
-        with start_worker(directory, found["tcp"], APP, python_path=ROOT):
-            yield found
-        asyncio.run_coroutine_threadsafe(broker.stop(asyncio.Event()), loop).result()
-    finally:
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+    with ThreadPoolExecutor(1) as pool:
+        serving = pool.submit(asyncio.run, serve())
+        try:
+            found = started.result(60)
+            with start_worker(directory, found["tcp"], APP, python_path=ROOT):
+                yield found
+        finally:
+            is_done.set()
+            serving.result()
 
 
 @pytest.fixture(scope="module")

@@ -139,6 +139,26 @@ def test_malformed_request_is_authorized_and_rate_limited_before_validation(
     run(scenario())
 
 
+@pytest.mark.parametrize(
+    ("method", "permission"),
+    [("SubmitWorkflow", SUBMIT), ("GetWorkflow", READ), ("ListSteps", READ), ("SendSignal", SUBMIT)],
+)
+def test_malformed_workflow_request_is_authorized_and_rate_limited(method, permission):
+    async def scenario():
+        access = keyring(key("ci", "secret", (permission,), rate=1), key("w", "worker", (WORK,)))
+        async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
+            codes = [
+                (await refused(here.connect(token).raw("taskqueue.v1.Workflows", method, b"\xff")))
+                .code()
+                .name
+                for token in ("", "worker", "secret", "secret")
+            ]
+
+        assert codes == ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"]
+
+    run(scenario())
+
+
 def test_every_method_has_its_permission() -> None:
     assert {method for _, method in methods()} == set(NEEDED)
 

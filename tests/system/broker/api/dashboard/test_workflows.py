@@ -1,12 +1,18 @@
 """The workflow graph, steps and signals on the task page."""
 
+from contextlib import closing
+
 import pytest
 from playwright.sync_api import expect
 
 from lab.processes import start_worker
+from lab.servers import PostgresServer, RedisServer
+from tests.support.admin import Admin
 from tests.support.paths import ROOT
 from tests.support.workflow_jobs import APP
-from tests.system.broker.api.dashboard.site import WAIT_S, eventually
+from tests.system.broker.api.dashboard.site import WAIT_S, Tab, eventually, serving
+
+BACKEND = "backend:\n  redis_url: {}\n  database_url: {}\n"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -74,13 +80,16 @@ def test_waiting_task_shows_its_steps_and_takes_a_signal(tab, site):
     tab.find("result").get_by_text("{'n': 9007199254740993}").wait_for()
 
 
-def test_task_page_works_on_a_backend_without_workflows(tab, site):
-    tab.may_fail = True
-    tab.page.route("**/api/v1/workflows/**", lambda route: route.fulfill(status=501, json={"error": "no"}))
-    task_id = submit(site, task("t", queue="idle"))
-    tab.open(f"/tasks/{task_id}", "task")
-
-    tab.find("cancel").click()
-    tab.confirm()
-    tab.find("retry").wait_for()
-    assert sum("/workflows/" in url for url in tab.requests) == 1
+def test_task_page_and_status_work_on_the_stackduck_backend(browser, tmp_path):
+    with (
+        PostgresServer(fsync=False) as postgres,
+        RedisServer() as redis,
+        serving(tmp_path, config=BACKEND.format(redis.url, postgres.url)) as site,
+    ):
+        task_id = site.call("POST", "/tasks", task("t", queue="stackduck")["task"])["task_id"]
+        assert Admin(site.address).document("status", task_id)["status"] == "pending"
+        with closing(Tab(browser, site.origin)) as tab:
+            tab.may_fail = True
+            tab.open(f"/tasks/{task_id}", "task")
+            assert tab.find("task-id").inner_text() == task_id
+            tab.check()

@@ -84,7 +84,7 @@ def _node(sent: NewWorkflow, place: str, new_id: Callable[[], bytes]) -> Node:
         _node(member, f"{place}{field}[{position}].", new_id)
         for position, member in enumerate(sent.chain or sent.group or ())
     )
-    on_error = sent.on_error and _call(sent.on_error, f"{place}on_error.", new_id)
+    on_error = None if sent.on_error is None else _call(sent.on_error, f"{place}on_error.", new_id)
     return Composite(role, members, on_error, sent.task_id, sent.result_ttl)
 
 
