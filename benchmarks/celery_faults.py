@@ -14,51 +14,27 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from itertools import cycle
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from celery import chord
 
 from benchmarks.celery_app import make_app, start_worker
-from benchmarks.cluster_lab import ClusterLab, cluster_lab
-from lab.processes import stop_on_signals
+from benchmarks.cluster_lab import cluster_lab
+from benchmarks.kills import Killer
+from lab.processes import Process, stop_on_signals
 from tq import Client, TaskInfo
 
 MEMBERS = 4
 KINDS = ("prefork", "threads", "tq-worker --kind thread")
-KILLS = ("worker", "worker", "leader")
 RUN_S_MAX = 600.0
 POLL_S = 0.1
 
 
-class Faults:
-    """Kills are spread over the run by progress, so that a slow machine gets as many as a fast one."""
-
-    def __init__(self, running: ClusterLab, url: str, stack: ExitStack, rng: random.Random) -> None:
-        self.kills: Counter[str] = Counter()
-        self._running = running
-        self._url = url
-        self._rng = rng
-        self._victims = cycle(range(len(KINDS)))
-        self._workers = [self._start(number) for number in range(len(KINDS))]
-        stack.callback(lambda: [worker.kill() for worker in self._workers])
-
-    def kill(self, what: str) -> None:
-        threading.Event().wait(self._rng.uniform(0, POLL_S))
-        self.kills[what] += 1
-        if what == "leader":
-            brokers = self._running.brokers
-            brokers.kill(leader := brokers.wait_for_leader())
-            brokers.start(leader)
-            brokers.ready(leader)
-        else:
-            number = next(self._victims)
-            self._workers[number].kill()
-            self._workers[number] = self._start(number)
-
-    def _start(self, number: int) -> Any:
-        return start_worker(KINDS[number], self._url, self._running.directory / f"worker{number}.log")
+def start_numbered_worker(url: str, directory: Path, number: int) -> Process:
+    return start_worker(KINDS[number], url, directory / f"worker{number}.log")
 
 
 def send_chords(app: Any, count: int) -> list[str]:
@@ -80,26 +56,29 @@ def all_tasks(client: Client) -> list[TaskInfo]:
 
 
 def run(count: int, kills: int, seed: int) -> list[str]:
-    """Return the violations."""
+    """Return the violations. Kills are spread by progress, so a slow machine gets as many as a fast one."""
+    rng = random.Random(seed)
     with ExitStack() as stack:
         running = stack.enter_context(cluster_lab())
         url = f"tq://{running.addresses}"
         client, app = stack.enter_context(Client(running.addresses)), stack.enter_context(make_app(url))
-        faults = Faults(running, url, stack, random.Random(seed))
+        start = partial(start_numbered_worker, url, running.directory)
+        killer = stack.enter_context(closing(Killer(running.brokers, start, len(KINDS))))
         sending = stack.enter_context(ThreadPoolExecutor(1)).submit(send_chords, app, count)
         deadline, step = time.monotonic() + RUN_S_MAX, count * (MEMBERS + 1) / (kills + 1)
         while time.monotonic() < deadline:
             is_sent, stats = sending.done(), client.stats()
             if is_sent and not (stats.pending_count or stats.in_progress_count or stats.scheduled_count):
                 break
-            if (done := faults.kills.total()) < kills and stats.completed_count >= (done + 1) * step:
-                faults.kill(KILLS[done % len(KILLS)])
+            if (done := killer.kills.total()) < kills and stats.completed_count >= (done + 1) * step:
+                threading.Event().wait(rng.uniform(0, POLL_S))
+                killer.kill_next()
             threading.Event().wait(POLL_S)
         body_ids, tasks = sending.result(), all_tasks(client)
         results = [app.backend.get_task_meta(body_id)["result"] for body_id in body_ids]
     bodies = Counter(task.task_id for task in tasks if task.task_type == "body")
     repeated = sum(len(task.attempts) > 1 for task in tasks)
-    print(f"{count:,} chords, {faults.kills['leader']} leader kills, {faults.kills['worker']} worker kills")
+    print(f"{count:,} chords, {killer.kills['leader']} leader kills, {killer.kills['worker']} worker kills")
     print(f"{bodies.total():,} bodies submitted; {repeated} of {len(tasks):,} tasks were delivered again")
     violations = [f"chord {n} returned {got!r}" for n, got in enumerate(results) if got != members_of(n)]
     violations += [f"{task!r} did not complete" for task in tasks if task.status != "completed"]
