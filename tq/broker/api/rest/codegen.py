@@ -27,6 +27,8 @@ _OPERATION_IDS = {
     "GET /api/v1/series": "get_series",
     "GET /api/v1/failures": "list_failures",
     "GET /api/v1/dead-letters": "group_dead_letters",
+    "GET /api/v1/search": "search_tasks",
+    "GET /api/v1/timings": "get_timings",
     "GET /api/v1/me": "get_caller",
     "GET /api/v1/health": "get_health",
 }
