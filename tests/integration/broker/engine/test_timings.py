@@ -43,6 +43,18 @@ def test_types_are_ordered_by_total_time_and_only_real_failures_count():
     assert found.window_ms == 708
 
 
+def test_percentiles_do_not_contradict_the_total():
+    async def scenario(engine):
+        await attempt(engine, "many", 1_100, *[Cause.DONE] * 20)
+        await attempt(engine, "one", 1_100, Cause.DONE)
+        return (await engine.call(GetTimings())).types
+
+    many, one = with_engine(scenario)
+
+    assert (one.p50_ms, one.p99_ms) == (1_100, 1_100)
+    assert 1_100 <= many.p50_ms <= 1_200
+
+
 def test_the_window_leaves_out_earlier_attempts():
     async def scenario(engine):
         await attempt(engine, "early", 5, Cause.DONE)

@@ -5,12 +5,16 @@ Memory is bounded by one snapshot a minute for an hour, each with at most `LABEL
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
+from itertools import accumulate
 
 from tq.broker.engine.reporting.counters import TaskCounters, TypeTotals
 from tq.broker.engine.reporting.time_series import UNKNOWN, percentile
 from tq.broker.machine.finalize import MINUTE_MS
+from tq.broker.metrics.samples import TASK_BOUNDS_MS
 from tq.messages.search import TIMING_MINUTES_MAX, Timings, TypeTimings
 
 
@@ -52,6 +56,23 @@ def _timings(task_type: str, before: TypeTotals | None, after: TypeTotals) -> Ty
         after.dead_lettered - before.dead_lettered,
         total_ms,
         round(total_ms / sum(runs)) if any(runs) else UNKNOWN,
-        percentile(runs, 50),
-        percentile(runs, 99),
+        _percentile_ms(runs, total_ms, 50),
+        _percentile_ms(runs, total_ms, 99),
     )
+
+
+def _percentile_ms(runs: list[int], total_ms: int, percent: int) -> int:
+    """Interpolate within a bucket, but no higher than the exact total allows.
+
+    Buckets are wide: by interpolation alone, runs that all take 1.1 s have a median of 3 s.
+    """
+    estimate_ms = percentile(runs, percent)
+    if estimate_ms == UNKNOWN:
+        return UNKNOWN
+    floors_ms = (0, *TASK_BOUNDS_MS)
+    spare_ms = max(total_ms - sum(count * floor for count, floor in zip(runs, floors_ms, strict=True)), 0)
+    rank = math.ceil(sum(runs) * percent / 100)
+    bucket = bisect_left(list(accumulate(runs)), rank)
+    # The run at this rank shares the spare time with the slower ones in its bucket.
+    sharing = sum(runs[: bucket + 1]) - rank + 1
+    return min(estimate_ms, floors_ms[bucket] + round(spare_ms / sharing))
