@@ -11,7 +11,7 @@ from tq.admin.output import tables
 from tq.admin.output.model import Grid, Styled, TextBlock, View
 from tq.admin.output.rich_renderer import render
 from tq.messages import BackedUp, Cluster, Health, Member, QueueStats, Stats, TaskPage, Workers, WorkerView
-from tq.task import LIVE_STATES, STATUS_OF_STATE, Attempt, Cause, TaskView
+from tq.task import DEAD_LETTER, LIVE_STATES, STATUS_OF_STATE, Attempt, Cause, TaskView
 
 NOW_MS = 1_700_000_192_000
 TASK_ID = bytes(range(16))
@@ -51,6 +51,16 @@ def test_a_list_shows_ages_and_why_tasks_wait() -> None:
     assert "3m 12s" in shown
     assert "waits for a worker" in shown
     assert "--cursor" not in shown
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["failed 4 of 4 times; the last time: KeyError: 7", "KeyError: 7\n\nTraceback (most recent call"],
+)
+def test_a_list_shows_the_error_of_a_dead_letter(reason: str) -> None:
+    dead = task(state=DEAD_LETTER, state_reason=reason, worker_id="w1")
+    row = text_of(tables.of_page(TaskPage((dead,), 1, 100, 0, 0), NOW_MS)).splitlines()[1]
+    assert row.rstrip().endswith("  KeyError: 7")
 
 
 def test_columns_are_aligned() -> None:

@@ -84,7 +84,7 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
             f"{task.retry_count}/{task.max_retries}",
             duration((task.ended_ms or now_ms) - task.started_ms) if task.started_ms else "-",
             task.arguments or "-",
-            task.worker_id or task.state_reason,
+            _worker_or_reason(task),
         )
         for task in tasks
     ]
@@ -106,6 +106,14 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
         optional=(">PRIO", ">RETRIES", "QUEUE", ">AGE", "WORKER OR REASON", ">DURATION", "ARGUMENTS"),
     )
     return [grid, Styled(summary, "dim")] if rows else [Styled(summary, "dim")]
+
+
+def _worker_or_reason(task: TaskView) -> str:
+    """For a dead letter, the first line of its last error: the column has no room for more."""
+    if task.status != "dead_letter":
+        return task.worker_id or task.state_reason
+    reason = task.state_reason.partition("; the last time: ")[2] or task.state_reason
+    return reason.partition("\n")[0] or task.worker_id
 
 
 def of_timings(timings: Timings) -> View:
