@@ -217,8 +217,26 @@ def test_concurrent_requests_share_one_scan() -> None:
         (f"task {to_text(bytes(16))} gone", f"task {to_text(b'x' * 16)} gone", True),
         ("at 0x7f00ab", "at 0x11ff", True),
         ("no user", "no group", False),
+        ("mailbox ada@example.org is full", "mailbox o'brien@example.com is full", True),
+        ("no template at /srv/ada.html", "no template at /srv/bob.html", True),
+        ("404 for https://a.example/users/ada", "404 for https://a.example/users/bob?x=y", True),
+        ("404 for https://a.example/users", "404 for https://b.example/users", False),
+        ("charge ch_3NqLkd2eZ declined", "charge ch_Xy7pQrsTuv declined", True),
+        ("S3UploadError: denied", "S3DeleteError: denied", False),
     ],
-    ids=["numbers", "quotes", "uuids", "addresses", "words"],
+    ids=[
+        "numbers",
+        "quotes",
+        "uuids",
+        "addresses",
+        "words",
+        "emails",
+        "paths",
+        "urls",
+        "hosts",
+        "ids",
+        "exceptions",
+    ],
 )
 def test_fingerprint_ignores_variable_parts(one: str, other: str, alike: bool) -> None:
     assert (fingerprint_of(1, one) == fingerprint_of(1, other)) is alike

@@ -41,11 +41,16 @@ REASONS_MAX = 10_000
 
 _LAST_TIME = "; the last time: "
 _VARYING = re.compile(
-    r"'[^']*'|\"[^\"]*\"|`[^`]*`"
+    r"\b\w[\w.+'-]*@[\w.-]+|(?<![:/])/(?!/)\S*"
+    r"|'[^']*'|\"[^\"]*\"|`[^`]*`"
     r"|[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
+    r"|(?<=[\s=(#])(?=\w*[0-9])(?=\w*[A-Za-z])\w{8,}"
     r"|0[xX][0-9a-fA-F]+|\b[0-9a-fA-F]*[0-9][0-9a-fA-F]{5,}\b|[0-9]+(?:[.,:][0-9]+)*"
 )
-"""The variable parts of an error message: quoted strings, ids, addresses and numbers."""
+"""The variable parts of an error message: email addresses, paths, quoted strings, ids and numbers.
+
+The host of a URL is kept, and so is an exception's name that has a digit.
+"""
 
 
 class DeadLetterRow(NamedTuple):
