@@ -136,6 +136,32 @@ def test_a_node_is_dropped_only_on_purpose_and_joins_when_it_returns(root):
     assert config_of(root, "10.0.0.3").raft.join
 
 
+def test_nodes_that_replace_all_others_form_the_cluster(root):
+    shutil.rmtree(root / "hosts")
+    initialize(root, ["x", "y", "z"], NOW)
+    assert [config_of(root, host).raft.join for host in "xyz"] == [False] * 3
+
+
+def test_certificates_name_the_proxies_until_they_are_cleared(root):
+    def names(host):
+        extensions = certificate(root / f"hosts/{host}/broker.pem").extensions
+        return [
+            str(name.value) for name in extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        ]
+
+    keys = contents(root, "*.key")
+    assert Admin().run("init", "--proxies", "tq.example.com,10.0.0.9,a", str(root)).exit_code == 0
+    assert names("a") == ["a", "10.0.0.9", "tq.example.com"]
+    assert contents(root, "*.key") == keys
+    assert initialize(root, None, NOW).written == []
+
+    initialize(root, [*HOSTS, "c"], NOW)
+    assert names("c") == ["c", "10.0.0.9", "a", "tq.example.com"]
+    assert "has a port" in Admin().run("init", "--proxies", "proxy:6379", str(root)).errors
+    assert Admin().run("init", "--proxies", "", str(root)).exit_code == 0
+    assert names("c") == ["c"]
+
+
 @pytest.mark.parametrize(
     ("days", "renew", "renewed"),
     [(700, False, []), (1, True, ["broker"]), (740, False, ["broker"]), (3000, False, ["broker", "ca"])],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,7 +11,7 @@ import typer
 
 from tq.admin.commands import Command
 from tq.admin.deployment.errors import InitFailed
-from tq.admin.deployment.nodes import node_id_of, parse_hosts
+from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.admin.output.model import Grid, KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import failure, options_of, print_message, reject_watch
@@ -29,6 +30,13 @@ def init(
             metavar="HOST[,...]", help="Names or IPv4 addresses of all brokers. Default: as before."
         ),
     ] = None,
+    proxies: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST[,...]",
+            help="Names or IPv4 addresses of proxies, to add to every certificate. Default: as before.",
+        ),
+    ] = None,
     renew: Annotated[
         bool, typer.Option("--renew", help="Renew all certificates, not only those with under 90 days left.")
     ] = False,
@@ -41,14 +49,12 @@ def init(
     """
     options = options_of(context)
     reject_watch(options)
-    try:
-        hosts = None if nodes is None else parse_hosts(nodes)
-    except InitFailed as error:
-        raise typer.BadParameter(str(error), param_hint="--nodes") from error
+    hosts = _parse_option("--nodes", nodes, parse_hosts)
+    proxy_hosts = _parse_option("--proxies", proxies, parse_proxies)
     from tq.admin.deployment.directory import initialize
 
     try:
-        deployment = initialize(directory, hosts, datetime.now(UTC), renew=renew)
+        deployment = initialize(directory, hosts, datetime.now(UTC), proxies=proxy_hosts, renew=renew)
     except InitFailed as error:
         raise failure(str(error)) from error
     except OSError as error:
@@ -56,6 +62,13 @@ def init(
     for warning in deployment.warnings:
         print_message(f"tq-admin: warning: {warning}")
     show(_result(directory, deployment), options)
+
+
+def _parse_option(option: str, text: str | None, parse: Callable[[str], list[str]]) -> list[str] | None:
+    try:
+        return None if text is None else parse(text)
+    except InitFailed as error:
+        raise typer.BadParameter(str(error), param_hint=option) from error
 
 
 def _result(directory: Path, deployment: Deployment) -> Result:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -37,39 +38,42 @@ class Authority:
             self._sign_itself(_load_key(writer.root / CA_KEY))
         self._certificate = _load_certificate(path)
 
-    def ensure_certificate(self, host: str, *, renew: bool) -> datetime:
-        """Issue the host's certificate if it is missing, unusable or due. Returns its expiry."""
+    def ensure_certificate(self, host: str, proxies: Sequence[str], *, renew: bool) -> datetime:
+        """Issue a certificate if the host's is missing, unusable, due or misnamed. Returns its expiry."""
+        names = x509.SubjectAlternativeName(map(_alternative_name, dict.fromkeys((host, *proxies))))
         key_name, name = f"hosts/{host}/broker.key", f"hosts/{host}/broker.pem"
         key_path, path = self._writer.root / key_name, self._writer.root / name
         if path.exists() and key_path.exists() and not renew:
             certificate = _load_certificate(path)
-            if self._is_current(certificate, _load_key(key_path)):
+            if self._is_current(certificate, _load_key(key_path), names):
                 key_path.chmod(PRIVATE)
                 return certificate.not_valid_after_utc
         ca_key = self._signing_key(host)
         self._writer.create(key_name, _new_key(), PRIVATE)
-        address = address_of(host)
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]  # peers dial each other
         certificate = (
             self._builder(_name(node_id_of(host)), _load_key(key_path), ca_key, HOST_LIFETIME, is_ca=False)
             .issuer_name(self._certificate.subject)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(
-                x509.SubjectAlternativeName([x509.IPAddress(address) if address else x509.DNSName(host)]),
-                critical=False,
-            )
+            .add_extension(names, critical=False)
             .sign(ca_key, hashes.SHA256())
         )
         self._writer.replace(name, _pem(certificate), PUBLIC)
         return certificate.not_valid_after_utc
 
-    def _is_current(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> bool:
+    def _is_current(
+        self,
+        certificate: x509.Certificate,
+        key: ec.EllipticCurvePrivateKey,
+        names: x509.SubjectAlternativeName,
+    ) -> bool:
         try:
             certificate.verify_directly_issued_by(self._certificate)
         except (ValueError, TypeError, InvalidSignature):
             return False
         is_due = certificate.not_valid_after_utc - self._now < RENEWAL_PERIOD
-        return certificate.public_key() == key.public_key() and not is_due
+        has_names = any(extension.value == names for extension in certificate.extensions)
+        return certificate.public_key() == key.public_key() and has_names and not is_due
 
     def _signing_key(self, host: str) -> ec.EllipticCurvePrivateKey:
         """Load the CA's key, and extend the CA if it would not outlive a new certificate."""
@@ -129,6 +133,11 @@ class Authority:
 
 def _name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _alternative_name(host: str) -> x509.GeneralName:
+    address = address_of(host)
+    return x509.IPAddress(address) if address else x509.DNSName(host)
 
 
 def _pem(certificate: x509.Certificate) -> str:

@@ -21,13 +21,15 @@ from tq.admin.deployment import cluster_file
 from tq.admin.deployment.certificates import CA_CERTIFICATE, CA_KEY, Authority
 from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, template
-from tq.admin.deployment.nodes import node_id_of, parse_hosts
+from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
 
 API_KEYS = ("app", "worker", "prometheus", "operator")
 RAFT_SECRET = "raft"
 FOUNDERS = "founders"
 """Lists the hosts that form the cluster by themselves. Later ones wait for `add-node`."""
+PROXIES = "proxies"
+"""Lists the names that every certificate has besides its host's."""
 SECRET_BYTES = 24
 KEY_HASH_COST = 6
 """The keys are random, so a slow hash would add nothing but delay to each key's first use."""
@@ -50,9 +52,17 @@ class Deployment(NamedTuple):
     warnings: list[str]
 
 
-def initialize(root: Path, hosts: Sequence[str] | None, now: datetime, *, renew: bool = False) -> Deployment:
-    """Write the deployment to `root`. Without `hosts`, keep the present ones. Raises InitFailed, OSError."""
+def initialize(
+    root: Path,
+    hosts: Sequence[str] | None,
+    now: datetime,
+    *,
+    proxies: Sequence[str] | None = None,
+    renew: bool = False,
+) -> Deployment:
+    """Write the deployment to `root`. None keeps the present hosts or proxies. Raises InitFailed, OSError."""
     hosts = _resolve_hosts(root, hosts)
+    proxies = _read_proxies(root) if proxies is None else sorted(proxies)
     _claim(root)
     writer = Writer(root)
     if not (root / FOUNDERS).exists():
@@ -64,7 +74,11 @@ def initialize(root: Path, hosts: Sequence[str] | None, now: datetime, *, renew:
     text, config = cluster_file.load(root / cluster_file.NAME, hosts)
     authority = Authority(writer, now)
     founders = _update_founders(writer, hosts)
-    nodes = [Node(host, host in founders, authority.ensure_certificate(host, renew=renew)) for host in hosts]
+    nodes = [
+        Node(host, host in founders, authority.ensure_certificate(host, proxies, renew=renew))
+        for host in hosts
+    ]
+    writer.replace(PROXIES, _lines(proxies), PUBLIC)
     writer.replace(cluster_file.NAME, text, PRIVATE)
     for node in nodes:
         _write_host(writer, node, text, config, keys[RAFT_SECRET])
@@ -78,7 +92,7 @@ def initialize(root: Path, hosts: Sequence[str] | None, now: datetime, *, renew:
 
 
 def _resolve_hosts(root: Path, hosts: Sequence[str] | None) -> Sequence[str]:
-    present = sorted(path.parent.name for path in root.glob("hosts/*/broker.key"))
+    present = _present_hosts(root)
     if hosts is None:
         if not present:
             raise InitFailed(f"{root} has no nodes yet; name them, as in --nodes host1,host2,host3")
@@ -86,9 +100,23 @@ def _resolve_hosts(root: Path, hosts: Sequence[str] | None) -> Sequence[str]:
     if dropped := [host for host in present if host not in hosts]:
         raise InitFailed(
             f"--nodes must list every node, but lacks {', '.join(dropped)}. To drop a node, run "
-            f"`tq-admin remove-node` and delete its directory in {root / 'hosts'}"
+            f"`tq-admin remove-node` and delete its directory in {root / 'hosts'}. "
+            f"If you never deployed {root}, delete it and start again"
         )
     return sorted(hosts)
+
+
+def _present_hosts(root: Path) -> list[str]:
+    return sorted(path.parent.name for path in root.glob("hosts/*/broker.key"))
+
+
+def _read_proxies(root: Path) -> list[str]:
+    path = root / PROXIES
+    text = path.read_text(encoding="utf-8-sig", errors="replace") if path.exists() else ""
+    try:
+        return sorted(parse_proxies(text))
+    except InitFailed as error:
+        raise InitFailed(f"{path}: {error}") from error
 
 
 def _claim(root: Path) -> None:
@@ -130,6 +158,8 @@ def _update_founders(writer: Writer, hosts: Sequence[str]) -> list[str]:
     """Forget dropped founders: if one returns, it must join like any new node."""
     listed = (writer.root / FOUNDERS).read_text(encoding="utf-8-sig", errors="replace")
     founders = [host for host in hosts if host in listed.replace(",", " ").lower().split()]
+    if not founders and not _present_hosts(writer.root):  # all nodes are new, so there is no cluster to join
+        founders = list(hosts)
     writer.replace(FOUNDERS, _lines(founders), PUBLIC)
     return founders
 

@@ -28,6 +28,11 @@ def parse_hosts(text: str) -> list[str]:
     return hosts
 
 
+def parse_proxies(text: str) -> list[str]:
+    """Like `parse_hosts`, but there may be none."""
+    return parse_hosts(text) if text.strip() else []
+
+
 def node_id_of(host: str) -> str:
     return host[:NODE_ID_CHARS_MAX]
 
