@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.integration.broker.engine.harness import spec, with_engine
+from tests.unit.broker.machine.harness import Node
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.timings import TimingHistory
-from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import LABELS_MAX
 from tq.messages import GetTimings, Settle, SettleItem
 from tq.task import Cause
@@ -83,7 +83,7 @@ def test_types_beyond_the_limit_share_a_row():
 
 def test_the_window_never_grows_beyond_an_hour():
     now_ms = 0
-    history = TimingHistory(TaskCounters(MachineState(lambda task_id: None)), lambda: now_ms)
+    history = TimingHistory(TaskCounters(Node().machine.state), lambda: now_ms)
     for _ in range(200):
         now_ms += 60_000
         history.sample()
