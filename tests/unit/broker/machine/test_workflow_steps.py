@@ -8,8 +8,8 @@ import pytest
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq import limits
-from tq.broker.machine.commands import RecordStep, WaitForStep
-from tq.broker.machine.workflows import passes, steps, waits
+from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
+from tq.broker.machine.workflows import passes, resume, steps, waits
 from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge, TaskNotFound
 from tq.ids import to_text
 from tq.messages import Purged, TaskRef
@@ -188,6 +188,27 @@ def test_a_late_signal_goes_to_the_next_wait(broker):
     assert broker.wait_for(1, SIGNAL, "go", 1_000, occurrence=2).value == b"late"
 
 
+@pytest.mark.parametrize(
+    ("after_timeout", "state"),
+    [
+        (lambda broker: None, DONE),
+        (lambda broker: broker.save(1, "reject"), TIMED_OUT),
+        (lambda broker: broker.signal(1, "go"), TIMED_OUT),
+    ],
+    ids=["nothing", "a step", "a late signal"],
+)
+def test_a_manual_retry_reopens_a_timed_out_wait_that_nothing_followed(broker, after_timeout, state):
+    broker.wait_for(1, SIGNAL, "go", 1_000)
+    broker.now_ms += 1_000
+    assert broker.wait_for(1, SIGNAL, "go").state == TIMED_OUT
+    after_timeout(broker)
+    broker.fail(1)
+    broker.retry(1)
+    broker.now_ms += 999
+    broker.signal(1, "go")
+    assert broker.wait_for(1, SIGNAL, "go").state == state
+
+
 def test_a_signal_ends_a_wait_that_has_a_deadline(broker):
     broker.wait_for(1, SIGNAL, "go", 1_000)
     broker.suspend(1)
@@ -296,12 +317,30 @@ def test_a_failed_child_runs_again_only_after_a_manual_retry(broker):
 
 
 def test_a_failure_that_was_compensated_is_final(broker):
-    broker.send(call(2), broker.ref(1, "ship"))
+    broker.send(chain(9, call(2)), broker.ref(1, "ship"))
     broker.fail(2)
     broker.wait_for(1, CALL, "ship")
     broker.save(1, "refund")
+    for number in 2, 9:
+        assert "has continued without it" in broker.retry(number).replies[0].text
     broker.fail(1)
-    broker.retry(2)
-    broker.finish(2)
     broker.retry(1)
     assert broker.wait_for(1, CALL, "ship").state == FAILED
+
+
+def test_a_child_can_be_retried_until_its_caller_completes(broker):
+    broker.send(call(2), broker.ref(1, "ship"))
+    broker.fail(2)
+    assert broker.retry(2).replies == [TaskRef(task_id(2), PENDING)]
+    broker.fail(2)
+    broker.finish(1)
+    assert isinstance(broker.retry(2).replies[0], InvalidStatus)
+    replies = broker.apply(DeleteTasks((task_id(1),)), RetryTask(task_id(2), -1)).replies
+    assert isinstance(replies[1], InvalidStatus)
+
+
+def test_the_search_for_a_caller_that_moved_on_is_bounded(broker, monkeypatch):
+    monkeypatch.setattr(resume, "ANCESTORS_MAX", 1)
+    broker.send(chain(9, call(2)), broker.ref(1, "ship"))
+    broker.finish(1)
+    assert isinstance(broker.retry(2).replies[0], TaskRef)

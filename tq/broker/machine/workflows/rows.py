@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from tq.messages.workflows import TASK, WAITING
+from tq.messages.workflows import FAILED, TASK, WAITING
 
 _KEY = Struct(">2sQc")
 _NUMBERED_KEY = Struct(">2sQcI")
@@ -88,6 +88,7 @@ class Durable(Owner):
     waits, token: the steps that it waits for, and the lease under which it asked for them.
     is_woken: one of them got its outcome before the task was suspended.
     due_ms: when the current suspension ends; 0 for no deadline.
+    last_reached: the number of the step that last increased `reached`.
     """
 
     steps: int = 0
@@ -99,6 +100,7 @@ class Durable(Owner):
     token: int = 0
     is_woken: bool = False
     due_ms: int = 0
+    last_reached: int = 0
 
 
 class Child(NamedTuple):
@@ -132,6 +134,10 @@ class StepRecord(NamedTuple):
     retries: int = 0
     failed_at: int = 0
     error: str = ""
+
+    def is_final_failure(self, owner: Durable) -> bool:
+        """Whether the owner reached another step after this call failed. That step may have compensated."""
+        return self.state == FAILED and self.failed_at < owner.reached
 
 
 _VALUES_OF: dict[type[Owner], Callable[[Owner], object]] = {

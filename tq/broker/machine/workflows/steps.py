@@ -54,7 +54,7 @@ def add_step(state: MachineState, task: LiveTask, owner: Durable, step: StepReco
     state.workflows.rows[rows.name_key(owner.seq, step.kind, step.name, step.occurrence)] = rows.pack(number)
     _write(state, owner, number, step)
     if step.is_awaited:
-        _on_progress(state, task, owner)
+        _on_progress(state, task, owner, number)
     return number
 
 
@@ -80,9 +80,9 @@ def _write(state: MachineState, owner: Durable, number: int, step: StepRecord) -
     return step
 
 
-def _on_progress(state: MachineState, task: LiveTask, owner: Durable) -> None:
+def _on_progress(state: MachineState, task: LiveTask, owner: Durable, number: int) -> None:
     """The crash limit is for a task that gets nowhere, and a long workflow meets many deploys."""
-    owner.reached += 1
+    owner.reached, owner.last_reached = owner.reached + 1, number
     if task.counters.crashes or task.counters.leases_lost:
         task.counters = task.counters._replace(crashes=0, leases_lost=0)
         state.touched[task.seq] = task
@@ -146,7 +146,7 @@ def _outcome(state: MachineState, task: LiveTask, owner: Durable, number: int) -
         return call_outcome(state, owner, number)
     if not step.is_awaited:
         step = _write(state, owner, number, step._replace(is_awaited=True))
-        _on_progress(state, task, owner)
+        _on_progress(state, task, owner, number)
     step = _apply_deadline(state, owner, number, step)
     return step_view(step, table.read(rows.value_key(owner.seq, number)))
 
@@ -159,12 +159,9 @@ def _apply_deadline(state: MachineState, owner: Durable, number: int, step: Step
 
 
 def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
-    """Report the child's state, reviving a failed child if its caller has been retried manually since.
-
-    A failure that a later step followed is final, because that step may have compensated for it.
-    """
+    """Report the child's state, reviving a failed child if its caller has been retried manually since."""
     step = state.workflows.step(owner.seq, number)
-    if step.state == FAILED and step.failed_at < owner.reached:
+    if step.is_final_failure(owner):
         return step_view(step)
     record = state.find_ended(step.child_id)
     if record is not None and record.state == COMPLETED:
