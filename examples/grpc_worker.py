@@ -56,6 +56,9 @@ async def work(channel: grpc.aio.Channel, unacknowledged: list[pb.Settlement]) -
     try:
         async for message in call:
             for answer in message.answers:
+                error = answer.error
+                if answer.HasField("error") and (error.outcome != "rejected" or error.code == "LEASE_LOST"):
+                    return  # the request was valid, so register again and resend it
                 for item in sent.pop(answer.request_id, []):
                     unacknowledged.remove(item)
             if message.deliveries:
@@ -65,6 +68,7 @@ async def work(channel: grpc.aio.Channel, unacknowledged: list[pb.Settlement]) -
                 await call.write(pb.WorkRequest(request_id=number, settlements=sent[number]))
     finally:
         heartbeats.cancel()
+        call.cancel()
 
 
 async def main(address: str) -> None:
