@@ -50,7 +50,10 @@ TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, he
 
 
 def status(context: typer.Context, task_id: TaskId) -> None:
-    """Show a task with its attempts, steps and result, or a workflow as a tree."""
+    """Show a task or a workflow.
+
+    A task is shown with its attempts, steps and result, and a workflow as a tree.
+    """
 
     def query(client: Client) -> Result:
         task = call(client, messages.GetTask(task_id, with_payload=True), TaskView)
