@@ -198,7 +198,7 @@ class Failures(NamedTuple):
 
 
 class DeadLetterGroup(NamedTuple):
-    """Dead letters of one type and queue whose errors differ only in numbers, ids and quoted strings.
+    """Dead letters of one type and queue whose errors differ only in values such as numbers and ids.
 
     `tasks` is the size of the group. `error` is a one-line sample, taken from `task_id`.
     location: where all of them were raised, such as `billing.py:42 in charge`; empty without a traceback.

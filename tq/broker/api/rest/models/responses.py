@@ -301,7 +301,7 @@ class FailureList(BaseModel):
 
 
 class DeadLetterGroupShown(BaseModel):
-    """Tasks of one type, queue and location whose errors differ in numbers, ids and quoted words only."""
+    """Tasks of one type, queue and location whose errors differ only in values such as numbers and ids."""
 
     fingerprint: str
     task_type: str
