@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from itertools import count
 from operator import methodcaller
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
 from tq import ids
 from tq.app.control import Stopped, Suspended, checked_delay_ms, mark_final
 from tq.app.serialization import pack_step_value, unpack_result
+from tq.app.step_order import LoopOrder, ThreadOrder
 from tq.app.value_types import ValueTypes
 from tq.app.workflows import Workflow, check_workflow
 from tq.errors import BadRequest, LeaseLost, Outcome, QueueFull, TaskFailed, TqError
@@ -104,6 +105,7 @@ class _Branches:
     def __init__(self) -> None:
         self.active: set[_Key] = set()
         self.loading = asyncio.Lock()
+        self.order = LoopOrder()
         self._idle = asyncio.Event()
 
     def leave(self, key: _Key) -> None:
@@ -139,6 +141,7 @@ class Steps:
         self._is_loaded = not context.delivery.saved_steps
         self._loading = threading.Lock()
         self._uses: dict[tuple[int, str], Iterator[int]] = {}
+        self._thread_order = ThreadOrder()
         self._branches: dict[asyncio.AbstractEventLoop, _Branches] = {}
 
     def step(
@@ -151,7 +154,8 @@ class Steps:
             return _decoded(saved, types)
         enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
         try:
-            value = function(*args, **kwargs)
+            with _using(self._thread_order, key):
+                value = function(*args, **kwargs)
         finally:
             _ENCLOSING.reset(enclosing)
         if inspect.iscoroutine(value):
@@ -164,8 +168,7 @@ class Steps:
     ) -> Any:
         key = self._begin(STEP, name)
         types = self._step_types(name, function)
-        branches = self._enter(key)
-        try:
+        with self._branch(key) as branches:
             if not self._is_loaded:
                 await self._aload(branches)
             if (saved := self._saved.get(key)) is not None:
@@ -179,15 +182,14 @@ class Steps:
                 with suppress(ValueError):  # closed by the garbage collector, in another context
                     _ENCLOSING.reset(enclosing)
             return await self._arun(key, self._save(key, value, types), branches)
-        finally:
-            branches.leave(key)
 
     def wait(self, kind: int, name: str, subject: Any) -> Any:
         """Return the outcome of a wait, or suspend. `subject` is its duration, workflow or timeout."""
         key = self._begin(kind, name)
         self._load()
         try:
-            return self._run(key, self._outcome(key, subject))
+            with _using(self._thread_order, key):
+                return self._run(key, self._outcome(key, subject))
         except _ChildFailed as failed:
             child = None
             with suppress(TqError):  # the API key may not allow reads
@@ -196,18 +198,16 @@ class Steps:
 
     async def await_(self, kind: int, name: str, subject: Any) -> Any:
         key = self._begin(kind, name)
-        branches = self._enter(key)
-        try:
+        with self._branch(key) as branches:
             if not self._is_loaded:
                 await self._aload(branches)
-            return await self._arun(key, self._outcome(key, subject), branches)
-        except _ChildFailed as failed:
-            child = None
-            with suppress(TqError):
-                child = await self._app.async_client.get_task(failed.child_id, call_timeout=REQUEST_SECONDS)
-            raise failed.to_error(child) from None
-        finally:
-            branches.leave(key)
+            try:
+                return await self._arun(key, self._outcome(key, subject), branches)
+            except _ChildFailed as failed:
+                child, client = None, self._app.async_client
+                with suppress(TqError):
+                    child = await client.get_task(failed.child_id, call_timeout=REQUEST_SECONDS)
+                raise failed.to_error(child) from None
 
     # Naming
 
@@ -262,7 +262,8 @@ class Steps:
             return (yield from self._child_result(key, subject))
         step = yield from self._awaited(key, _timeout_ms(key, subject))
         if step.state == TIMED_OUT and key.kind == SIGNAL:
-            raise mark_final(TimeoutError(f"the signal {key.name!r} did not arrive within {subject}"))
+            timeout = f"{subject} s" if isinstance(subject, int | float) else subject
+            raise mark_final(TimeoutError(f"the signal {key.name!r} did not arrive within {timeout}"))
         return _decoded(step, self._app.value_types)
 
     def _child_result(self, key: _Key, workflow: Workflow[Any]) -> _Exchange[Any]:
@@ -334,11 +335,16 @@ class Steps:
             await branches.until_quiet()
         raise self._suspend(key, delay_ms)
 
-    def _enter(self, key: _Key) -> _Branches:
+    @contextmanager
+    def _branch(self, key: _Key) -> Iterator[_Branches]:
         loop = asyncio.get_running_loop()
         branches = self._branches.get(loop) or self._branches.setdefault(loop, _Branches())
         branches.active.add(key)
-        return branches
+        try:
+            with _using(branches.order, key):
+                yield branches
+        finally:
+            branches.leave(key)
 
     def _check_retry(self, key: _Key, error: TqError, tries: int) -> None:
         """Return if the request should be sent again.
@@ -373,6 +379,11 @@ def _call(request: Request) -> Callable[[Any], Any]:
 
 def _describe(key: _Key) -> str:
     return "the saved steps" if key is _LOADING else f"{_KIND_NAMES[key.kind]} {key.name!r:.80}"
+
+
+def _using(order: LoopOrder | ThreadOrder, key: _Key) -> AbstractContextManager[None]:
+    """Refuse a name that concurrent branches share. Sleeps have no results to swap."""
+    return nullcontext() if key.kind == SLEEP else order.using(_KIND_NAMES[key.kind], key.name)
 
 
 def _refusal(key: _Key, error: TqError) -> TqError:

@@ -188,7 +188,7 @@ def failure_text(task: TaskInfo) -> str:
     """Format a summary line followed by the worker's error."""
     cause = f" ({task.cause.name.lower()})" if task.cause is not None else ""
     reason = f": {task.state_reason}" if task.state_reason else ""
-    error = f"\n{task.error}" if task.error else ""
+    error = f"\n{task.error}" if task.error and not reason.endswith(task.error) else ""
     return f"task {task.task_id} {task.task_type!r} is {task.status}{cause}{reason}{error}"
 
 

@@ -1,6 +1,7 @@
 """Durable steps, sleeps, calls and signals, against the in-memory broker."""
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
@@ -255,6 +256,77 @@ def test_threads_of_one_task_share_its_steps(tq_app, app, effects):
     assert tq_app.finish(parallel.send()) == sorted(effects) == list(range(8))
 
 
+@pytest.mark.parametrize("join", [gather_all, task_group])
+@pytest.mark.parametrize("first", ["step", "call"])
+def test_branches_that_reach_a_shared_name_in_any_order_are_refused(tq_app, app, double, join, first):
+    @app.task
+    async def fan_out(name):
+        ctx = current()
+
+        async def branch(n):
+            if first == "step":
+                value = await ctx.astep("fetch", asyncio.sleep, 0.02 - n * 0.01, n)
+            else:
+                value = await ctx.acall("fetch", double.options(delay=3 - n).s(n / 2))
+            return await ctx.acall(name.format(n), double.s(value))
+
+        await ctx.astep("start", int)
+        return await join(*map(branch, range(3)))
+
+    assert tq_app.finish(fan_out.send("double {}")) == [0, 2, 4]
+    with pytest.raises(TaskFailed, match="call 'double': concurrent branches share this name"):
+        tq_app.finish(fan_out.send("double"))
+
+
+def test_branches_that_follow_each_other_may_share_names(tq_app, app, effects):
+    @app.task(max_retries=0)
+    async def batches():
+        ctx = current()
+
+        async def both(n):
+            return [await ctx.astep("a", effects, n), await ctx.astep("b", effects, n + 1)]
+
+        values = await both(0)
+        for n in (2, 4):
+            values += await asyncio.create_task(both(n))
+        values += await asyncio.gather(*(ctx.astep("b", effects, n) for n in (6, 7)))
+        values += await both(8)
+        await ctx.asleep("replay", 1)
+        return values
+
+    assert tq_app.finish(batches.send()) == effects == list(range(10))
+
+
+def test_threads_cannot_use_a_name_at_the_same_time(tq_app, app):
+    @app.task
+    def parallel():
+        ctx, both_started = current(), threading.Barrier(2, timeout=30)
+
+        def hold():
+            both_started.wait()
+            both_started.wait()
+
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(ctx.step, "fetch", hold)
+            both_started.wait()
+            try:
+                ctx.step("fetch", pytest.fail)
+            finally:
+                both_started.wait()
+
+    with pytest.raises(TaskFailed, match="step 'fetch': concurrent branches share this name"):
+        tq_app.finish(parallel.send())
+
+
+def test_a_cancelled_workflow_gives_its_reason_once(tq_app, double):
+    handle = group(double.s(1)).send()
+    handle.cancel()
+
+    with pytest.raises(TaskFailed) as failed:
+        handle.result()
+    assert str(failed.value).count(handle.info().state_reason) == 1
+
+
 def test_middleware_sees_a_suspension_as_a_snooze(tq_app, app, effects):
     @app.middleware
     def record(call, ctx):
@@ -389,6 +461,7 @@ async def nothing():
             lambda ctx: ctx.wait_for_signal("go", "3d"),
             "TimeoutError: the signal 'go' did not arrive within 3d",
         ),
+        (lambda ctx: ctx.wait_for_signal("go", 30), "did not arrive within 30 s"),
     ],
 )
 def test_an_error_that_a_retry_would_repeat_dead_letters_at_once(tq_app, app, body, message):
