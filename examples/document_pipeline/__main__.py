@@ -19,7 +19,8 @@ def main(arguments: list[str] | None = None) -> None:
     if given.action == "start":
         print(process.send(Path(given.subject).resolve()).id)
     else:
-        app.handle(given.subject).signal("review", Review(given.action == "approve", getpass.getuser()))
+        review = Review(is_approved=given.action == "approve", reviewer=getpass.getuser())
+        app.handle(given.subject).signal("review", review)
 
 
 if __name__ == "__main__":

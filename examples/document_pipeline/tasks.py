@@ -5,8 +5,11 @@ A document is a text file whose pages are separated by form feeds, as `pdftotext
 
 import re
 from collections import Counter, defaultdict
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from pydantic import BaseModel, ValidationError
 
 import tq
 
@@ -21,8 +24,7 @@ class Page:
     keywords: list[str]
 
 
-@dataclass
-class Review:
+class Review(BaseModel):
     is_approved: bool
     reviewer: str
 
@@ -36,7 +38,7 @@ def process(document: Path) -> str:
     index = ctx.call("index", analyses | build_index.s())
     draft = ctx.step("write draft", write_draft, document, index)
     try:
-        review: Review = ctx.wait_for_signal("review", timeout="3d")
+        review = wait_for_review()
     except TimeoutError:
         ctx.step("discard", draft.unlink, missing_ok=True)
         return "not reviewed in time"
@@ -61,6 +63,14 @@ def build_index(pages: list[Page]) -> dict[str, list[int]]:
         for keyword in page.keywords:
             index[keyword].append(page.number)
     return dict(sorted(index.items()))
+
+
+def wait_for_review() -> Review:
+    """A signal from the dashboard, REST or tq-admin is plain JSON, and a wrong one stays saved."""
+    ctx = tq.current()
+    while True:
+        with suppress(ValidationError):
+            return Review.model_validate(ctx.wait_for_signal("review", timeout="3d"))
 
 
 def read_pages(document: Path) -> list[str]:

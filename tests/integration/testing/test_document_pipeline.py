@@ -43,6 +43,14 @@ def test_a_rejected_draft_is_discarded(tq_app, document):
     assert list(document.parent.iterdir()) == [document]
 
 
+def test_a_review_may_be_plain_json_and_an_invalid_one_is_skipped(tq_app, document):
+    handle = process.send(document)
+    for value in (None, "yes", {"is_approved": True, "reviewer": "ops"}):
+        handle.signal("review", value)
+
+    assert tq_app.finish(handle) == "published as report.index"
+
+
 def test_a_draft_is_discarded_after_three_days(tq_app, document):
     started_ms = tq_app.clock.now_ms()
 
