@@ -118,7 +118,7 @@ def timings(
 
 
 def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue = "") -> None:
-    """Group dead letters by error and where it was raised."""
+    """Group dead letters by error and source line."""
 
     def query(client: Client) -> Result:
         found = call(client, messages.GroupDeadLetters(task_type, queue), messages.DeadLetters)
@@ -155,6 +155,10 @@ def retry_all(
         done, skipped = _retry(client, request, count)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
+    if skipped:
+        print_message("tq-admin: `tq-admin retry ID` says why a task was skipped")
+    if done and (task_type or queue or group):
+        print_message("tq-admin: dependents outside this selection stay dead-lettered; see `dead-letters`")
 
 
 def _retry(client: Client, request: messages.RetryMany, count: int) -> tuple[int, int]:

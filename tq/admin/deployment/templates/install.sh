@@ -98,7 +98,8 @@ check_worker() (
   done
   test -n "${TQ_APP:-}${TQ_CONFIG:-}" || echo "workers/$1.env has no TQ_APP, so it serves the built-in tasks"
   cd "/srv/$1"
-  HOME=/var/lib/tq-worker TQ_TLS_CA=$trial_ca \
+  install -d -o tq-worker -g tq-worker "/var/lib/tq-worker/$1"
+  HOME=/var/lib/tq-worker STATE_DIRECTORY=/var/lib/tq-worker/$1 TQ_TLS_CA=$trial_ca \
     /usr/bin/setpriv --reuid tq-worker --regid tq-worker --init-groups "$release/bin/tq-worker" --check
 )
 
