@@ -36,17 +36,16 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
 from tq.broker.machine.schedules import decode_schedule_spec
+from tq.broker.machine.task_fields import decode_task_spec
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
 from tq.messages import ErrorHandler, SettleItem, StepRef, WorkflowNode
-from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec
+from tq.task import Attempt, Counters, EndedTask, TaskSpec
 
 ENTRY_FORMAT = 1
 
-_SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "dependencies"))
-_SPEC_FLOW = TaskSpec._fields.index("flow")
 _SPEC_BASE_WIDTH = TaskSpec._fields.index("metadata") + 1
 _SPEC_ADDED_DEFAULTS = TaskSpec(b"", "")[_SPEC_BASE_WIDTH:]
 _NODE_ON_ERROR = WorkflowNode._fields.index("on_error")
@@ -97,17 +96,7 @@ def _decode_command(code: int, fields: list[Any]) -> Command:
 
 
 def _decode_submit(fields: list[Any]) -> SubmitTasks:
-    return SubmitTasks(tuple(_decode_task_spec(task) for task in fields[0]))
-
-
-def _decode_task_spec(row: list[Any]) -> TaskSpec:
-    if len(row) > _SPEC_RETRY:
-        row[_SPEC_RETRY] = decode_retry_policy(row[_SPEC_RETRY])
-    if len(row) > _SPEC_DEPENDENCIES:
-        row[_SPEC_DEPENDENCIES] = tuple(row[_SPEC_DEPENDENCIES])
-    if len(row) > _SPEC_FLOW and row[_SPEC_FLOW] is not None:
-        row[_SPEC_FLOW] = FlowSpec(*row[_SPEC_FLOW])
-    return TaskSpec(*row)
+    return SubmitTasks(tuple(decode_task_spec(task) for task in fields[0]))
 
 
 def _decode_add_nodes(fields: list[Any]) -> AddNodes:
@@ -118,8 +107,8 @@ def _decode_add_nodes(fields: list[Any]) -> AddNodes:
 
 def _decode_node(row: list[Any]) -> WorkflowNode:
     if len(row) > _NODE_ON_ERROR and (handler := row[_NODE_ON_ERROR]) is not None:
-        row[_NODE_ON_ERROR] = ErrorHandler(_decode_task_spec(handler[0]), *handler[1:])
-    return WorkflowNode(_decode_task_spec(row[0]), *row[1:])
+        row[_NODE_ON_ERROR] = ErrorHandler(decode_task_spec(handler[0]), *handler[1:])
+    return WorkflowNode(decode_task_spec(row[0]), *row[1:])
 
 
 def _decode_import(fields: list[Any]) -> ImportTasks:

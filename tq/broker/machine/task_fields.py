@@ -1,10 +1,15 @@
-"""The `TaskSpec` fields that were added after cluster version 1. See `DESIGN.md` before adding one."""
+"""Decodes a stored `TaskSpec`, and lists the fields added since version 1; see `DESIGN.md`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
-from tq.task import TaskSpec
+from tq.broker.machine.records import decode_retry_policy
+from tq.task import FlowSpec, TaskSpec
+
+_SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "dependencies"))
+_SPEC_FLOW = TaskSpec._fields.index("flow")
 
 GATED_TASK_FIELDS: dict[str, tuple[int, str]] = {
     "result_ttl_ms": (2, "result_ttl"),
@@ -21,3 +26,14 @@ def find_gated_field(tasks: Sequence[TaskSpec], version: int) -> tuple[int, str]
             if any(getattr(task, name) != default for task in tasks):
                 return gate
     return None
+
+
+def decode_task_spec(row: list[Any]) -> TaskSpec:
+    """Fields added since the row was written take their defaults."""
+    if len(row) > _SPEC_RETRY:
+        row[_SPEC_RETRY] = decode_retry_policy(row[_SPEC_RETRY])
+    if len(row) > _SPEC_DEPENDENCIES:
+        row[_SPEC_DEPENDENCIES] = tuple(row[_SPEC_DEPENDENCIES])
+    if len(row) > _SPEC_FLOW and row[_SPEC_FLOW] is not None:
+        row[_SPEC_FLOW] = FlowSpec(*row[_SPEC_FLOW])
+    return TaskSpec(*row)

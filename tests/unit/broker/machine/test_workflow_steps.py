@@ -303,6 +303,14 @@ def test_cancelling_a_parent_cancels_its_descendants_and_a_retry_revives_them(br
     assert broker.running() == [1, 2, 4]
 
 
+def test_a_parent_that_is_about_to_wait_can_be_cancelled_without_force(broker):
+    broker.save(1, "first")
+    assert isinstance(broker.cancel(1).replies[0], InvalidStatus)
+    broker.send(call(2), broker.ref(1, "label"))
+    broker.cancel(1)
+    assert (broker.state(1), broker.state(2)) == (CANCELLED, CANCELLED)
+
+
 def test_a_failed_child_runs_again_only_after_a_manual_retry(broker):
     broker.send(call(2), broker.ref(1, "label"))
     broker.fail(2)

@@ -29,8 +29,7 @@ class WorkflowHandlers:
 
     def _submit(self, peer: Peer, request: SubmitWorkflow, answer: ReplyCallback) -> None:
         nodes = request.nodes
-        dependencies = sum([len(node.task.dependencies) for node in nodes])
-        refusal = _check_part(request, dependencies) or next(filter(None, map(check_node, nodes)), None)
+        refusal = check_part(request)
         if refusal is not None:
             answer(refusal)
             return
@@ -42,6 +41,7 @@ class WorkflowHandlers:
                 return
             answer = admitted
         size = sum(map(node_bytes, nodes))
+        dependencies = sum([len(node.task.dependencies) for node in nodes])
         self._proposer.add(
             AddNodes(*request), answer, tasks=2 * len(nodes) + dependencies, size=size, new=len(nodes)
         )
@@ -56,8 +56,12 @@ class WorkflowHandlers:
         self._proposer.add(AddSignal(*request), answer, size=len(request.value))
 
 
-def _check_part(request: SubmitWorkflow, dependencies: int) -> TqError | None:
+def check_part(request: SubmitWorkflow) -> TqError | None:
+    """Check what does not depend on the machine's state."""
     first = request.nodes[0]
+    dependencies = sum([len(node.task.dependencies) for node in request.nodes])
+    if refusal := next(filter(None, map(check_node, request.nodes)), None):
+        return refusal
     if request.offset + len(request.nodes) > request.total:
         return BadRequest(f"offset and nodes add up to more than the total of {request.total}")
     if dependencies > BATCH_DEPENDENCIES_MAX:

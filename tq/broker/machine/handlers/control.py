@@ -16,7 +16,7 @@ from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.resume import resume
-from tq.broker.machine.workflows.waits import end_sleeps
+from tq.broker.machine.workflows.waits import end_sleeps, has_open_wait
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound, TqError
 from tq.ids import to_text
@@ -38,10 +38,10 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     task = state.live_tasks.get(command.task_id)
     if task is None:
         return _not_live(state, command.task_id, "cancelled")
-    if task.state != IN_PROGRESS:
+    if task.lease is None:
         finish_task(state, task, CANCELLED, reason="cancelled while it waited")
         return TaskRef(command.task_id, CANCELLED)
-    if not command.force:
+    if not command.force and not has_open_wait(state, task, task.lease):
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
     lease = state.revoke(task, "cancelled")
     text = "cancelled while it ran"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any, cast
+from typing import Any
 
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import CancelTask, SubmitTasks
@@ -16,6 +16,7 @@ from tq.broker.machine.handlers.control import cancel_task
 from tq.broker.machine.handlers.submit import submit_tasks
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.task_fields import decode_task_spec
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.endings import note_failure
 from tq.broker.machine.workflows.resume import revive_member
@@ -34,8 +35,7 @@ from tq.broker.machine.workflows.rows import (
 from tq.errors import TqError
 from tq.ids import ID_BYTES, to_text
 from tq.limits import PASSED_RESULT_BYTES_MAX
-from tq.messages.workflows import CHAIN, TASK, ErrorHandler
-from tq.protocol.schemas import schema_of
+from tq.messages.workflows import CHAIN, TASK
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER
 from tq.workflow_values import array_header, as_value, with_text_input
 
@@ -144,7 +144,7 @@ def _run(state: MachineState, owner: Composite) -> int:
 def _conclude(state: MachineState, owner: Composite, task: LiveTask) -> int:
     if owner.failed_id:
         _fail(state, owner, task)
-    elif not membership(task)[1].is_result_used:
+    elif not membership(task)[1].is_result_used or (owner.role == CHAIN and not owner.members):
         return _complete(state, task, b"")
     elif owner.role == CHAIN:
         last = state.workflows.child(owner.seq, owner.members - 1)
@@ -196,7 +196,8 @@ def _fail(state: MachineState, owner: Composite, task: LiveTask) -> None:
 
 
 def _submit_handler(state: MachineState, owner: Composite, row: bytes) -> TqError | None:
-    spec, input_mode = cast(ErrorHandler, schema_of(ErrorHandler).read(rows.unpack(row)))
+    fields, input_mode = rows.unpack(row)
+    spec = decode_task_spec(list(fields))
     if owner.failures:
         seed = spec.task_id + rows.pack(owner.failures)
         spec = spec._replace(task_id=blake2b(seed, digest_size=ID_BYTES).digest())

@@ -21,17 +21,21 @@ def open_wait(owner: Durable, token: int, number: int) -> None:
         owner.waits += (number,)
 
 
+def has_open_wait(state: MachineState, task: LiveTask, lease: Lease) -> bool:
+    """Whether the attempt with this lease is about to be suspended."""
+    is_owner = task.extras is not None and task.extras.is_owner
+    return is_owner and state.workflows.durable(task.seq).token == lease.token
+
+
 def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     """Park a task whose lease is released, as if the attempt had not been made.
 
     Returns False if the attempt opened no wait.
     """
     extras = task.extras
-    if extras is None or not extras.is_owner:
+    if extras is None or not has_open_wait(state, task, lease):
         return False
     owner = state.workflows.durable(task.seq)
-    if owner.token != lease.token:
-        return False
     task.attempts -= 1
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
     if extras.flow is not None:

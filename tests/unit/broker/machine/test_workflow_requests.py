@@ -1,0 +1,132 @@
+"""Arbitrary workflow requests, as a client that does not use `plan` may send, never break the machine."""
+
+from random import Random
+
+import pytest
+
+from tests.unit.broker.machine.scenario import spec, task_id
+from tests.unit.broker.machine.workflows import Workflows
+from tq.broker.engine.workflows.handlers import check_part
+from tq.broker.machine.commands import (
+    AddNodes,
+    AddSignal,
+    CancelTask,
+    ChangeTask,
+    DeleteTasks,
+    RecordStep,
+    RetryTask,
+    SettleTasks,
+    SubmitTasks,
+    Tick,
+    WaitForStep,
+)
+from tq.broker.machine.workflows import passes, submit
+from tq.broker.tables import KV_TABLE, Table
+from tq.messages import ErrorHandler, SettleItem, StepRef, SubmitWorkflow, WorkflowNode
+from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, GROUP, SIGNAL, SLEEP, TASK
+from tq.retry import RetryPolicy
+from tq.task import Cause, FlowSpec
+
+IDS = 16
+ENTRIES = 150
+TASK_OPTIONS = [
+    {},
+    {},
+    {},
+    {"delay_ms": 5},
+    {"expires_at_ms": 1},
+    {"flow": FlowSpec(1, "k", is_ordered=True)},
+]
+HANDLER_OPTIONS = [{}, {"unique_key": "k", "retry": RetryPolicy(), "metadata": {"a": "b"}}, *TASK_OPTIONS]
+
+
+class Requests:
+    """Ids come from a small set, so that they collide and refer to each other."""
+
+    def __init__(self, seed, broker):
+        self.random, self.broker = Random(seed), broker
+        self.pending_parts = []
+
+    def number(self):
+        return self.random.randint(1, IDS)
+
+    def task(self, number, options=TASK_OPTIONS):
+        return spec(number, **self.random.choice(options))._replace(payload=b"")
+
+    def ref(self):
+        number = self.random.choice(self.broker.running() or [1])
+        lease = getattr(self.broker.machine.state.live_tasks.get(task_id(number)), "lease", None)
+        return StepRef(task_id(number), lease.token if lease else 1, "name", self.random.randint(1, 3))
+
+    def node(self, parent_id):
+        random, number = self.random, self.number()
+        if random.random() < 0.55:
+            dependencies = (task_id(self.number()),) if random.random() < 0.1 else ()
+            return WorkflowNode(
+                self.task(number)._replace(dependencies=dependencies), TASK, parent_id, AS_ARGUMENT
+            )
+        handler = ErrorHandler(self.task(self.number(), HANDLER_OPTIONS), AS_ARGUMENT)
+        role, on_error = random.choice((CHAIN, GROUP)), random.choice((None, handler))
+        return WorkflowNode(
+            self.task(number, [{}]), role, parent_id, 0, False, random.random() < 0.8, on_error
+        )
+
+    def part(self):
+        random = self.random
+        if not self.pending_parts or random.random() < 0.5:
+            nodes = [self.node(None)]
+            for _ in range(random.randint(0, 3) if nodes[0].role != TASK else 0):
+                nodes.append(self.node(random.choice([nodes[0], nodes[0], *nodes]).task.task_id))
+            caller, cut = random.choice((None, self.ref())), random.randint(1, 4)
+            for offset in range(0, len(nodes), cut):
+                part = tuple(nodes[offset : offset + cut])
+                self.pending_parts.append(
+                    SubmitWorkflow(nodes[0].task.task_id, part, offset, len(nodes), caller)
+                )
+        request = self.pending_parts.pop(0)
+        return Tick() if check_part(request) else AddNodes(*request)
+
+    def settle(self):
+        cause = self.random.choice((Cause.DONE, Cause.DONE, Cause.FATAL, Cause.SNOOZED, Cause.CRASH))
+        return SettleTasks(b"w1", (SettleItem(*self.ref()[:2], int(cause), b"\x01", delay_ms=0),))
+
+    def command(self):
+        random, target = self.random, task_id(self.number())
+        makers = [self.part] * 3 + [self.settle] * 3
+        makers += [
+            lambda: RecordStep(self.ref(), b""),
+            lambda: WaitForStep(self.ref(), random.choice((SLEEP, CALL, SIGNAL)), random.choice((-1, 0, 15))),
+            lambda: AddSignal(target, "name", task_id(self.number()), b""),
+            lambda: CancelTask(target, random.random() < 0.5),
+            lambda: RetryTask(target, -1),
+            lambda: ChangeTask(target, random.choice((None, 7)), random.random() < 0.5),
+            lambda: DeleteTasks(tuple(task_id(self.number()) for _ in range(8))),
+            lambda: SubmitTasks((self.task(self.number()),)),
+        ]
+        return random.choice(makers)()
+
+
+@pytest.mark.parametrize("seed", range(15))
+def test_the_invariants_hold_and_everything_can_be_deleted(seed, monkeypatch):
+    monkeypatch.setattr(passes, "SLICE_MEMBERS_MAX", 1)
+    monkeypatch.setattr(passes, "ENTRY_WORK_MAX", 3)
+    monkeypatch.setattr(submit, "STAGING_MS", 100)
+    broker = Workflows(capacity=1_000)
+    requests = Requests(seed, broker)
+    for entry in range(ENTRIES):
+        broker.now_ms += 10
+        broker.apply(Tick(), *[requests.command() for _ in range(3)])
+        for number in broker.running():
+            broker.payload(number)
+        for task in broker.machine.state.live_tasks.values():
+            assert broker.machine.wait_reason(task)
+        if entry % 20 == 0:
+            broker.node = broker.node.restart()
+    assert broker.replay().machine.digest() == broker.machine.digest()
+
+    for _ in range(2):  # an error handler may start in the first round
+        stored = (*broker.machine.state.live_tasks, *broker.node.rows.tables[Table.ENDED])
+        broker.apply(*[CancelTask(one, True) for one in stored], DeleteTasks(stored))
+        broker.drain_agenda()
+    assert not broker.machine.state.live_tasks
+    assert not broker.node.rows.tables[KV_TABLE]
