@@ -1,4 +1,4 @@
-"""Signatures, chains and groups: immutable descriptions of work that can be sent any number of times.
+"""Signatures, chains and groups: descriptions of work that can be sent any number of times.
 
 handle = (fetch.s(url) | parse.s() | store.s(table="pages")).send()
 handle = (group(resize.s(path) for path in paths) | make_album.s()).send()
@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar, overload
 from uuid import UUID
 
 from tq import ids, limits
@@ -68,15 +68,22 @@ _Fields = dict[Target, tuple[Any, ...]]
 class Workflow(ABC, Generic[R_co]):
     """A signature, chain or group whose result is R."""
 
-    __slots__ = ()
+    __slots__ = ("_handlers",)
+    _handlers: tuple[Signature[Any], ...]
 
     def __or__(self, other: Workflow[R]) -> Composition[R]:
         """Return the chain of both."""
         return chain(self, other)
 
-    def on_error(self, handler: Signature[Any]) -> Composition[R_co]:
-        """Return a workflow that sends `handler` each time it fails. Its input is the failed task's id."""
-        return Composition(CHAIN, (self,), _checked_handler(handler))
+    def on_error(self, handler: Signature[Any]) -> Self:
+        """Send `handler`, with the failed task's id as its input, each time this fails.
+
+        As in Celery, this changes the workflow and returns it.
+        """
+        if not isinstance(handler, Signature) or handler._handlers or handler is self:
+            raise BadRequest(f"on_error needs one call, such as alert.s(), not {handler!r:.80}")
+        self._handlers += (handler,)
+        return self
 
     def send(self) -> Handle[R_co]:
         """Submit the workflow, whole or not at all. Raises the same errors as a task's `send`."""
@@ -90,7 +97,18 @@ class Workflow(ABC, Generic[R_co]):
 
     def to_node(self) -> Node:
         """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit."""
-        return self._node({}, has_input=False)
+        return self._guarded_node({}, has_input=False)
+
+    def _guarded_node(self, fields: _Fields, *, has_input: bool) -> Node:
+        """Add the error handlers. Only a chain or group can have one, and only one."""
+        node = self._node(fields, has_input=has_input)
+        for handler in self._handlers:
+            if isinstance(node, Call):
+                node = Composite(CHAIN, (node,), result_ttl_ms=node.task.result_ttl_ms)
+            elif node.on_error is not None:
+                node = node._replace(role=CHAIN, members=(node._replace(task_id=b""),))
+            node = node._replace(on_error=handler._node(fields, has_input=True))
+        return node
 
     @property
     @abstractmethod
@@ -137,6 +155,7 @@ class Signature(Workflow[R_co]):
         takes_input: bool,
     ) -> None:
         """Raises BadRequest if the arguments fit neither with a previous result nor without one."""
+        self._handlers = ()
         self._target = target
         self._payload = payload
         self._takes_input = takes_input
@@ -149,12 +168,16 @@ class Signature(Workflow[R_co]):
             raise BadRequest(self._with_input if fits_input else self._alone)
 
     def send(self) -> Handle[R_co]:
-        """Submit the call as an ordinary task."""
+        """Submit the call as an ordinary task or, if it has an error handler, as a chain."""
+        if self._handlers:
+            return super().send()
         (task_id,) = self._target.app.submit_specs([self._new_spec()])
         return self._handle(self._target.app, task_id)
 
     async def asend(self) -> Handle[R_co]:
         """`send` for async code."""
+        if self._handlers:
+            return await super().asend()
         (task_id,) = await self._target.app.asubmit_specs([self._new_spec()])
         return self._handle(self._target.app, task_id)
 
@@ -182,6 +205,8 @@ class Signature(Workflow[R_co]):
         return Task.from_spec(self._new_spec()._replace(expires_at_ms=0))
 
     def _new_spec(self) -> TaskSpec:
+        if self._handlers:
+            raise BadRequest(f"{self!r} has an error handler, so it can be sent only as a workflow")
         spec = self._node({}, has_input=False).task
         return spec if spec.task_id else spec._replace(task_id=self._target.app.new_ids(1)[0])
 
@@ -213,13 +238,13 @@ class Signature(Workflow[R_co]):
 class Composition(Workflow[R_co]):
     """A chain or group. `chain`, `group` and `|` create one."""
 
-    __slots__ = ("_depth", "_handler", "_members", "_result_ttl_ms", "_role", "_task_id")
+    __slots__ = ("_depth", "_members", "_result_ttl_ms", "_role", "_task_id")
 
     def __init__(
         self,
         role: int,
         members: tuple[Workflow[Any], ...],
-        handler: Signature[Any] | None = None,
+        handlers: tuple[Signature[Any], ...] = (),
         task_id: bytes = b"",
         result_ttl_ms: int = 0,
     ) -> None:
@@ -231,16 +256,9 @@ class Composition(Workflow[R_co]):
             raise too_deep_error()
         self._role = role
         self._members = members
-        self._handler = handler
+        self._handlers = handlers
         self._task_id = task_id
         self._result_ttl_ms = result_ttl_ms
-
-    def on_error(self, handler: Signature[Any]) -> Composition[R_co]:
-        if self._handler is None:
-            members, role = self._members, self._role
-        else:  # both handlers run
-            members, role = (Composition(self._role, self._members, self._handler),), CHAIN
-        return Composition(role, members, _checked_handler(handler), self._task_id, self._result_ttl_ms)
 
     def options(
         self, *, task_id: str | UUID | None = None, result_ttl: Duration | None = None
@@ -252,7 +270,7 @@ class Composition(Workflow[R_co]):
         """
         ttl_ms = Task("workflow", result_ttl=result_ttl).spec_with(b"").result_ttl_ms
         own_id = self._task_id if task_id is None else ids.from_text(task_id)
-        return Composition(self._role, self._members, self._handler, own_id, ttl_ms or self._result_ttl_ms)
+        return Composition(self._role, self._members, self._handlers, own_id, ttl_ms or self._result_ttl_ms)
 
     @property
     def has_raw_result(self) -> bool:
@@ -260,23 +278,20 @@ class Composition(Workflow[R_co]):
 
     def _links(self) -> tuple[Workflow[Any], ...]:
         """Return what it adds to an enclosing chain. A plain chain adds its members, and so no depth."""
-        is_plain = self._handler is None and not self._task_id and not self._result_ttl_ms
+        is_plain = not self._handlers and not self._task_id and not self._result_ttl_ms
         return self._members if self._role == CHAIN and is_plain else (self,)
 
     def _node(self, fields: _Fields, *, has_input: bool) -> Composite:
         is_chain = self._role == CHAIN
         members = tuple(
-            member._node(fields, has_input=has_input or (is_chain and position > 0))
+            member._guarded_node(fields, has_input=has_input or (is_chain and position > 0))
             for position, member in enumerate(self._members)
         )
-        handler = None if self._handler is None else self._handler._node(fields, has_input=True)
-        return Composite(self._role, members, handler, self._task_id, self._result_ttl_ms)
+        return Composite(self._role, members, None, self._task_id, self._result_ttl_ms)
 
     def _targets(self) -> Iterator[Target]:
-        for member in self._members:
+        for member in self._members or self._handlers:
             yield from member._targets()
-        if self._handler is not None:
-            yield from self._handler._targets()
 
     def _result_targets(self) -> Iterator[Target]:
         for member in self._members[-1:] if self._role == CHAIN else self._members:
@@ -332,12 +347,6 @@ def _checked_members(role: int, given: tuple[Any, ...]) -> tuple[Workflow[Any], 
         if type(member) is not Signature:
             check_workflow(member, f"member {position + 1} of the {NAME_OF_ROLE[role]}")
     return members
-
-
-def _checked_handler(handler: object) -> Signature[Any]:
-    if not isinstance(handler, Signature):
-        raise BadRequest(f"on_error needs one call, such as alert.s(), not {handler!r:.80}")
-    return handler
 
 
 def _evaluate(

@@ -149,6 +149,17 @@ def test_a_group_larger_than_one_request_is_joined_once(tq_app):
     assert handle.progress() == (1, 1)
 
 
+@pytest.mark.parametrize("build", [lambda: fragile.s(2), lambda: constant.s() | fragile.si(2)])
+def test_on_error_works_as_a_statement(tq_app, build):
+    broken.add(2)
+    flow = build()
+    flow.on_error(alert.s())
+    flow.send()
+
+    tq_app.drain()
+    assert [sent.result for sent in tq_app.tasks(alert)] == ["mail"]
+
+
 def test_a_failed_workflow_alerts_and_resumes_from_the_failed_member(tq_app):
     broken.add(2)
     flow = group(fragile.s(n) for n in range(3)) | total.s()
