@@ -257,7 +257,7 @@ def test_swagger_ui_is_served_entirely_by_the_broker() -> None:
     async def scenario() -> None:
         async with scripted() as server:
             page = await server.http.get("/docs")
-            assets = [await server.http.get(path) for path in re.findall(r'"(/docs/[^"]+)"', page.text)]
+            assets = [await server.http.get(f"/{path}") for path in re.findall(r'"(docs/[^"]+)"', page.text)]
             assert (await server.http.get("/docs/other.js")).status_code == 404
 
         assert page.headers["content-type"] == "text/html; charset=utf-8"
