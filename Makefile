@@ -32,8 +32,9 @@ PYTEST_SERIAL := PYTHONHASHSEED=0 PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pyte
 PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 FAST_TIERS := tests/integration tests/unit tests/static
 # Coverage slows tests two to four times, and these repeat lines that other tests cover. Longest first.
-WITHOUT_COVERAGE := $(BROWSER_TESTS) tests/faults tests/system/broker/replication tests/system/e2e \
-  tests/system/proxies tests/system/broker/api/rest tests/integration/scenarios tests/unit/sim tests/static
+WITHOUT_COVERAGE := tests/system/e2e $(BROWSER_TESTS) tests/faults tests/system/broker/api/rest \
+  tests/system/broker/replication tests/system/proxies tests/system/deploy tests/integration/scenarios tests/unit/sim \
+  $(addprefix tests/unit/broker/machine/test_workflow_,model.py requests.py) tests/static
 WITH_COVERAGE := tests/system tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
 COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 # These need 100 % branch coverage.

@@ -111,8 +111,8 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
     settings = tmp_path / "schemathesis.toml"
     settings.write_text(
         '[checks.not_a_server_error]\nexpected-statuses = ["2xx", "3xx", "4xx", 501]\n'
-        # JSON Schema cannot describe cron expressions and time zones.
-        '[[operations]]\ninclude-name = "PUT /api/v1/schedules/{name}"\n'
+        # JSON Schema cannot describe cron expressions, time zones or the order of two times.
+        '[[operations]]\ninclude-name = ["PUT /api/v1/schedules/{name}", "GET /api/v1/search"]\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400]\n'
         # Nor can it describe the rules between a workflow's members, or which tasks take signals.
         '[[operations]]\ninclude-name = ["POST /api/v1/workflows", "POST /api/v1/tasks/{task_id}/signals"]\n'
