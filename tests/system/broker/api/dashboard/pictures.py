@@ -70,7 +70,9 @@ def work(site: Site) -> str:
     )
     client.submit_tasks([Task("echo", b"", queue="mail", delay="2h") for _ in range(12)])
     client.pause_queue("newsletter", "the provider is down until 17:00")
-    client.submit_tasks([Task("echo", b"", queue="newsletter", priority="low") for _ in range(40)])
+    client.submit_tasks(
+        [Task("echo", b"reader %d" % (4000 + n), queue="newsletter", priority="low") for n in range(40)]
+    )
     site.wait_for_status("dead_letter", *failed)
     eventually(lambda: client.stats().completed_count >= MAILS, "the mails are not sent")
     return failed[-1]
