@@ -21,13 +21,18 @@ class Outcome(StrEnum):
 
 
 class TqError(Exception):
-    """An internal error occurred in tq."""
+    """An internal error occurred in tq.
+
+    It is also the base class of every error that a request can fail with.
+    """
 
     code = "INTERNAL"
     outcome = Outcome.UNKNOWN
 
     def __init__(self, text: str = "", *, retry_after_ms: int = 0, leader: str = "") -> None:
-        """retry_after_ms: suggested retry delay, or 0. leader: the leader's host:port, if known."""
+        """retry_after_ms: suggested retry delay, or 0.
+        leader: the leader's host:port, if known.
+        """
         super().__init__(text or (type(self).__doc__ or "").strip().splitlines()[0])
         self.retry_after_ms = retry_after_ms
         self.leader = leader

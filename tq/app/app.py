@@ -348,7 +348,10 @@ class App:
     # Middleware and hooks
 
     def middleware(self, layer: Middleware) -> Middleware:
-        """Add a middleware. The first one added is the outermost; see `tq.app.middleware`."""
+        """Add a middleware. The first one added is the outermost.
+
+        It is called as `layer(call, ctx)`. An `async def` wraps async tasks, and a `def` sync ones.
+        """
         if inspect.iscoroutinefunction(layer) or inspect.iscoroutinefunction(type(layer).__call__):
             self.async_middleware.append(cast("AsyncMiddleware", layer))
         else:

@@ -37,14 +37,16 @@ class AppSchedules:
         return self._app.client.schedules.set(name, call.to_template(), **options)
 
     async def aset(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+        """`set` for async code."""
         options = _with_defaults(call, options)
         return await self._app.async_client.schedules.set(name, call.to_template(), **options)
 
     def get(self, name: str) -> ScheduleInfo:
-        """Raises ScheduleNotFound, as do `pause`, `resume` and `trigger`."""
+        """Return a schedule. Raises ScheduleNotFound, as do `pause`, `resume` and `trigger`."""
         return self._app.client.schedules.get(name)
 
     async def aget(self, name: str) -> ScheduleInfo:
+        """`get` for async code."""
         return await self._app.async_client.schedules.get(name)
 
     def list(self) -> builtins.list[ScheduleInfo]:
@@ -52,18 +54,23 @@ class AppSchedules:
         return self._app.client.schedules.list()
 
     async def alist(self) -> builtins.list[ScheduleInfo]:
+        """`list` for async code."""
         return await self._app.async_client.schedules.list()
 
     def pause(self, name: str) -> ScheduleInfo:
+        """Stop submitting runs."""
         return self._app.client.schedules.pause(name)
 
     async def apause(self, name: str) -> ScheduleInfo:
+        """`pause` for async code."""
         return await self._app.async_client.schedules.pause(name)
 
     def resume(self, name: str) -> ScheduleInfo:
+        """Continue with the next due time. Those during the pause are not made up."""
         return self._app.client.schedules.resume(name)
 
     async def aresume(self, name: str) -> ScheduleInfo:
+        """`resume` for async code."""
         return await self._app.async_client.schedules.resume(name)
 
     def trigger(self, name: str) -> Handle[Any]:
@@ -71,6 +78,7 @@ class AppSchedules:
         return self._app.handle(self._app.client.schedules.trigger(name))
 
     async def atrigger(self, name: str) -> Handle[Any]:
+        """`trigger` for async code."""
         return self._app.handle(await self._app.async_client.schedules.trigger(name))
 
     def delete(self, name: str) -> bool:
@@ -78,6 +86,7 @@ class AppSchedules:
         return self._app.client.schedules.delete(name)
 
     async def adelete(self, name: str) -> bool:
+        """`delete` for async code."""
         return await self._app.async_client.schedules.delete(name)
 
 

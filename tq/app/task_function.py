@@ -110,7 +110,7 @@ class Sender(Generic[P, R]):
     def send_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Serialize the call now and submit it if the current database transaction commits.
 
-        Needs a framework integration; see `App.submit_on_commit`.
+        Needs a framework integration, such as `tq.integrations.django`.
         """
         return self._app.submit_on_commit(self.prepare(*args, **kwargs))
 

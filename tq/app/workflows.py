@@ -182,7 +182,7 @@ class Signature(Workflow[R_co]):
         return self._handle(self._target.app, task_id)
 
     def send_on_commit(self) -> Handle[R_co]:
-        """Submit the call if the current database transaction commits; see `App.submit_on_commit`."""
+        """Submit the call if the current database transaction commits, as a task's `send_on_commit` does."""
         from tq.app.task_function import Prepared  # deferred: it imports this module
 
         definition = self._target.definition

@@ -36,7 +36,7 @@ class AsyncSchedules:
         return await self._change(SetSchedule(schedule_spec(name, task, **options)))
 
     async def get(self, name: str) -> ScheduleInfo:
-        """Raises ScheduleNotFound."""
+        """Return a schedule. Raises ScheduleNotFound."""
         page = cast(SchedulePage, await self._call(ListSchedules(name, 1)))
         if not page.schedules or page.schedules[0].name != name:
             raise ScheduleNotFound(f"no schedule is named {name!r}")

@@ -35,7 +35,7 @@ class ScheduleOptions(TypedDict, total=False):
 
 
 class RunInfo(NamedTuple):
-    """`status` is the task's, or None if it has been deleted."""
+    """One run of a schedule. `status` is the task's, or None if it has been deleted."""
 
     task_id: str
     due_at: datetime | None

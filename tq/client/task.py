@@ -76,7 +76,7 @@ class Task:
         fair_by: str = "",
         debounce: DebounceLike | None = None,
     ) -> None:
-        """As `AsyncClient.submit_task`. Raises BadRequest naming the field, PayloadTooLarge."""
+        """The arguments are those of `Client.submit_task`. Raises BadRequest or PayloadTooLarge."""
         self._spec = task_spec(
             task_type,
             payload,

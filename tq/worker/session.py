@@ -40,22 +40,32 @@ CHANGE_DELAY_SECONDS = 0.1
 
 
 class SessionListener(Protocol):
-    """Called on the session's thread."""
+    """Receives the events of a `Session`, on the session's thread."""
 
-    def on_delivery(self, delivery: Delivery) -> None: ...
+    def on_delivery(self, delivery: Delivery) -> None:
+        """A task was leased to this worker. Settle it with the key `(delivery.task_id, delivery.token)`."""
 
     def on_cancelled(self, key: LeaseKey) -> None:
-        """The lease must still be settled, to free its slot."""
+        """The task must stop. Its lease must still be settled, to free its slot."""
 
-    def on_lease_lost(self, key: LeaseKey) -> None: ...
+    def on_lease_lost(self, key: LeaseKey) -> None:
+        """The lease ended during a disconnection, so the task may be running elsewhere."""
 
-    def on_drain(self) -> None: ...
+    def on_drain(self) -> None:
+        """An operator asked this worker to finish its tasks and exit."""
 
-    def on_refused(self, error: BaseException) -> None: ...
+    def on_refused(self, error: BaseException) -> None:
+        """The broker rejected this worker, for example for its API key. The session does not reconnect."""
 
 
 class Session:
-    """Give `run` a thread of its own, and call `configure`, `settle` and `stop` from any other."""
+    """A worker's connection, for frameworks that run tasks themselves. It takes every type in its queues.
+
+    Give `run` a thread of its own, and call `configure`, `settle` and `stop` from any other.
+
+    dialing: the connection settings, such as those from `App.dialing()`.
+    worker_id: if empty, the host name and process id.
+    """
 
     def __init__(self, dialing: Dialing, worker_id: str, listener: SessionListener) -> None:
         host, self._pid = socket.gethostname(), os.getpid()

@@ -45,6 +45,7 @@ class Stream(Generic[_Item]):
     """Delivers items to a callback or, without one, queues them for `get` and iteration.
 
     It outlives reconnects and failovers, until it or its client is closed.
+
     error: the rejection that ended it, such as PermissionDenied, or None.
     dropped: the number of items discarded because the queue was full.
     """
