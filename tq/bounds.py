@@ -5,9 +5,12 @@ They are plain data: `tq.protocol.schemas` turns them into validators. Construct
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple, TypeAlias
+from enum import Enum, auto
+from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
 
 from tq import limits
+
+_Marker = TypeVar("_Marker")
 
 
 class Bounds(NamedTuple):
@@ -39,9 +42,45 @@ class Since(NamedTuple):
     """The protocol version that added a field. Such fields are left out while they all have their defaults.
 
     An older broker would ignore the field, so the sender of a request that sets it raises Unsupported.
+
+    cluster_version: for a task option, the first cluster version whose log may contain it.
     """
 
     version: int
+    cluster_version: int = 1
+
+
+class OptionKind(Enum):
+    """The kind of value that a task option holds. It selects the converter in each API."""
+
+    PLAIN = auto()
+    """A number, string or flag, which needs no conversion."""
+    DURATION = auto()
+    TIMESTAMP = auto()
+    IDS = auto()
+    RETRY = auto()
+    METADATA = auto()
+    FLOW = auto()
+    """Combines several arguments of each API."""
+
+
+class Option(NamedTuple):
+    """Marks a field of `TaskSpec` as a task option; see `tq.task_options`.
+
+    name: its public name, as in the Python client.
+    shortest_ms: the least that a duration may be when it is given.
+    label: replaces the name in errors.
+    """
+
+    name: str
+    kind: OptionKind = OptionKind.PLAIN
+    shortest_ms: int = 1
+    label: str = ""
+
+
+def marker_of(hint: Any, cls: type[_Marker]) -> _Marker | None:
+    """Return the outermost `Annotated` marker of this class, if any."""
+    return next((each for each in reversed(getattr(hint, "__metadata__", ())) if type(each) is cls), None)
 
 
 UUID_BOUNDS = Bounds(16, 16)

@@ -67,7 +67,7 @@ def duration_ms(value: Duration, name: str, *, allow_past: bool = False) -> int:
         raise BadRequest(f"{name} is {value!r}; a duration is {_EXAMPLES}")
     if not (-DURATION_MS_MAX if allow_past else 0) <= ms <= DURATION_MS_MAX:
         raise BadRequest(f"{name} is {value!r}; a duration is from 0 to 100 years")
-    return max(round(ms), 1) if ms > 0 else 0
+    return (round(ms) or 1) if ms > 0 else 0
 
 
 def duration_s(value: Duration, name: str) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Since, Uuid
+from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Option, OptionKind, Since, Uuid
 from tq.limits import PAYLOAD_BYTES_MAX as PAYLOAD_BYTES_MAX
 from tq.retry import DEFAULT_RETRY, DelayMs, RetryPolicy
 
@@ -43,6 +43,8 @@ LimitSize: TypeAlias = Annotated[int, Bounds(0, LIMIT_SIZE_MAX)]
 RatePeriodMs: TypeAlias = Annotated[int, Bounds(1, RATE_PERIOD_MS_MAX)]
 RateBurst: TypeAlias = Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
 ErrorText: TypeAlias = Annotated[str, Bounds(0, ERROR_CHARS_MAX, multiline=True, truncate=True)]
+_Dependencies: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, DEPENDENCIES_MAX, distinct=True)]
+_SINCE_2 = Since(2, cluster_version=2)
 
 
 class Priority(IntEnum):
@@ -160,20 +162,21 @@ class TaskSpec(NamedTuple):
     task_id: Uuid
     task_type: Name
     payload: bytes = b""
-    queue: Name = DEFAULT_QUEUE
-    priority: PriorityValue = DEFAULT_PRIORITY
-    schedule_at_ms: EpochMs = 0
-    delay_ms: DelayMs = 0
-    timeout_ms: TimeoutMs = DEFAULT_TIMEOUT_MS
-    max_retries: Annotated[int, Bounds(0, RETRIES_MAX)] = DEFAULT_MAX_RETRIES
-    retry: RetryPolicy | None = None
-    dependencies: Annotated[tuple[Uuid, ...], Bounds(0, DEPENDENCIES_MAX, distinct=True)] = ()
-    expires_at_ms: EpochMs = 0
-    unique_key: Annotated[str, Bounds(0, UNIQUE_KEY_CHARS_MAX)] = ""
-    unique_ttl_ms: DelayMs = 0
-    metadata: dict[str, str] = {}  # noqa: RUF012  never mutated; sharing it saves an allocation per task
-    result_ttl_ms: Annotated[DelayMs, Since(2)] = 0
-    flow: Annotated[FlowSpec | None, Since(2)] = None
+    queue: Annotated[Name, Option("queue")] = DEFAULT_QUEUE
+    priority: Annotated[PriorityValue, Option("priority")] = DEFAULT_PRIORITY
+    schedule_at_ms: Annotated[EpochMs, Option("schedule_at", OptionKind.TIMESTAMP)] = 0
+    delay_ms: Annotated[DelayMs, Option("delay", OptionKind.DURATION, shortest_ms=0)] = 0
+    timeout_ms: Annotated[TimeoutMs, Option("timeout", OptionKind.DURATION)] = DEFAULT_TIMEOUT_MS
+    max_retries: Annotated[int, Bounds(0, RETRIES_MAX), Option("max_retries")] = DEFAULT_MAX_RETRIES
+    retry: Annotated[RetryPolicy | None, Option("retry", OptionKind.RETRY)] = None
+    dependencies: Annotated[_Dependencies, Option("dependencies", OptionKind.IDS)] = ()
+    expires_at_ms: Annotated[EpochMs, Option("expires_at", OptionKind.TIMESTAMP)] = 0
+    unique_key: Annotated[str, Bounds(0, UNIQUE_KEY_CHARS_MAX), Option("unique_key")] = ""
+    unique_ttl_ms: Annotated[DelayMs, Option("unique_ttl", OptionKind.DURATION)] = 0
+    # The default is never mutated; sharing it saves an allocation per task.
+    metadata: Annotated[dict[str, str], Option("metadata", OptionKind.METADATA)] = {}  # noqa: RUF012
+    result_ttl_ms: Annotated[DelayMs, Option("result_ttl", OptionKind.DURATION), _SINCE_2] = 0
+    flow: Annotated[FlowSpec | None, Option("flow", OptionKind.FLOW, label="flow control"), _SINCE_2] = None
 
     @property
     def retry_policy(self) -> RetryPolicy:

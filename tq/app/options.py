@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from typing import Literal, Protocol, TypeAlias, TypedDict
+from typing import Any, Literal, Protocol, TypeAlias, TypedDict
 from uuid import UUID
 
 from tq.app.hints import CELERY_OPTIONS, warn_once
@@ -16,6 +16,7 @@ from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.retry import CUSTOM_DELAYS_MAX, STRATEGIES, RetryPolicy
 from tq.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE
+from tq.task_options import OPTIONS
 
 
 @dataclass(frozen=True)
@@ -62,49 +63,42 @@ class HasId(Protocol):
     def id(self) -> str: ...
 
 
-class OptionChanges(TypedDict, total=False):
-    """Keyword arguments of `.options(...)`. See `SubmitOptions`."""
+class _SharedOptions(TypedDict, total=False):
+    """The options that `@app.task(...)` and `.options(...)` take with the same types."""
 
-    delay: Duration | None
-    schedule_at: Timestamp | None
-    priority: PriorityLike
     queue: str
-    timeout: Duration | None
+    priority: PriorityLike
     max_retries: int
+    timeout: Duration | None
     retry: RetryLike | None
-    unique_key: str
     unique_ttl: Duration | None
-    expires: Duration | Timestamp | None
-    dependencies: Sequence[str | UUID | HasId]
-    metadata: Mapping[str, str] | None
-    task_id: str | UUID | None
     result_ttl: Duration | None
     concurrency: ConcurrencyLike | None
     rate: RateLike | None
     fair_by: str
     debounce: DebounceLike | None
     unique: str | None
+
+
+class OptionChanges(_SharedOptions, total=False):
+    """Keyword arguments of `.options(...)`. See `SubmitOptions`."""
+
+    delay: Duration | None
+    schedule_at: Timestamp | None
+    unique_key: str
+    expires: Duration | Timestamp | None
+    dependencies: Sequence[str | UUID | HasId]
+    metadata: Mapping[str, str] | None
+    task_id: str | UUID | None
 
 
 ExceptionTypes: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
 
 
-class TaskDefaults(TypedDict, total=False):
+class TaskDefaults(_SharedOptions, total=False):
     """Keyword arguments of `@app.task(...)` that `.options(...)` can override."""
 
-    queue: str
-    priority: PriorityLike
-    max_retries: int
-    timeout: Duration | None
-    retry: RetryLike | None
-    unique_ttl: Duration | None
     expires: Duration | None
-    result_ttl: Duration | None
-    concurrency: ConcurrencyLike | None
-    rate: RateLike | None
-    fair_by: str
-    debounce: DebounceLike | None
-    unique: str | None
 
 
 class TaskOptions(TaskDefaults, total=False):
@@ -169,32 +163,25 @@ class SubmitOptions:
 
         Keys depend on the arguments, so `KeyTemplates.apply` adds them. The task type stands in for `unique`.
         """
-        unique_key = self.unique_key or ("" if self.unique is None else task_type)
-        if isinstance(self.dependencies, str) or not isinstance(self.dependencies, Iterable):
-            raise BadRequest(
-                f"dependencies must be a list of task ids or handles, not {self.dependencies!r:.80}"
-            )
-        return Task(
-            task_type,
-            payload,
-            self.priority,
-            task_id=self.task_id or new_id,
-            queue=self.queue,
-            schedule_at=self.schedule_at,
-            delay=self.delay,
-            timeout=self.timeout,
-            max_retries=self.max_retries,
-            retry=self.retry,
-            dependencies=[_id_text(each) for each in self.dependencies],
-            expires_at=_expiry(self.expires, clock.now_ms()),
-            unique_key=unique_key,
-            unique_ttl=self.unique_ttl if unique_key else None,
-            metadata=self.metadata or {},
-            result_ttl=self.result_ttl,
-        )
+        given: dict[str, Any] = {"task_id": self.task_id or new_id}
+        for name, default in _FORWARDED:
+            if (value := getattr(self, name)) is not default:
+                given[name] = value
+        if "dependencies" in given:
+            given["dependencies"] = _dependency_ids(self.dependencies)
+        if self.expires is not None:
+            given["expires_at"] = _expiry(self.expires, clock.now_ms())
+        if not self.unique_key:
+            if self.unique is None:
+                given.pop("unique_ttl", None)
+            else:
+                given["unique_key"] = task_type
+        return Task(task_type, payload, **given)
 
 
 OPTION_NAMES = frozenset(field.name for field in fields(SubmitOptions))
+_FORWARDED = tuple((field.name, field.default) for field in fields(SubmitOptions) if field.name in OPTIONS)
+"""The name and default of each option that `Task` takes under the same name."""
 
 
 def check_options(options: Mapping[str, object]) -> None:
@@ -216,5 +203,7 @@ def _expiry(expires: Duration | Timestamp | None, from_ms: int) -> Timestamp | N
     return from_epoch_ms(from_ms + duration_ms(expires, "expires"))
 
 
-def _id_text(task: str | UUID | HasId) -> str:
-    return str(task) if isinstance(task, str | UUID) else task.id
+def _dependency_ids(tasks: Sequence[str | UUID | HasId]) -> list[str]:
+    if isinstance(tasks, str) or not isinstance(tasks, Iterable):
+        raise BadRequest(f"dependencies must be a list of task ids or handles, not {tasks!r:.80}")
+    return [str(task) if isinstance(task, str | UUID) else task.id for task in tasks]

@@ -22,12 +22,12 @@ from tq.task import (
     NAME_CHARS_MAX,
     PAYLOAD_BYTES_MAX,
     RETRIES_MAX,
-    TIMEOUT_MS_MAX,
     UNIQUE_KEY_CHARS_MAX,
     FlowSpec,
     Priority,
     TaskSpec,
 )
+from tq.task_options import OPTIONS, RULES
 
 
 class HasPolicy(Protocol):
@@ -41,8 +41,12 @@ PriorityLike: TypeAlias = int | str
 RetryLike: TypeAlias = RetryPolicy | HasPolicy | Sequence[Duration]
 """A policy, an object that provides one, or a list of delays."""
 
+_RANGES_MS = {name: (option.shortest_ms, option.high) for name, option in OPTIONS.items()}
+_RANGES_MS["retry"] = 0, DELAY_MS_MAX  # of each delay in a list
+_RULES = tuple((rule.option.position, rule) for rule in RULES)
 _NO_METADATA: Mapping[str, str] = {}
 _NO_ID = b""
+_new_tuple = tuple.__new__
 _NORMAL = Priority.NORMAL
 """The default argument, compared by identity to skip validation."""
 
@@ -173,29 +177,33 @@ def task_spec(
         )
     if type(max_retries) is not int or not 0 <= max_retries <= RETRIES_MAX:
         raise BadRequest(f"max_retries is {max_retries!r}; it must be a number from 0 to {RETRIES_MAX}")
-    if schedule_at is not None and delay is not None:
-        raise BadRequest("schedule_at and delay are both given; use only one")
-    if unique_ttl is not None and not unique_key:
-        raise BadRequest("unique_ttl is given without a unique_key")
-    return TaskSpec(
+    # In field order: keywords, or TaskSpec's own constructor, would slow every submit.
+    fields = (
         task_id,
         task_type,
         payload,
         queue,
         DEFAULT_PRIORITY if priority is _NORMAL else priority_number(priority),
         0 if schedule_at is None else to_epoch_ms(schedule_at, "schedule_at"),
-        0 if delay is None else _bounded_ms(delay, "delay", 0, DELAY_MS_MAX),
-        DEFAULT_TIMEOUT_MS if timeout is None else _bounded_ms(timeout, "timeout", 1, TIMEOUT_MS_MAX),
+        0 if delay is None else _option_ms(delay, "delay"),
+        DEFAULT_TIMEOUT_MS if timeout is None else _option_ms(timeout, "timeout"),
         max_retries,
         None if retry is None else _policy(retry),
         _dependencies(dependencies) if dependencies else (),
         0 if expires_at is None else to_epoch_ms(expires_at, "expires_at"),
         _unique_key(unique_key) if unique_key else "",
-        0 if unique_ttl is None else _bounded_ms(unique_ttl, "unique_ttl", 1, DELAY_MS_MAX),
+        0 if unique_ttl is None else _option_ms(unique_ttl, "unique_ttl"),
         _metadata(metadata) if metadata else {},
-        0 if result_ttl is None else _bounded_ms(result_ttl, "result_ttl", 1, DELAY_MS_MAX),
+        0 if result_ttl is None else _option_ms(result_ttl, "result_ttl"),
         flow,
     )
+    spec = _new_tuple(TaskSpec, fields)
+    # A delay of 0 is stored like no delay, but it counts as given.
+    given = fields if delay is None or spec.delay_ms else spec._replace(delay_ms=1)
+    for position, rule in _RULES:
+        if given[position] and not rule.allows(given):
+            raise BadRequest(f"{rule.option.name} {rule.problem(rule.other.name)}")
+    return spec
 
 
 def priority_number(priority: PriorityLike) -> int:
@@ -214,10 +222,12 @@ def _bytes(payload: object) -> bytes:
     raise BadRequest(f"payload is a {type(payload).__name__}; it must be bytes (encode text first)")
 
 
-def _bounded_ms(value: Duration, field: str, low_ms: int, high_ms: int) -> int:
-    ms = duration_ms(value, field, allow_past=field == "delay")
+def _option_ms(value: Duration, name: str) -> int:
+    """Convert a duration of the option with this name."""
+    low_ms, high_ms = _RANGES_MS[name]
+    ms = duration_ms(value, name, allow_past=name == "delay")
     if not low_ms <= ms <= high_ms:
-        raise BadRequest(f"{field} is {value!r}; it must be from {low_ms} ms to {high_ms // 86_400_000} days")
+        raise BadRequest(f"{name} is {value!r}; it must be from {low_ms} ms to {high_ms // 86_400_000} days")
     return ms
 
 
@@ -227,7 +237,7 @@ def _policy(retry: RetryLike) -> RetryPolicy:
     if isinstance(retry, (list, tuple)):
         if not 1 <= len(retry) <= CUSTOM_DELAYS_MAX:
             raise BadRequest(f"retry has {len(retry)} delays; it takes 1 to {CUSTOM_DELAYS_MAX}")
-        delays = tuple(_bounded_ms(delay, "retry", 0, DELAY_MS_MAX) for delay in retry)
+        delays = tuple(_option_ms(delay, "retry") for delay in retry)
         return RetryPolicy(CUSTOM, base_ms=delays[0], cap_ms=max(delays), jitter_permille=0, delays_ms=delays)
     make = getattr(retry, "policy", None)
     policy = make() if callable(make) else None

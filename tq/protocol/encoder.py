@@ -9,14 +9,14 @@ from typing import Any, get_type_hints
 import msgpack
 
 from tq import messages
-from tq.bounds import Since
+from tq.bounds import Since, marker_of
 from tq.errors import BadRequest, TqError
 from tq.messages import Push, Reply, Request
 from tq.protocol.events import HelloReceived, Welcomed
 from tq.protocol.frames import frame
 from tq.protocol.operations import TYPE_OF, FrameType
 from tq.protocol.records import Record
-from tq.protocol.schemas import marker_of, schema_of
+from tq.protocol.schemas import schema_of
 from tq.task import TaskSpec, TaskView
 
 _VIEW = schema_of(TaskView)

@@ -8,19 +8,18 @@ not, so that a client can read a newer broker whose limits are wider.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from tq import limits
-from tq.bounds import UUID_BOUNDS, Bounds, Columns
+from tq.bounds import UUID_BOUNDS, Bounds, Columns, marker_of
 from tq.messages import Push, Reply
 from tq.protocol.fields import Blob, Field, FieldError, Flag, Id, Int, Line, ListOf, Metadata, Nullable, Text
 from tq.protocol.records import Constrained, Record
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, RetryPolicy
 from tq.task import FlowSpec, TaskSpec
-
-_Marker = TypeVar("_Marker")
+from tq.task_options import RULES, Rule
 
 
 def _check_custom_delays(policy: RetryPolicy) -> None:
@@ -28,14 +27,9 @@ def _check_custom_delays(policy: RetryPolicy) -> None:
         raise FieldError(f"0 items; the custom strategy takes 1 to {CUSTOM_DELAYS_MAX}").within(".delays_ms")
 
 
-def _check_unique_key(task: TaskSpec) -> None:
-    if not task.unique_key:
-        raise FieldError("is given without a unique_key").within(".unique_ttl_ms")
-
-
-def _check_no_delay(task: TaskSpec) -> None:
-    if task.delay_ms:
-        raise FieldError("and delay_ms are both given; use only one").within(".schedule_at_ms")
+def _check_option_rule(rule: Rule, task: TaskSpec) -> None:
+    if not rule.allows(task):
+        raise FieldError(rule.problem(rule.other.field)).within(f".{rule.option.field}")
 
 
 def _check_ordered(flow: FlowSpec) -> None:
@@ -49,10 +43,10 @@ def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
         raise FieldError(f"{count} dependencies in total; 0 to {limits.BATCH_DEPENDENCIES_MAX}")
 
 
-_ROW_RULES: dict[type, dict[str, Callable[[Any], None]]] = {
-    FlowSpec: {"is_ordered": _check_ordered},
-    RetryPolicy: {"strategy": _check_custom_delays},
-    TaskSpec: {"schedule_at_ms": _check_no_delay, "unique_ttl_ms": _check_unique_key},
+_ROW_RULES: dict[type, list[tuple[str, Callable[[Any], None]]]] = {
+    FlowSpec: [("is_ordered", _check_ordered)],
+    RetryPolicy: [("strategy", _check_custom_delays)],
+    TaskSpec: [(rule.option.field, partial(_check_option_rule, rule)) for rule in RULES],
 }
 """Cross-field checks for rows nested in a request. Each runs only when the named field is non-zero."""
 _LIST_RULES: dict[type, Callable[[Any], None]] = {TaskSpec: _check_total_dependencies}
@@ -60,15 +54,10 @@ _LIST_RULES: dict[type, Callable[[Any], None]] = {TaskSpec: _check_total_depende
 
 
 @cache
-def schema_of(kind: type[tuple[Any, ...]], *, is_request: bool = False) -> Record:
+def schema_of(cls: type[tuple[Any, ...]], *, is_request: bool = False) -> Record:
     """Build the schema of a NamedTuple. Raises TypeError for an annotation that has no wire form."""
-    hints = get_type_hints(kind, include_extras=True)
-    return Record(kind, **{name: _field(hint, is_request) for name, hint in hints.items()})
-
-
-def marker_of(hint: Any, kind: type[_Marker]) -> _Marker | None:
-    """Return the outermost `Annotated` marker of this class, if any."""
-    return next((each for each in reversed(getattr(hint, "__metadata__", ())) if type(each) is kind), None)
+    hints = get_type_hints(cls, include_extras=True)
+    return Record(cls, **{name: _field(hint, is_request) for name, hint in hints.items()})
 
 
 def _field(hint: Any, is_request: bool) -> Field:
@@ -95,7 +84,7 @@ def _field(hint: Any, is_request: bool) -> Field:
     if hasattr(hint, "_fields"):
         row: Record | Constrained = schema_of(hint, is_request=is_request)
         if is_request:
-            for name, rule in _ROW_RULES.get(hint, {}).items():
+            for name, rule in _ROW_RULES.get(hint, ()):
                 row = Constrained(row, rule, given=name)
         return row
     return _scalar(hint, bounds)
@@ -120,5 +109,5 @@ def _high(bounds: Bounds, default: int) -> int:
     return default if bounds.high is None else bounds.high
 
 
-REPLIES: dict[type[Reply], Record] = {kind: schema_of(kind) for kind in get_args(Reply)}
-PUSHES: dict[type[Push], Record] = {kind: schema_of(kind) for kind in get_args(Push)}
+REPLIES: dict[type[Reply], Record] = {cls: schema_of(cls) for cls in get_args(Reply)}
+PUSHES: dict[type[Push], Record] = {cls: schema_of(cls) for cls in get_args(Push)}

@@ -10,11 +10,10 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, get_args, get_type_hints
 
-from tq.bounds import Since
+from tq.bounds import Since, marker_of
 from tq.errors import Unsupported
 from tq.messages import Request
 from tq.protocol.operations import OPERATIONS
-from tq.protocol.schemas import marker_of
 
 
 def check_supported(request: Request, version: int) -> None:

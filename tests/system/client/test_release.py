@@ -16,10 +16,10 @@ from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.support.paths import ROOT
 from tests.support.release import Release, extract_release
 from tq import Cause, Client, State, Unsupported
-from tq.bounds import Since
+from tq.bounds import Since, marker_of
 from tq.limits import PROTOCOL_VERSION
 from tq.protocol.operations import OPERATIONS
-from tq.protocol.schemas import PUSHES, REPLIES, marker_of
+from tq.protocol.schemas import PUSHES, REPLIES
 from tq.testing.memory_broker import MemoryBroker
 
 DESCRIBE = """

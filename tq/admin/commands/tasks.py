@@ -229,33 +229,29 @@ def submit(
 
     Prints the task id once the broker has stored the task durably.
     """
-    from tq.client.task import task_spec
+    from tq.client.task import Task
 
     options = options_of(context)
     start_at, delay = values.start(schedule_at) if schedule_at else (None, None)
     content = values.payload(text=payload, file=payload_file, source=source)
     with values.usage_errors():
-        spec = task_spec(
+        task = Task(
             task_type,
             content,
             DEFAULT_PRIORITY if priority is None else priority,
-            task_id=ids.from_text(task_id) if task_id else ids.new_id(),
+            task_id=task_id or None,
             queue=queue,
             schedule_at=start_at,
             delay=delay,
             timeout=timeout_seconds,
             max_retries=max_retries,
-            retry=None,
             dependencies=depends_on or (),
-            expires_at=None,
             unique_key=unique_key,
-            unique_ttl=None,
-            metadata={},
             result_ttl=result_ttl,
         )
     _explain_options(context, start_at)
     with connected_for_write(options) as client:
-        task_id = _submit(client, spec, options, is_shown=not wait)
+        task_id = _submit(client, task.spec_with(ids.new_id()), options, is_shown=not wait)
         if wait:
             _wait(client, task_id, options)
 

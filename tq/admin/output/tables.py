@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 from tq import ids
 from tq.admin.output.humanize import age, bar, decoded, duration, number, size
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, View
+from tq.bounds import OptionKind
 from tq.json_views import cause_name, iso_timestamp
 from tq.messages import (
     BackedUp,
@@ -22,6 +24,26 @@ from tq.messages import (
 )
 from tq.payloads import readable_payload, readable_result
 from tq.task import Attempt, TaskView
+from tq.task_options import REPORTED_OPTIONS
+
+_OPTIONS_WITH_ROWS = frozenset(
+    {
+        "queue",
+        "priority",
+        "schedule_at",
+        "expires_at",
+        "timeout",
+        "max_retries",
+        "retry",
+        "dependencies",
+        "metadata",
+    }
+)
+_FORMATS: dict[OptionKind, Callable[[Any], str]] = {
+    OptionKind.PLAIN: str,
+    OptionKind.DURATION: duration,
+    OptionKind.TIMESTAMP: lambda ms: iso_timestamp(ms) or "",
+}
 
 STYLES = {
     "pending": "cyan",
@@ -330,11 +352,18 @@ def _policy(task: TaskView) -> list[tuple[str, Cell]]:
     return [
         ("timeout", duration(task.timeout_ms)),
         ("retries", f"{task.retry_count} of {task.max_retries}"),
-        ("unique key", task.unique_key),
-        ("result ttl", duration(task.result_ttl_ms) if task.result_ttl_ms else ""),
+        *_other_options(task),
         ("depends on", ", ".join(ids.to_text(task_id) for task_id in task.dependencies)),
         ("metadata", ", ".join(f"{key}={value}" for key, value in sorted(task.metadata.items()))),
     ]
+
+
+def _other_options(task: TaskView) -> Iterator[tuple[str, Cell]]:
+    """Yield a row for each option that has no hand-written one."""
+    for option in REPORTED_OPTIONS:
+        if option.name not in _OPTIONS_WITH_ROWS:
+            value = getattr(task, option.field)
+            yield option.name.replace("_", " "), _FORMATS[option.kind](value) if value else ""
 
 
 def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:

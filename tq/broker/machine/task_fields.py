@@ -1,4 +1,4 @@
-"""Decodes a stored `TaskSpec`, and lists the fields added since version 1; see `DESIGN.md`."""
+"""Decodes a stored `TaskSpec`, and finds the options that a cluster version lacks; see `DESIGN.md`."""
 
 from __future__ import annotations
 
@@ -7,24 +7,20 @@ from typing import Any
 
 from tq.broker.machine.records import decode_retry_policy
 from tq.task import FlowSpec, TaskSpec
+from tq.task_options import OPTIONS
 
 _SPEC_RETRY, _SPEC_DEPENDENCIES = map(TaskSpec._fields.index, ("retry", "dependencies"))
 _SPEC_FLOW = TaskSpec._fields.index("flow")
-
-GATED_TASK_FIELDS: dict[str, tuple[int, str]] = {
-    "result_ttl_ms": (2, "result_ttl"),
-    "flow": (2, "flow control"),
-}
-"""Field -> the cluster version it needs, and the option's name for errors."""
+_GATED_OPTIONS = tuple(option for option in OPTIONS.values() if option.cluster_version > 1)
 
 
 def find_gated_field(tasks: Sequence[TaskSpec], version: int) -> tuple[int, str] | None:
-    """Return the row of a field that one of the tasks sets and this cluster version lacks, if any."""
-    for name, gate in GATED_TASK_FIELDS.items():
-        if gate[0] > version:
-            default = TaskSpec._field_defaults[name]
-            if any(getattr(task, name) != default for task in tasks):
-                return gate
+    """Return the cluster version and label of an option that a task sets and this version lacks, if any."""
+    for option in _GATED_OPTIONS:
+        if option.cluster_version > version:
+            position, default = option.position, option.default
+            if any(task[position] != default for task in tasks):
+                return option.cluster_version, option.label
     return None
 
 

@@ -1,22 +1,17 @@
 """Per-task result TTLs, and the retention pass that applies them and frees unused names."""
 
-from typing import get_type_hints
-
 import pytest
 
 from tests.integration.broker.engine.harness import spec, with_engine
 from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept, until_kept
-from tq.bounds import Since
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.machine.task_fields import GATED_TASK_FIELDS
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.errors import Unsupported
 from tq.messages import Cancel, GetStats, GetTask, Purge, Settle, SettleItem, Submit
-from tq.protocol.schemas import marker_of
 from tq.protocol.versions import check_supported
-from tq.task import CANCELLED, COMPLETED, TaskSpec
+from tq.task import CANCELLED, COMPLETED
 
 MINUTE_MS = 60_000
 TURNS_MAX = 100
@@ -106,14 +101,6 @@ def test_result_ttl_is_refused_by_name_below_version_2():
     with_engine(run, settings=EngineSettings(max_cluster_version=1))
     with pytest.raises(Unsupported, match=r"tasks\[1\].result_ttl_ms requires protocol version 2"):
         check_supported(submit, 1)
-
-
-def test_every_added_task_field_is_gated():
-    added = TaskSpec._fields[TaskSpec._fields.index("metadata") + 1 :]
-    hints = get_type_hints(TaskSpec, include_extras=True)
-
-    assert tuple(GATED_TASK_FIELDS) == added
-    assert all(marker_of(hints[name], Since) for name in added)
 
 
 @pytest.mark.parametrize(("version", "left"), [(1, ["a", "b", "c", "kept"]), (2, ["kept"])])

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from tq import ids
+from tq.bounds import OptionKind
 from tq.broker.api.errors import renamed
 from tq.errors import BadRequest, TqError
 from tq.limits import (
@@ -39,16 +40,8 @@ from tq.parsing import parse_rate
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request, check_tasks
 from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
-from tq.task import (
-    DEFAULT_MAX_RETRIES,
-    DEFAULT_PRIORITY,
-    DEFAULT_QUEUE,
-    DEFAULT_TIMEOUT_MS,
-    DEPENDENCIES_MAX,
-    TIMEOUT_MS_MAX,
-    FlowSpec,
-    TaskSpec,
-)
+from tq.task import DEFAULT_QUEUE, TIMEOUT_MS_MAX, FlowSpec, TaskSpec
+from tq.task_options import OPTIONS, RULES, TaskOption
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
 
@@ -75,6 +68,7 @@ def bounded(items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
     return items
 
 
+_BLANK = tuple(TaskSpec(b"", ""))
 _NO_FLOW = FlowSpec()
 
 
@@ -194,48 +188,28 @@ def of_one(error: TqError) -> TqError:
 
 
 def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problems: FieldErrors) -> TaskSpec:
-    timeout_ms = DEFAULT_TIMEOUT_MS
-    if task.HasField("timeout_seconds"):
-        timeout_ms = problems.ms(task.timeout_seconds, place + "timeout_seconds", TIMEOUT_MS_MAX, low_ms=1)
-    unique_ttl_ms = 0
-    if task.unique_ttl_seconds:
-        unique_ttl_ms = problems.ms(task.unique_ttl_seconds, place + "unique_ttl_seconds", DELAY_MS_MAX)
-        if not task.unique_key:
-            unique_ttl_ms = 0
-            problems.add(place + "unique_ttl_seconds", "is given without a unique_key")
-    result_ttl_ms = 0
-    if task.result_ttl_seconds:
-        result_ttl_ms = problems.ms(
-            task.result_ttl_seconds, place + "result_ttl_seconds", DELAY_MS_MAX, low_ms=1
-        )
-    schedule_at_ms = (
-        problems.timestamp(task.schedule_at, place + "schedule_at") if task.HasField("schedule_at") else 0
-    )
-    delay_ms = (
-        problems.ms(task.delay_seconds, place + "delay_seconds", DELAY_MS_MAX) if task.delay_seconds else 0
-    )
-    if schedule_at_ms and delay_ms:
-        delay_ms = 0
-        problems.add(place + "schedule_at", "and delay_seconds are both given; use only one")
-    return TaskSpec(
-        (problems.id(task.task_id, place + "task_id") if task.task_id else b"") or new_id(),
-        task.task_type,
-        task.payload,
-        task.queue or DEFAULT_QUEUE,
-        task.priority if task.HasField("priority") else DEFAULT_PRIORITY,
-        schedule_at_ms,
-        delay_ms,
-        timeout_ms,
-        task.max_retries if task.HasField("max_retries") else DEFAULT_MAX_RETRIES,
-        _policy_of(task.retry, place + "retry.", problems) if task.HasField("retry") else None,
-        _ids_of(task.dependencies, place + "dependencies", problems),
-        problems.timestamp(task.expires_at, place + "expires_at") if task.HasField("expires_at") else 0,
-        task.unique_key,
-        unique_ttl_ms,
-        _metadata_of(task, place),
-        result_ttl_ms,
-        _flow_of(task, place, problems),
-    )
+    """Convert the fields that are present. The others keep their defaults."""
+    fields: list[Any] = list(_BLANK)
+    has_flow = False
+    for descriptor, value in task.ListFields():
+        if descriptor in _COPIED:
+            fields[_COPIED[descriptor]] = value
+        elif descriptor in _CONVERTED:
+            name, option, convert = _CONVERTED[descriptor]
+            fields[option.position] = convert(option, value, place + name, problems)
+        elif descriptor is _TASK_ID:
+            fields[0] = problems.id(value, place + "task_id")
+        else:
+            has_flow = True
+    fields[0] = fields[0] or new_id()
+    if has_flow:
+        fields[OPTIONS["flow"].position] = _flow_of(task, place, problems)
+    for name, position, is_duration, rule in _RULES:
+        # A duration counts as given even if it is out of range or rounds to 0.
+        if (getattr(task, name) if is_duration else fields[position]) and not rule.allows(fields):
+            problems.add(place + name, rule.problem(rule.other.seconds_name))
+            fields[position] = rule.option.default  # or `check_tasks` would report it again
+    return tuple.__new__(TaskSpec, fields)
 
 
 def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec | None:
@@ -266,23 +240,33 @@ def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec |
     return None if flow is _NO_FLOW else flow
 
 
-def _metadata_of(task: pb.TaskSpec, place: str) -> dict[str, str]:
-    if not task.metadata:
-        return {}
-    if len(task.metadata) > METADATA_ITEMS_MAX:
-        raise BadRequest(f"{place}metadata: {len(task.metadata)} entries; 0 to {METADATA_ITEMS_MAX}")
-    return dict(task.metadata)
+def _duration_of(option: TaskOption, seconds: float, field: str, problems: FieldErrors) -> int:
+    # Released clients may send -0.0 for an unset duration, and a unique_ttl that rounds to 0.
+    if not (seconds or option.default) or option.name == "unique_ttl":
+        return problems.ms(seconds, field, option.high)
+    return problems.ms(seconds, field, option.high, low_ms=option.shortest_ms)
 
 
-def _ids_of(texts: Sequence[str], field: str, problems: FieldErrors) -> tuple[bytes, ...]:
-    if not texts:
-        return ()
-    bounded(texts, field, DEPENDENCIES_MAX)
+def _timestamp_of(option: TaskOption, timestamp: Timestamp, field: str, problems: FieldErrors) -> int:
+    return problems.timestamp(timestamp, field)
+
+
+def _metadata_of(
+    option: TaskOption, entries: Mapping[str, str], field: str, problems: FieldErrors
+) -> dict[str, str]:
+    if len(entries) > METADATA_ITEMS_MAX:
+        raise BadRequest(f"{field}: {len(entries)} entries; 0 to {METADATA_ITEMS_MAX}")
+    return dict(entries)
+
+
+def _ids_of(option: TaskOption, texts: Sequence[str], field: str, problems: FieldErrors) -> tuple[bytes, ...]:
+    bounded(texts, field, option.high)
     ids = (problems.id(text, f"{field}[{place}]") for place, text in enumerate(texts))
     return tuple(each for each in ids if each)
 
 
-def _policy_of(policy: pb.RetryPolicy, place: str, problems: FieldErrors) -> RetryPolicy:
+def _policy_of(option: TaskOption, policy: pb.RetryPolicy, field: str, problems: FieldErrors) -> RetryPolicy:
+    place = field + "."
     decoded = DEFAULT_RETRY._replace(strategy=policy.strategy)
     if policy.HasField("base_seconds"):
         decoded = decoded._replace(
@@ -304,6 +288,32 @@ def _policy_of(policy: pb.RetryPolicy, place: str, problems: FieldErrors) -> Ret
             for number, each in enumerate(bounded(policy.delays_seconds, field, CUSTOM_DELAYS_MAX))
         )
     )
+
+
+_Converter: TypeAlias = Callable[[TaskOption, Any, str, FieldErrors], object]
+"""Takes the option, its value, its name in errors and the errors so far."""
+_CONVERTERS: dict[OptionKind, _Converter] = {
+    OptionKind.DURATION: _duration_of,
+    OptionKind.TIMESTAMP: _timestamp_of,
+    OptionKind.IDS: _ids_of,
+    OptionKind.RETRY: _policy_of,
+    OptionKind.METADATA: _metadata_of,
+}
+_FIELDS = pb.TaskSpec.DESCRIPTOR.fields_by_name
+_TASK_ID = _FIELDS["task_id"]
+_CONVERTED = {
+    _FIELDS[option.seconds_name]: (option.seconds_name, option, _CONVERTERS[option.kind])
+    for option in OPTIONS.values()
+    if option.kind not in (OptionKind.PLAIN, OptionKind.FLOW)
+}
+_COPIED = {_FIELDS[name]: TaskSpec._fields.index(name) for name in ("task_type", "payload")} | {
+    _FIELDS[option.name]: option.position for option in OPTIONS.values() if option.kind is OptionKind.PLAIN
+}
+"""The position in TaskSpec of each protobuf field that needs no conversion."""
+_RULES = tuple(
+    (rule.option.seconds_name, rule.option.position, rule.option.kind is OptionKind.DURATION, rule)
+    for rule in RULES
+)
 
 
 def status_query_of(request: pb.GetTaskStatusRequest) -> tuple[bytes, int]:

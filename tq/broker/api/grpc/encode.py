@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from tq.bounds import OptionKind
 from tq.ids import to_text
 from tq.json_views import cause_name
 from tq.messages import QueueStats, Stats, Submit, Submitted, TaskPage, TaskRef
@@ -13,6 +16,7 @@ from tq.payloads import readable_payload, readable_result
 from tq.proto import taskqueue_pb2 as pb
 from tq.retry import RetryPolicy
 from tq.task import Attempt, TaskView
+from tq.task_options import REPORTED_OPTIONS
 
 
 def submitted(request: Submit, reply: Submitted) -> list[pb.SubmitTaskResponse]:
@@ -38,14 +42,10 @@ def task(view: TaskView) -> pb.Task:
     message = pb.Task(
         task_id=to_text(view.task_id),
         task_type=view.task_type,
-        queue=view.queue,
         status=view.state,  # type: ignore[arg-type]
         state_reason=view.state_reason,
-        priority=view.priority,
         created_at=stamp(view.created_ms),
         updated_at=stamp(view.updated_ms),
-        timeout_seconds=view.timeout_ms / 1000,
-        max_retries=view.max_retries,
         retry_count=view.retry_count,
         worker_id=view.worker_id,
         result=view.result,
@@ -53,11 +53,7 @@ def task(view: TaskView) -> pb.Task:
         attempts=[_attempt(each) for each in view.attempts],
         payload=view.payload,
         payload_bytes=view.payload_bytes if view.payload_bytes >= 0 else None,
-        retry=_policy(view.retry),
-        dependencies=[to_text(task_id) for task_id in view.dependencies],
-        unique_key=view.unique_key,
-        metadata=view.metadata,
-        result_ttl_seconds=view.result_ttl_ms / 1000,
+        **_options(view),
     )
     _add_timestamps(message, view)
     if view.payload is not None:
@@ -82,10 +78,15 @@ def _add_timestamps(message: pb.Task, view: TaskView) -> None:
         message.started_at.CopyFrom(stamp(view.started_ms))
     if view.ended_ms:
         message.ended_at.CopyFrom(stamp(view.ended_ms))
-    if view.schedule_at_ms:
-        message.schedule_at.CopyFrom(stamp(view.schedule_at_ms))
-    if view.expires_at_ms:
-        message.expires_at.CopyFrom(stamp(view.expires_at_ms))
+
+
+def _options(view: TaskView) -> dict[str, Any]:
+    """Return the task's options as fields of `pb.Task`, leaving out the empty ones."""
+    fields = {}
+    for field, name, convert in _OPTIONS:
+        if value := getattr(view, field):
+            fields[name] = value if convert is None else convert(value)
+    return fields
 
 
 def _attempt(attempt: Attempt) -> pb.Attempt:
@@ -137,3 +138,14 @@ def stamp(ms: int) -> Timestamp:
     """Convert epoch milliseconds."""
     seconds, rest = divmod(ms, 1000)
     return Timestamp(seconds=seconds, nanos=rest * 1_000_000)
+
+
+_CONVERTERS: dict[OptionKind, Callable[[Any], object] | None] = {
+    OptionKind.PLAIN: None,
+    OptionKind.METADATA: None,
+    OptionKind.DURATION: lambda ms: ms / 1000,
+    OptionKind.TIMESTAMP: stamp,
+    OptionKind.IDS: lambda task_ids: [to_text(task_id) for task_id in task_ids],
+    OptionKind.RETRY: _policy,
+}
+_OPTIONS = tuple((option.field, option.seconds_name, _CONVERTERS[option.kind]) for option in REPORTED_OPTIONS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.workflows.inputs import delivered_payload
@@ -17,8 +18,18 @@ from tq.broker.tables import KV_TABLE, Table
 from tq.messages.workflows import TASK
 from tq.retry import DEFAULT_RETRY
 from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, DEAD_LETTER, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
+from tq.task_options import REPORTED_OPTIONS
+
+_STORED_OPTIONS = tuple(option.field for option in REPORTED_OPTIONS if option.field in TaskExtras.__slots__)
+
+
+def _stored_options(extras: TaskExtras) -> dict[str, Any]:
+    """Return the fields of a TaskView that the extras hold."""
+    return {field: getattr(extras, field) for field in _STORED_OPTIONS}
+
 
 _NO_EXTRAS = TaskExtras()
+_NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
 
 def live_view(machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
@@ -77,13 +88,9 @@ def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None)
     """Add the task's extras and lease."""
     lease, extras = task.lease, task.extras
     if extras is not None:
-        view = view._replace(
-            schedule_at_ms=task.due_ms or extras.schedule_at_ms,
-            expires_at_ms=extras.expires_at_ms,
-            dependencies=extras.dependencies,
-            unique_key=extras.unique_key,
-            result_ttl_ms=extras.result_ttl_ms,
-        )
+        options = _stored_options(extras)
+        options["schedule_at_ms"] = task.due_ms or extras.schedule_at_ms
+        view = view._replace(**options)
     if lease is not None:
         view = view._replace(
             worker_id=lease.worker_id,
@@ -202,7 +209,6 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
         priority=record.priority,
         created_ms=record.created_ms,
         updated_ms=record.ended_ms,
-        schedule_at_ms=extras.schedule_at_ms,
         timeout_ms=record.timeout_ms,
         max_retries=record.max_retries,
         # Neither a fatal error nor the failure that exhausted max_retries was retried.
@@ -214,9 +220,6 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
         started_ms=record.started_ms,
         ended_ms=record.ended_ms,
         token=record.token,
-        expires_at_ms=extras.expires_at_ms,
         retry=record.retry or DEFAULT_RETRY,
-        dependencies=extras.dependencies,
-        unique_key=extras.unique_key,
-        result_ttl_ms=extras.result_ttl_ms,
+        **(_NO_OPTIONS if extras is _NO_EXTRAS else _stored_options(extras)),
     )

@@ -44,10 +44,20 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
+from tq.task_options import OPTIONS
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
 QUEUES = (QUEUE, DEFAULT_QUEUE)
 """StackDuck has only job types, not queues. Both names refer to all jobs."""
+SUPPORTED_OPTIONS = frozenset(
+    {"queue", "priority", "schedule_at", "delay", "timeout", "max_retries", "retry", "metadata"}
+)
+"""The options that a job can hold, some only with certain values. A task that sets another is rejected."""
+_UNSUPPORTED = tuple(
+    (option.position, option.default, option.label)
+    for option in OPTIONS.values()
+    if option.name not in SUPPORTED_OPTIONS
+)
 _METADATA = frozenset({DELAY_KEY, SCHEDULED_KEY, TRACEPARENT, TRACESTATE})
 """Accepted metadata keys. Trace context is accepted but not stored."""
 _KEPT_PRIORITIES = frozenset(PRIORITY_OF.values())
@@ -59,7 +69,8 @@ STATE_OF = {"completed": COMPLETED, "failed": DEAD_LETTER, "cancelled": CANCELLE
 
 def job_of_task(spec: TaskSpec, now_us: int) -> StoredJob:
     """Build the job record. Raises Unsupported for options that it cannot hold."""
-    _check_supported(spec)
+    if option := _unsupported_option(spec):
+        raise Unsupported(f"the StackDuck backend does not support {option}")
     delay_s = _delay_s(spec)
     scheduled_us: int | None = None
     if spec.schedule_at_ms or spec.delay_ms:
@@ -92,26 +103,18 @@ def is_rounded(spec: TaskSpec) -> bool:
     )
 
 
-def _check_supported(spec: TaskSpec) -> None:
-    option = ""
+def _unsupported_option(spec: TaskSpec) -> str:
+    """Name an option of the task that a job cannot hold, or return an empty string."""
     if spec.queue not in QUEUES:
-        option = f"queues other than {QUEUE!r} (or {DEFAULT_QUEUE!r}, the same)"
-    elif spec.dependencies:
-        option = "dependencies"
-    elif spec.unique_key:
-        option = "unique_key"
-    elif spec.expires_at_ms:
-        option = "expires_at"
-    elif spec.flow is not None:
-        option = "flow control"
-    elif spec.result_ttl_ms:
-        option = "result_ttl"
-    elif spec.timeout_ms not in (DEFAULT_TIMEOUT_MS, LEASE_MS):
-        option = "timeout_seconds: every attempt has 30 minutes"
-    elif spec.metadata and not spec.metadata.keys() <= _METADATA:
-        option = "metadata"
-    if option:
-        raise Unsupported(f"the StackDuck backend does not support {option}")
+        return f"queues other than {QUEUE!r} (or {DEFAULT_QUEUE!r}, the same)"
+    for position, default, label in _UNSUPPORTED:
+        if spec[position] != default:
+            return label
+    if spec.timeout_ms not in (DEFAULT_TIMEOUT_MS, LEASE_MS):
+        return "timeout_seconds: every attempt has 30 minutes"
+    if spec.metadata and not spec.metadata.keys() <= _METADATA:
+        return "metadata"
+    return ""
 
 
 def _delay_s(spec: TaskSpec) -> int:

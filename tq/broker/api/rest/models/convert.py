@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from operator import itemgetter
 from typing import Any
 
 from pydantic_core import from_json
 
+from tq.bounds import OptionKind
 from tq.broker.api.rest.bodies import M, parse_body
 from tq.broker.api.rest.models.flow import flow_of
 from tq.broker.api.rest.models.precheck import precheck_body
@@ -16,6 +18,20 @@ from tq.errors import BadRequest
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_tasks
 from tq.retry import CUSTOM, STRATEGIES, RetryPolicy
 from tq.task import TaskSpec
+from tq.task_options import OPTIONS, RULES
+
+BODY_NAMES = {
+    option.name: option.seconds_name if option.seconds_name in NewTask.model_fields else option.name
+    for option in OPTIONS.values()
+    if option.kind is not OptionKind.FLOW
+}
+"""The field of NewTask for each option but flow control, in order. Not every duration is named `_seconds`."""
+_read_options = itemgetter(*BODY_NAMES.values())
+_FLOW = OPTIONS["flow"].position
+_BOTH_PAYLOADS = frozenset({"payload", "payload_json"})
+_RULES = tuple(
+    (BODY_NAMES[rule.option.name], BODY_NAMES[rule.other.name], rule.needs_other) for rule in RULES
+)
 
 
 def read_task(body: bytes, new_id: Callable[[], bytes], is_long: bool) -> tuple[TaskSpec, ...]:
@@ -68,15 +84,15 @@ def _payload(task: NewTask) -> bytes | None:
 def _problems(task: NewTask, payload: bytes | None) -> list[str]:
     """Check the cross-field rules."""
     problems = []
+    sent = task.__dict__  # several times faster than a model's attributes
     if payload is None:
         problems.append("payload_json: NaN, Infinity and numbers above 1e308 are not valid JSON")
-    if task.payload is not None and {"payload", "payload_json"} <= task.model_fields_set:
+    if sent["payload"] is not None and _BOTH_PAYLOADS.issubset(task.model_fields_set):
         problems.append("payload: cannot be combined with payload_json")
-    if task.schedule_at and task.delay_seconds:
-        problems.append("schedule_at: cannot be combined with delay_seconds")
-    if task.unique_ttl and not task.unique_key:
-        problems.append("unique_ttl: requires a unique_key")
-    policy = task.retry
+    for name, other, needs_other in _RULES:
+        if sent[name] and bool(sent[other]) != needs_other:
+            problems.append(f"{name}: {'requires a' if needs_other else 'cannot be combined with'} {other}")
+    policy = sent["retry"]
     if policy is not None and policy.strategy == "custom" and not policy.delays_seconds:
         problems.append("retry.delays_seconds: the custom strategy requires at least one")
     return problems
@@ -105,25 +121,13 @@ def _unchecked(model: type[M], sent: dict[str, Any]) -> M:
 
 
 def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpec:
-    return TaskSpec(
-        task.task_id or new_id(),
-        task.task_type,
-        payload,
-        task.queue,
-        task.priority,
-        task.schedule_at,
-        task.delay_seconds,
-        task.timeout_seconds,
-        task.max_retries,
-        None if task.retry is None else _policy(task.retry),
-        tuple(task.dependencies),
-        task.expires_at,
-        task.unique_key,
-        task.unique_ttl,
-        task.metadata,
-        task.result_ttl,
-        flow_of(task.concurrency, task.rate, task.fair_key, task.debounce),
-    )
+    sent = task.__dict__
+    fields = [sent["task_id"] or new_id(), sent["task_type"], payload, *_read_options(sent)]
+    fields.insert(_FLOW, flow_of(sent["concurrency"], sent["rate"], sent["fair_key"], sent["debounce"]))
+    for position, convert in _CONVERTED:
+        if fields[position] is not None:
+            fields[position] = convert(fields[position])
+    return tuple.__new__(TaskSpec, fields)
 
 
 def _policy(body: RetryPolicyBody) -> RetryPolicy:
@@ -135,3 +139,10 @@ def _policy(body: RetryPolicyBody) -> RetryPolicy:
         body.jitter,
         tuple(body.delays_seconds) if STRATEGIES.index(body.strategy) == CUSTOM else (),
     )
+
+
+_CONVERTERS: dict[OptionKind, Callable[[Any], object]] = {OptionKind.IDS: tuple, OptionKind.RETRY: _policy}
+"""The model's field types have already converted the other kinds."""
+_CONVERTED = tuple(
+    (option.position, _CONVERTERS[option.kind]) for option in OPTIONS.values() if option.kind in _CONVERTERS
+)

@@ -1,0 +1,83 @@
+"""The table of task options, read from the markers on `TaskSpec`, and the rules between options.
+
+The APIs convert, check and report options from these tables. See "Adding a task option" in CONTRIBUTING.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, get_type_hints
+
+from tq.bounds import Bounds, Option, OptionKind, Since, marker_of
+from tq.task import TaskSpec, TaskView
+
+
+class TaskOption(NamedTuple):
+    """One optional field of `TaskSpec`. For `name`, `kind` and `shortest_ms`, see `tq.bounds.Option`.
+
+    label: its name in errors that are the same in every API.
+    field, position: its place in `TaskSpec`.
+    high: the upper bound of its value or length, if it declares one.
+    cluster_version: the first whose log may contain it.
+    """
+
+    name: str
+    label: str
+    kind: OptionKind
+    field: str
+    position: int
+    default: Any
+    shortest_ms: int
+    high: int
+    cluster_version: int
+
+    @property
+    def seconds_name(self) -> str:
+        """Its name in an API that states the unit of a duration."""
+        return f"{self.name}_seconds" if self.kind is OptionKind.DURATION else self.name
+
+
+def _marked_options() -> Iterator[TaskOption]:
+    for position, (field, hint) in enumerate(get_type_hints(TaskSpec, include_extras=True).items()):
+        if (option := marker_of(hint, Option)) is not None:
+            yield TaskOption(
+                name=option.name,
+                label=option.label or option.name,
+                kind=option.kind,
+                field=field,
+                position=position,
+                default=TaskSpec._field_defaults[field],
+                shortest_ms=option.shortest_ms,
+                high=(marker_of(hint, Bounds) or Bounds()).high or 0,
+                cluster_version=(marker_of(hint, Since) or Since(1)).cluster_version,
+            )
+
+
+OPTIONS = {option.name: option for option in _marked_options()}
+"""Every field of `TaskSpec` after the id, type and payload, in field order."""
+REPORTED_OPTIONS = tuple(option for option in OPTIONS.values() if option.field in TaskView._fields)
+"""The options that a `TaskView` has under the same field name."""
+
+
+class Rule(NamedTuple):
+    """If `option` is set, `other` must be set too (`needs_other`) or must not be."""
+
+    option: TaskOption
+    other: TaskOption
+    needs_other: bool
+
+    def allows(self, spec: Sequence[object]) -> bool:
+        """Whether `option` may be set in a TaskSpec with these fields."""
+        return bool(spec[self.other.position]) == self.needs_other
+
+    def problem(self, other_name: str) -> str:
+        """Say what is wrong with `option`, given the API's name for `other`."""
+        if self.needs_other:
+            return f"is given without a {other_name}"
+        return f"and {other_name} are both given; use only one"
+
+
+RULES = (
+    Rule(OPTIONS["schedule_at"], OPTIONS["delay"], needs_other=False),
+    Rule(OPTIONS["unique_ttl"], OPTIONS["unique_key"], needs_other=True),
+)
