@@ -1,6 +1,6 @@
-"""Release 0.1.0, extracted from the git history so that tests can run it beside the current code.
+"""Releases, extracted from the git history so that tests can run them beside the current code.
 
-release = extract_release(tmp_path_factory.mktemp("release"))
+release = extract_release(tmp_path_factory.mktemp("release"), "0.1.0")
 broker = start_broker(directory, command=release.command("tq.broker"))
 """
 
@@ -15,7 +15,11 @@ import pytest
 
 from tests.support.paths import ROOT
 
-COMMIT = "96fd3da7c12f24f7fb679aab85b38e8d12ff1186"
+RELEASES = {
+    "0.1.0": "96fd3da7c12f24f7fb679aab85b38e8d12ff1186",
+    "0.2.0": "20dd497abbccc89a3a8a378930586b960d570ce8",  # reports its version as 0.1.0
+}
+LAST_RELEASE = list(RELEASES)[-1]
 
 
 class Release(NamedTuple):
@@ -35,11 +39,12 @@ class Release(NamedTuple):
         return (*self.python, "-m", module)
 
 
-def extract_release(directory: Path) -> Release:
-    """Extract the release into `directory`. Skips the test in a shallow clone or a source archive."""
-    archive = subprocess.run(["git", "archive", COMMIT, "tq"], cwd=ROOT, capture_output=True, check=False)
+def extract_release(directory: Path, version: str) -> Release:
+    """Extract a release into `directory`. Skips the test in a shallow clone or a source archive."""
+    commit = RELEASES[version]
+    archive = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"needs commit {COMMIT[:7]} in the git history: {archive.stderr.decode().strip()}")
+        pytest.skip(f"needs commit {commit[:7]} in the git history: {archive.stderr.decode().strip()}")
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
     return Release(directory)

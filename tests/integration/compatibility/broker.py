@@ -11,7 +11,7 @@ from typing import Any
 
 import httpx
 
-from tq import AsyncClient, verbs
+from tq import AsyncClient, messages
 from tq.broker.lifecycle import Fatal
 from tq.broker.node import Node
 from tq.clock import ManualClock
@@ -19,6 +19,7 @@ from tq.config import load_broker
 
 RECORDED_AT_MS = 1_790_000_000_000
 """The time in the recorded data. On a real clock, retention would delete its finished tasks."""
+KV_KEYS = tuple(f"{queue}-{name}" for queue in ("one", "two") for name in ("fields", "deleted"))
 
 
 @asynccontextmanager
@@ -43,16 +44,32 @@ async def read_openapi(data_dir: Path) -> Any:
 
 
 async def read_contents(client: AsyncClient) -> dict[str, set[str]]:
-    """Every stored field of every task and queue, and the totals, as a surface description."""
+    """Every stored field that a request can read, as a surface description."""
     contents = {}
-    for listed in (await client.call(verbs.ListTasks())).tasks:
-        task = await client.call(verbs.GetTask(listed.task_id, with_payload=True))
-        contents[f"task/{task.task_id.decode()}"] = _facts("", task._replace(state_reason=""))
+    for listed in (await client.call(messages.ListTasks(limit=1000))).tasks:
+        task = await client.call(messages.GetTask(listed.task_id, with_payload=True))
+        facts = _facts("", task._replace(state_reason=""))
+        steps = await client.call(messages.ListSteps(task.task_id))
+        tree = await client.call(messages.GetWorkflow(task.task_id))
+        if steps.total or tree.parent_id or len(tree.nodes) > 1:
+            nodes = tuple(node._replace(state_reason="") for node in tree.nodes)
+            facts |= _facts(".steps", steps) | _facts(".tree", tree._replace(nodes=nodes))
+        is_named = task.task_id.startswith((b"one-", b"two-"))
+        contents[f"task/{task.task_id.decode() if is_named else task.task_id.hex()}"] = facts
     stats = await client.stats()
     contents.update(
         {f"queue/{queue.queue}": _facts("", queue._replace(unserved=())) for queue in stats.queues}
     )
     contents["totals"] = _facts("", stats._replace(queues=(), worker_count=0))
+    limits = await client.limits()
+    for item in (await client.call(messages.KvGet(KV_KEYS))).items:
+        contents[f"kv/{item.key}/{item.field}"] = _facts("", item)
+    for override in limits.overrides:
+        contents[f"override/{override.scope}/{override.name}"] = _facts("", override)
+    for key in limits.keys:
+        contents[f"limit/{key.role}/{key.name}/{key.key}"] = _facts("", key)
+    for schedule in (await client.call(messages.ListSchedules())).schedules:
+        contents[f"schedule/{schedule.name}"] = _facts("", schedule)
     return contents
 
 

@@ -1,7 +1,8 @@
-"""Records `v0.1.0/` from the release: `python -m tests.integration.compatibility.record`.
+"""Records the last release: `python -m tests.integration.compatibility.record`.
 
-Run it only to pin more of the release, never to make a test pass. The imports inside the functions are the
-release's own module paths. Needs `unshare`, because RocksDB writes the host name into its table files.
+Run it only to pin a release, never to make a test pass. It runs on the release's code, so the module paths
+here and in `stored_state` are the release's own. Needs `unshare`, because RocksDB writes the host name
+into its table files.
 """
 
 from __future__ import annotations
@@ -10,34 +11,38 @@ import ast
 import asyncio
 import inspect
 import pkgutil
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 
 from tests.integration.compatibility import surface
-from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, read_openapi, serving
+from tests.integration.compatibility.broker import read_openapi
+from tests.integration.compatibility.stored_state import DIRECTORIES, write_directories
 from tests.support.paths import ROOT
-from tests.support.release import extract_release
-from tq import AsyncClient, Cause, RetryPolicy, State, verbs
-from tq.clock import ManualClock
-from tq.task import EndedTask, TaskSpec
+from tests.support.release import LAST_RELEASE, extract_release
 
 PUBLIC_MODULES = """
     tq tq.errors tq.task tq.retry tq.ids tq.clock tq.config tq.logs tq.verbs tq.client.rustq tq.testing
     tq.worker.app tq.worker.middleware tq.worker.cron tq.worker.task_function tq.worker.definition
+    tq.messages tq.workflow tq.timing tq.client.tls tq.client.info tq.client.schedule_info tq.worker.session
+    tq.integrations.rustq tq.testing.app_under_test
 """
 PUBLIC_OBJECTS = """
-    tq.client.tls:client_context tq.testing.memory_broker:MemoryBroker tq.testing.app_under_test:AppUnderTest
+    tq.testing.memory_broker:MemoryBroker tq.app.schedules:AppSchedules
+    tq.integrations.celery.register:SERIALIZER
+    tq.client.sync_kv:KeyValue tq.client.sync_schedules:Schedules tq.client.sync_topics:Topics
+    tq.client.aio_kv:AsyncKeyValue tq.client.aio_schedules:AsyncSchedules tq.client.aio_topics:AsyncTopics
     tq.worker.context:TaskContext tq.broker.main:main tq.worker.main:main tq.admin.main:main
 """
-PUBLIC_SPECIAL_METHODS = ("__call__", "__enter__", "__aenter__", "__await__", "__iter__")
-LOG_CALLS = r"\b(debug|info|warning|error|critical|_complain|write)\)?$|news\."
-HOUR_MS = 3_600_000
+PUBLIC_SPECIAL_METHODS = ("__call__", "__enter__", "__aenter__", "__await__", "__iter__", "__or__")
+LOG_CALLS = r"\b(debug|info|warning|error|critical|warn|exception|emit|_emit)\)?$"
+
+save = partial(surface.save, LAST_RELEASE)
 
 
 def public_paths() -> Iterator[str]:
@@ -71,108 +76,34 @@ def record_python() -> None:
             is_method = inspect.isfunction(member) or isinstance(member, classmethod | staticmethod)
             if is_method and (name[0] != "_" or name in PUBLIC_SPECIAL_METHODS):
                 described[f"{path}.{name}"] = surface.of_object(getattr(value, name))
-    surface.save("python", described)
-    surface.save("aliases", aliases)
+    save("python", described)
+    save("aliases", aliases)
 
 
-def record_tuples() -> None:
-    find = pkgutil.resolve_name
-    tuples = {
-        **surface.of_numbered_tuples("frame", find("tq.protocol.frame_types:TYPE_OF")),
-        **surface.of_numbered_tuples("command", find("tq.broker.machine.commands:CODE_OF")),
-        **surface.of_numbered_tuples("raft", find("tq.broker.replication.messages:_NUMBERS")),
-    }
-    surface.save("tuples", tuples)
-
-
-async def write_tasks(client: AsyncClient, queue: str) -> None:
-    """Leave a task in every state, using every log command that a request can cause."""
-
-    def task_id(name: str) -> bytes:
-        return f"{queue}-{name}".encode().ljust(16, b".")
-
-    async def submit(name: str, task_type: str = "idle", **options: Any) -> None:
-        spec = TaskSpec(task_id(name), task_type, b"\x00\xff" + name.encode(), queue, **options)
-        await client.call(verbs.Submit((spec,)))
-
-    async def run(name: str, cause: Cause | None, **options: Any) -> None:
-        await submit(name, "run", **options)
-        (task,) = (await client.call(verbs.Claim(1))).tasks
-        if cause is None:
-            await client.call(verbs.Extend(((task.task_id, task.token, HOUR_MS),)))
-            return
-        outcome = {"result": b"\xffresult"} if cause is Cause.DONE else {"error": "ValueError: refusé"}
-        await client.call(verbs.Settle((verbs.SettleItem(task.task_id, task.token, cause, **outcome),)))
-
-    await client.call(verbs.Register(task_id("left"), f"{queue}-left", (queue,), ("run",), 1))
-    await client.call(verbs.SetCapacity(0))
-    await run("completed", Cause.DONE, metadata={"tenant": "a"})
-    await run("dead", Cause.ERROR, max_retries=0)
-    await run("retrying", Cause.ERROR, retry=RetryPolicy(base_ms=HOUR_MS, cap_ms=HOUR_MS))
-    await client.drain_worker(f"{queue}-left")
-    await client.call(verbs.Deregister())
-    await client.call(verbs.Register(task_id("busy"), f"{queue}-busy", (queue,), ("run",), 0))
-    await run("running", None)
-    await submit("pending", priority=200, unique_key=f"{queue}-key", metadata={"tenant": "b"})
-    await submit(
-        "scheduled", schedule_at_ms=RECORDED_AT_MS + HOUR_MS, expires_at_ms=RECORDED_AT_MS + 9 * HOUR_MS
-    )
-    await submit("blocked", dependencies=(task_id("pending"),))
-    await submit("expired", expires_at_ms=RECORDED_AT_MS - 1)
-    for name in ("cancelled", "requeued", "deleted"):
-        await submit(name)
-        await client.call(verbs.Cancel(task_id(name)))
-    await client.call(verbs.Retry(task_id("requeued"), 7))
-    await client.call(verbs.ForgetMany((task_id("deleted"),)))
-    await client.call(verbs.Import((EndedTask(task_id("imported"), "idle", State.COMPLETED, b"in", b"out"),)))
-    await client.pause_queue(queue, "upgrade")
-
-
-async def record_data() -> None:
-    """Write three directories with the same contents: `stopped`, `backup` and `crashed`.
-
-    `crashed` is what a power failure leaves: queue `one` is in its store, queue `two` only in its journal.
-    """
-    stopped, crashed = Path("stopped"), Path("crashed")
-    for queue in ("one", "two"):
-        async with serving(stopped, ManualClock(RECORDED_AT_MS)) as at, AsyncClient(at["tcp"]) as client:
-            await write_tasks(client, queue)
-            if queue == "two":
-                shutil.copytree(stopped / "journal", crashed / "journal")
-                await client.backup(str(Path.cwd() / "backup"))
-                surface.save("contents", await read_contents(client))
-        if queue == "one":
-            shutil.copytree(stopped, crashed, ignore=shutil.ignore_patterns("journal"))
+def record_data() -> None:
+    asyncio.run(write_directories())
     # RocksDB's info logs are left out because they contain absolute paths.
     options = ["--exclude=LOG*", "--exclude=LOCK", "--sparse", "--sort=name", "--numeric-owner", "--mtime=@0"]
-    archive = [
-        "tar",
-        *options,
-        "-cJf",
-        surface.RECORDED / "directories.tar.xz",
-        "stopped",
-        "crashed",
-        "backup",
-    ]
-    await asyncio.to_thread(subprocess.run, archive, check=True)
+    archive = surface.directory_of(LAST_RELEASE) / "directories.tar.xz"
+    subprocess.run(["tar", *options, "-cJf", archive, *DIRECTORIES], check=True)
 
 
 def record() -> None:
-    surface.RECORDED.mkdir(exist_ok=True)
+    surface.directory_of(LAST_RELEASE).mkdir(exist_ok=True)
     record_python()
-    record_tuples()
-    surface.save("settings", surface.of_settings())
-    surface.save("command_lines", surface.of_command_lines())
-    surface.save("grpc", surface.of_grpc())
-    surface.save("metrics", surface.of_metrics())
-    surface.save("log_events", surface.of_log_events(LOG_CALLS))
-    surface.save("openapi", surface.of_openapi(asyncio.run(read_openapi(Path("empty")))))
-    asyncio.run(record_data())
+    save("tuples", surface.of_tuples())
+    save("settings", surface.of_settings())
+    save("command_lines", surface.of_command_lines())
+    save("grpc", surface.of_grpc())
+    save("metrics", surface.of_metrics())
+    save("log_events", surface.of_log_events(LOG_CALLS))
+    save("openapi", surface.of_openapi(asyncio.run(read_openapi(Path("empty")))))
+    record_data()
 
 
 def main() -> int:
     with TemporaryDirectory() as directory:
-        release = extract_release(Path(directory))
+        release = extract_release(Path(directory), LAST_RELEASE)
         (release.path / "tests").symlink_to(ROOT / "tests")
         anonymous = [
             "unshare",

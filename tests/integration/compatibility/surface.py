@@ -27,18 +27,21 @@ import tq
 
 Surface = Mapping[str, set[str]]
 
-RECORDED = Path(__file__).with_name("v0.1.0")
 _PROSE = frozenset({"description", "summary", "title", "example", "examples", "tags"})
 _SNAKE_CASE = re.compile(r"[a-z][a-z0-9_]*")
 
 
-def save(part: str, surface: Surface) -> None:
+def directory_of(release: str) -> Path:
+    return Path(__file__).with_name(f"v{release}")
+
+
+def save(release: str, part: str, surface: Surface) -> None:
     lines = (" ".join([name, *sorted(facts)]) + "\n" for name, facts in sorted(surface.items()))
-    (RECORDED / f"{part}.txt").write_text("".join(lines))
+    (directory_of(release) / f"{part}.txt").write_text("".join(lines))
 
 
-def load(part: str) -> Surface:
-    rows = map(str.split, (RECORDED / f"{part}.txt").read_text().splitlines())
+def load(release: str, part: str) -> Surface:
+    rows = map(str.split, (directory_of(release) / f"{part}.txt").read_text().splitlines())
     return {name: set(facts) for name, *facts in rows}
 
 
@@ -68,6 +71,19 @@ def of_fields(names: Iterable[str]) -> set[str]:
 
 def of_numbered_tuples(kind: str, numbers: Mapping[Any, int]) -> Surface:
     return {f"{kind}.{number:02}": of_fields(model._fields) for model, number in numbers.items()}
+
+
+def of_tuples() -> Surface:
+    """The fields of everything that is sent or logged under a number."""
+    from tq.broker.machine.commands import COMMAND_CODES
+    from tq.broker.replication.raft.messages import _NUMBERS
+    from tq.protocol.operations import TYPE_OF
+
+    return {
+        **of_numbered_tuples("frame", TYPE_OF),
+        **of_numbered_tuples("command", COMMAND_CODES),
+        **of_numbered_tuples("raft", _NUMBERS),
+    }
 
 
 def of_settings() -> Surface:
@@ -110,7 +126,7 @@ def of_openapi(document: dict[str, Any]) -> Surface:
 
 def of_grpc() -> Surface:
     surface = {}
-    for name in ("taskqueue", "stackduck"):
+    for name in ("taskqueue", "schedules", "workflows", "stackduck"):
         import_module(f"tq.proto.{name}_pb2_grpc")
         file = import_module(f"tq.proto.{name}_pb2").DESCRIPTOR
         for message in file.message_types_by_name.values():

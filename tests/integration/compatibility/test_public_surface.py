@@ -1,4 +1,4 @@
-"""Everything that a program written against 0.1.0 can depend on still exists. Additions are allowed."""
+"""Everything that a program written against a release can depend on still exists. Additions are allowed."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import tomllib
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -19,30 +20,22 @@ from tests.integration.broker.api.rest.test_rest_openapi import described_defaul
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import read_openapi
 from tests.support.paths import ROOT
-from tq.broker.machine.commands import COMMAND_CODES
-from tq.broker.replication.raft.messages import _NUMBERS
-from tq.protocol.operations import TYPE_OF
+from tests.support.release import RELEASES
+
+every_release = pytest.mark.parametrize("release", RELEASES)
 
 
 def describe_python() -> surface.Surface:
     described = {}
-    for path in surface.load("python"):
+    for path in {path for release in RELEASES for path in surface.load(release, "python")}:
         with suppress(ImportError, AttributeError):  # reported as gone
             described[path] = surface.of_object(resolve_name(path))
     return described
 
 
-def describe_tuples() -> surface.Surface:
-    return {
-        **surface.of_numbered_tuples("frame", TYPE_OF),
-        **surface.of_numbered_tuples("command", COMMAND_CODES),
-        **surface.of_numbered_tuples("raft", _NUMBERS),
-    }
-
-
 PARTS: dict[str, Callable[[], surface.Surface]] = {
     "python": describe_python,
-    "tuples": describe_tuples,
+    "tuples": surface.of_tuples,
     "settings": surface.of_settings,
     "command_lines": surface.of_command_lines,
     "grpc": surface.of_grpc,
@@ -53,23 +46,38 @@ PARTS: dict[str, Callable[[], surface.Surface]] = {
 
 @pytest.mark.parametrize("part", PARTS)
 def test_nothing_released_was_removed_or_changed(part: str) -> None:
-    changes = surface.breaking_changes(surface.load(part), PARTS[part]())
+    current = PARTS[part]()
+    changes = [
+        f"{release}: {change}"
+        for release in RELEASES
+        for change in surface.breaking_changes(surface.load(release, part), current)
+    ]
     assert not changes, "\n".join(changes)
 
 
 def restore_released_notation(document: dict) -> None:
-    """State defaults and cross-field rules with the keywords that the release used, to compare them."""
+    """State defaults and cross-field rules with the keywords that 0.1.0 used, to compare them."""
     for model in document["components"]["schemas"].values():
         model.update(model.get("if", {}))
         for field in model.get("properties", {}).values():
             field["default"] = described_default(field)
 
 
-def test_openapi_keeps_the_released_routes_and_models(tmp_path: Path) -> None:
-    document = asyncio.run(read_openapi(tmp_path))
+@pytest.fixture(scope="module")
+def openapi(tmp_path_factory: pytest.TempPathFactory) -> dict:
+    return asyncio.run(read_openapi(tmp_path_factory.mktemp("data")))
+
+
+def test_openapi_keeps_the_routes_and_models_of_0_2_0(openapi: dict) -> None:
+    changes = surface.breaking_changes(surface.load("0.2.0", "openapi"), surface.of_openapi(openapi))
+    assert not changes, "\n".join(changes)
+
+
+def test_openapi_keeps_the_routes_and_models_of_0_1_0(openapi: dict) -> None:
+    document = deepcopy(openapi)
     restore_released_notation(document)
     current = surface.of_openapi(document)
-    released = surface.load("openapi")
+    released = surface.load("0.1.0", "openapi")
     # Operation ids are not part of any request, so a client that was generated from the release still works.
     for facts in released.values():
         facts -= {fact for fact in facts if fact.startswith("operationId=")}
@@ -85,8 +93,9 @@ def test_openapi_keeps_the_released_routes_and_models(tmp_path: Path) -> None:
     assert not changes, "\n".join(changes)
 
 
-def test_released_import_paths_lead_to_the_same_objects() -> None:
-    for path, aliases in surface.load("aliases").items():
+@every_release
+def test_released_import_paths_lead_to_the_same_objects(release: str) -> None:
+    for path, aliases in surface.load(release, "aliases").items():
         for alias in aliases:
             assert resolve_name(alias) is resolve_name(path), alias
 
@@ -98,6 +107,9 @@ def test_released_entry_points_resolve() -> None:
         "scripts": ("tq-broker", "tq-worker", "tq-admin"),
         "tq.rustq.storages": ("redis", "rediss", "unix"),
         "tq.rustq.engines": ("amqp", "amqps", "tq"),
+        "tq.worker.loaders": ("celery", "django"),
+        "kombu.serializers": ("tq",),
+        "celery.result_backends": ("tq",),
         "pytest11": ("tq.testing",),
     }
     for group, names in released.items():

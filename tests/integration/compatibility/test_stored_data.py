@@ -1,4 +1,4 @@
-"""Data written by 0.1.0 opens with nothing lost. `record.record_data` describes the three directories."""
+"""Data written by each release opens with nothing lost. `stored_state` describes the directories."""
 
 from __future__ import annotations
 
@@ -8,24 +8,40 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.compatibility import surface
+from tests.integration.compatibility import frameworks, surface
+from tests.integration.compatibility.application import ORDER, Shop
 from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, serving
+from tests.support.release import RELEASES
 from tq import AsyncClient, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 from tq.clock import ManualClock
-from tq.task import TaskSpec
+from tq.task import FlowSpec, TaskSpec
+
+pytestmark = pytest.mark.anyio
+since_0_2_0 = pytest.mark.parametrize("release", list(RELEASES)[1:])
 
 
 @pytest.fixture
-def recorded(tmp_path: Path) -> Path:
-    subprocess.run(["tar", "-xmf", surface.RECORDED / "directories.tar.xz"], cwd=tmp_path, check=True)
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture(params=RELEASES)
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def recorded(release: str, tmp_path: Path) -> Path:
+    archive = surface.directory_of(release) / "directories.tar.xz"
+    subprocess.run(["tar", "-xmf", archive], cwd=tmp_path, check=True)
     return tmp_path
 
 
-async def assert_intact(client: AsyncClient) -> None:
-    expected, found = surface.load("contents"), await read_contents(client)
+async def assert_intact(client: AsyncClient, release: str) -> None:
+    expected, found = surface.load(release, "contents"), await read_contents(client)
     assert surface.breaking_changes(expected, found) == []
     assert found.keys() == expected.keys()
 
@@ -42,28 +58,76 @@ async def assert_work_continues(client: AsyncClient) -> None:
     assert [task.payload for task in (await client.call(verbs.Claim(10))).tasks] == [b"\x00\xffblocked"]
 
 
-async def open_twice(data_dir: Path) -> None:
+async def open_twice(data_dir: Path, release: str) -> None:
     """The second start reads what this version wrote on top of the release's data."""
-    for checks in ([assert_intact], [assert_intact, assert_work_continues]):
+    for is_second_start in (False, True):
         async with serving(data_dir, ManualClock(RECORDED_AT_MS)) as at, AsyncClient(at["tcp"]) as client:
-            for check in checks:
-                await check(client)
+            await assert_intact(client, release)
+            if is_second_start:
+                await assert_work_continues(client)
 
 
-def test_a_data_directory_verifies_and_opens(recorded: Path) -> None:
+def test_a_data_directory_verifies_and_opens(recorded: Path, release: str) -> None:
     assert admin(["verify", str(recorded / "stopped")]) == 0
-    asyncio.run(open_twice(recorded / "stopped"))
+    asyncio.run(open_twice(recorded / "stopped", release))
 
 
-def test_a_backup_verifies_and_restores(recorded: Path) -> None:
+def test_a_backup_verifies_and_restores(recorded: Path, release: str) -> None:
     assert admin(["verify", str(recorded / "backup")]) == 0
     assert admin(["restore", str(recorded / "backup"), "--data-dir", str(recorded / "restored")]) == 0
-    asyncio.run(open_twice(recorded / "restored"))
+    asyncio.run(open_twice(recorded / "restored", release))
 
 
-def test_unapplied_journal_entries_are_replayed(recorded: Path) -> None:
+def test_unapplied_journal_entries_are_replayed(recorded: Path, release: str) -> None:
     store = RocksStore.open(str(recorded / "crashed/store"), create=False)
     paused_queues = [name for name, _ in store.scan(Table.QUEUE)]
     store.close()
     assert paused_queues == [b"one"], "queue two must exist only in the journal"
-    asyncio.run(open_twice(recorded / "crashed"))
+    asyncio.run(open_twice(recorded / "crashed", release))
+
+
+@since_0_2_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_typed_values_workflows_and_saved_steps_continue(recorded: Path, directory: str) -> None:
+    clock = ManualClock(RECORDED_AT_MS + 31 * 60_000)
+    expected = {"done": ORDER, "later": ORDER, "failed": 10, "durable": [ORDER, 40, "first", "second"]}
+    async with serving(recorded / directory, clock) as at:
+        with Shop(at["tcp"], clock) as shop:
+            for prefix in ("one", "two"):
+                assert await asyncio.to_thread(shop.finish_work, prefix) == expected
+    assert sorted(shop.calls) == ["double 3", "double 3", "echo", "echo"]
+
+
+@since_0_2_0
+async def test_flow_control_and_sealed_fields_still_hold(recorded: Path) -> None:
+    async with (
+        serving(recorded / "stopped", ManualClock(RECORDED_AT_MS)) as at,
+        AsyncClient(at["tcp"]) as client,
+    ):
+        debounced = FlowSpec(debounce_ms=1_000, debounce_key="two")
+        again = TaskSpec(b"debounced-again.", "idle", b"", "two-flow", flow=debounced)
+        assert (await client.call(verbs.Submit((again,)))).existing[0].task_id == b"two-debounced..."
+        await client.call(verbs.Register(b"a-new-session...", "new", ("two-flow",), ("limited",), 0))
+        assert [task.task_id for task in (await client.call(verbs.Claim(10))).tasks] == [b"two-plain2......"]
+        assert not (await client.kv.put("two-fields", b"other", field="sealed")).written
+
+
+@since_0_2_0
+async def test_work_that_spans_several_log_entries_resumes(recorded: Path) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / "interrupted", clock) as at, AsyncClient(at["tcp"]) as client:
+        async with asyncio.timeout(60):
+            while (await client.list_tasks(status="blocked", queue="default", limit=1)).total:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        for task_type, status in (("member", "pending"), ("dependent", "dead_letter")):
+            assert (await client.list_tasks(task_type=task_type, status=status, limit=1)).total == 2_500
+
+
+@since_0_2_0
+async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Path) -> None:
+    directory, clock = recorded / "application", ManualClock(RECORDED_AT_MS)
+    async with serving(directory / "data", clock) as at, AsyncClient(at["tcp"]) as client:
+        assert await frameworks.run("read", directory, at["tcp"]) == ["shop.add", [2, 3], {"sum": 5}]
+        relayed = await client.get_task(frameworks.OUTBOX_TASK_ID, with_payload=True)
+        assert (relayed.queue, relayed.priority, relayed.payload) == ("mail", 7, b"\x92\x91\x2a\x80")
+        assert [(key.name, key.concurrency) for key in (await client.limits()).keys] == [("receipt", 2)]

@@ -61,7 +61,7 @@ def message_classes(hint: Any) -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return extract_release(tmp_path_factory.mktemp("release"))
+    return extract_release(tmp_path_factory.mktemp("release"), "0.1.0")
 
 
 @pytest.fixture(scope="module")

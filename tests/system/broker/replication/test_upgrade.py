@@ -1,4 +1,4 @@
-"""Rolling upgrades from release 0.1.0, rollbacks and divergence, with real broker processes."""
+"""Rolling upgrades from each release, rollbacks and divergence, with real broker processes."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -10,16 +10,18 @@ from threading import Event
 import pytest
 
 from lab.processes import start_worker
-from tests.support.release import extract_release
+from tests.support.release import RELEASES, extract_release
 from tests.support.waiting import wait_until
 from tests.system.broker.replication.brokers import NAMES, Brokers
 from tq import Client, Task
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import Unsupported
+from tq.version import VERSION
 
 SECONDS = 90
 BATCHES_MAX = 5_000
 CURRENT = (sys.executable, "-m", "tq.broker")
-HELD = (*CURRENT, "--max-cluster-version", "1")
+CLUSTER_VERSIONS = {"0.1.0": 1, "0.2.0": 2}
 DIFFERENT_RULE = (
     sys.executable,
     "-c",
@@ -74,41 +76,60 @@ def logged(brokers: Brokers, event: str) -> set[str]:
     }
 
 
-def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(tmp_path: Path) -> None:
-    old = extract_release(tmp_path / "release").command("tq.broker")
+@pytest.mark.parametrize("release", RELEASES)
+def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp_path: Path) -> None:
+    old = extract_release(tmp_path / "release", release).command("tq.broker")
+    old_version = CLUSTER_VERSIONS[release]
+    held = (*CURRENT, "--max-cluster-version", str(old_version))
     with ExitStack() as stack:
         brokers = Brokers(tmp_path, stack, commands=dict.fromkeys(NAMES, old))
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
         stack.enter_context(start_worker(tmp_path, brokers.addresses))
         scheduled = client.submit_task("echo", b"early", delay="1d")
 
+        def versions(field: str) -> set[object]:
+            return {member.get(field) for member in brokers.members("n1").values()}
+
+        if old_version > 1:
+            wait_until(lambda: versions("cluster_version") == {old_version}, SECONDS, every=0.2)
         with steady_load(brokers) as acknowledged:
-            for name, command in (("n1", CURRENT), ("n2", HELD), ("n3", CURRENT), ("n2", old)):
+            for name, command in (("n1", CURRENT), ("n2", held), ("n3", CURRENT), ("n2", old)):
                 replace(brokers, name, command)
                 # At least two seconds of writes: time enough for a wrong raise, and for a digest.
                 target = len(acknowledged) + 170
                 wait_until(lambda target=target: len(acknowledged) >= target, SECONDS)
-                with pytest.raises(Unsupported, match="UpdateTask"):
-                    client.run_now(scheduled)
+                if old_version == 1:
+                    with pytest.raises(Unsupported, match="UpdateTask"):
+                        client.run_now(scheduled)
+                else:
+                    client.kv.put("leaders", field=str(target), value=name.encode())
                 assert all(broker.is_running for broker in brokers.running.values())
-                assert not logged(brokers, "peer_refused") | logged(brokers, "cluster_version_raised")
+                assert not logged(brokers, "peer_refused")
+                assert versions("cluster_version") <= {0, None, old_version}  # 0.1.0 reports none
             replace(brokers, "n2", CURRENT)
-            wait_until(lambda: logged(brokers, "cluster_version_raised") == set(NAMES), SECONDS)
+            wait_until(lambda: versions("cluster_version") == {SUPPORTED_VERSION}, SECONDS, every=0.2)
 
-        assert {member["cluster_version"] for member in brokers.members("n1").values()} == {2}
+        assert versions("version") == {VERSION}
         client.run_now(scheduled)
         acknowledged[scheduled] = b"early"
         assert client.wait_for_results(list(acknowledged), timeout=SECONDS) == list(acknowledged.values())
+        assert client.kv.count("leaders") == (0 if old_version == 1 else 4)
         assert not logged(brokers, "state_diverged")
+        if old_version < SUPPORTED_VERSION:
+            assert logged(brokers, "cluster_version_raised") == set(NAMES)
+            assert_cannot_return(brokers, old)
 
-        brokers.running["n3"].stop()
-        brokers.commands["n3"] = old
-        too_old = brokers.start("n3")
-        wait_until(lambda: not too_old.is_running, SECONDS)
-        assert "written by a newer tq" in too_old.log_tail()
 
-        brokers.data("n3").rename(tmp_path / "upgraded")
-        assert "upgrade n3" in str(brokers.start("n3").wait_for_event("refused_by_peer"))
+def assert_cannot_return(brokers: Brokers, old: Sequence[str]) -> None:
+    """Once the cluster version has risen, the release neither opens the data nor joins with none."""
+    brokers.running["n3"].stop()
+    brokers.commands["n3"] = old
+    too_old = brokers.start("n3")
+    wait_until(lambda: not too_old.is_running, SECONDS)
+    assert "written by a newer tq" in too_old.log_tail()
+
+    brokers.data("n3").rename(brokers.data("n3").with_name("upgraded"))
+    assert "upgrade n3" in str(brokers.start("n3").wait_for_event("refused_by_peer"))
 
 
 def test_node_that_applies_a_different_rule_is_reported_in_health(tmp_path: Path) -> None:
