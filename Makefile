@@ -99,7 +99,7 @@ demo: $(VENV)/.runtime  ## run a real job on two workers, kill one, and verify e
 test-fast: check bytecode  ## static checks, unit and integration tests; needs only Python
 	@$(PYTEST) $(FAST_TIERS) </dev/null
 
-test: check dashboard bytecode node chromium servers tracers  ## every check and test, with coverage gates
+test: check dashboard bytecode node chromium servers tracers  ## checks, tests and coverage gates; not interop, test-celery or test-ranges
 	@rm -rf build/coverage && mkdir -p build/coverage
 	@$(PYTEST_SERIAL) --collect-only tests >build/collected.txt </dev/null || { tail -n 50 build/collected.txt; exit 1; }
 	@status=0; \
@@ -149,6 +149,7 @@ layers: setup
 generated: setup
 	@$(BIN)/python scripts/unasync.py --check
 	@$(BIN)/python scripts/protos.py --check
+	@$(BIN)/python scripts/reference.py --check
 
 dashboard: tools  ## check the types and formatting of the dashboard's JavaScript
 	@$(BROWSER_TESTS)/node_modules/.bin/tsc --project $(DASHBOARD)

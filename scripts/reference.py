@@ -1,0 +1,336 @@
+"""Generate the parts of the manual that restate the code: the Python API and the permission table.
+
+    python scripts/reference.py           write the pages
+    python scripts/reference.py --check   exit 1 if they are out of date
+
+Signatures and docstrings are read from the source text, and no private module is named. The output therefore
+depends neither on the Python version nor on which module defines a name.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import html
+import inspect
+import pkgutil
+import re
+import sys
+import textwrap
+from collections.abc import Iterator
+from enum import Enum
+from functools import cache
+from importlib import import_module
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import tq
+from tq.protocol.operations import OPERATIONS, Permission
+
+ROOT = Path(__file__).resolve().parent.parent
+LINE_COLUMNS_MAX = 100
+
+SECTIONS = {
+    "Defining and sending tasks": """tq.App TaskFunction tq.Handle SubmitOptions TaskOptions OptionChanges
+        tq.Retry""",
+    "Inside a task": "tq.current TaskContext tq.Snooze tq.RetryLater tq.Fatal",
+    "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
+    "Flow control": "tq.Concurrency tq.Rate tq.Debounce",
+    "Periodic tasks": "AppSchedules Schedules ScheduleOptions ScheduleInfo RunInfo",
+    "Clients": """tq.Client tq.AsyncClient tq.TaskQueueClient tq.TaskQueueAsyncClient tq.Task tq.TaskInfo
+        TaskList SearchResult tq.client.tls.client_context tq.client.tls.context_of_environment""",
+    "Key-value store and topics": "KeyValue Topics Stream Watch Change Subscription",
+    "Values": "tq.Priority tq.State tq.Cause tq.RetryPolicy tq.__version__",
+    "Errors": """tq.TqError tq.Outcome tq.TaskFailed tq.OutcomeUnknown tq.BrokerUnavailable tq.NotLeader
+        tq.TooManyConnections tq.QueueFull tq.RateLimited tq.BadRequest tq.PayloadTooLarge tq.TaskNotFound
+        tq.ScheduleNotFound tq.InvalidStatus tq.LeaseLost tq.Unsupported tq.AuthenticationFailed
+        tq.PermissionDenied tq.ProtocolError""",
+    "Testing": "AppUnderTest Sent tq.testing.memory_broker.MemoryBroker",
+    "Writing your own worker": "tq.worker.session.Session tq.worker.session.SessionListener",
+}
+"""The page's entries. A dotted name is an import path; a bare one is a class that tq only hands out."""
+ENTRIES = " ".join(SECTIONS.values()).split()
+PACKAGES = ("tq.app", "tq.client", "tq.testing")
+"""Where the classes with bare names are looked up."""
+SUMMARIES = {
+    "OptionChanges": "The keywords of `.options(...)`: the fields of [`SubmitOptions`](#submitoptions).",
+    "tq.AsyncClient": "The asyncio form of [`Client`](#tqclient), with the same arguments and methods.",
+    "tq.TaskQueueClient": "An alias of [`Client`](#tqclient).",
+    "tq.TaskQueueAsyncClient": "An alias of [`AsyncClient`](#tqasyncclient).",
+    "tq.__version__": "The installed release, as a string.",
+}
+"""Entries that would repeat another one or have no docstring."""
+INTERNAL = {
+    "App": """adopt_worker_connection asubmit_specs asubmit_workflow commit_hook definitions new_id new_ids
+        newest registry submit_on_commit submit_specs submit_workflow value_types""",
+    "Workflow": "has_raw_result result_types",
+    "Signature": "__init__ expires has_raw_result result_types to_template",
+    "Composition": "has_raw_result result_types to_template",
+    "TaskFunction": "definition",
+    "Handle": "__init__",
+    "SubmitOptions": "at merged task",
+    "TaskContext": "begin delivery enable_steps limit mark_stopped",
+    "Task": "from_spec spec_with",
+    "Stream": "deliver fail open request",
+    "Watch": "deliver request",
+    "Subscription": "deliver request",
+    "AppUnderTest": "async_client_of client_of schedules_of",
+    "Session": "held_leases on_abort on_deliver on_disconnected on_drain on_registered send_heartbeat",
+}
+"""Members that only other parts of tq call."""
+INTRODUCTION = """\
+# Python API
+
+<!-- Generated from the docstrings by scripts/reference.py. -->
+
+A name that begins with `tq.` is imported from there: `from tq import App`. The other classes are those of
+objects that tq returns, or describe keyword arguments. A `Duration` is a number of seconds, a `timedelta` or
+a string such as `"5min"`. For examples, see [Write tasks](tasks.md) and [Python clients](client.md). The
+[Django](django.md), [Celery](celery.md) and [rustq](rustq.md) integrations have their own pages."""
+
+PURPOSES = {
+    Permission.SUBMIT_TASKS: "Start work",
+    Permission.READ_TASKS: "Read tasks and status",
+    Permission.CANCEL_TASKS: "Stop work",
+    Permission.WORK_TASKS: "Run a worker",
+    Permission.READ_KV: "Read every [key](kv.md)",
+    Permission.WRITE_KV: "Write every key",
+    Permission.PUBLISH_TOPICS: "Publish to every [topic](kv.md#topics)",
+    Permission.SUBSCRIBE_TOPICS: "Subscribe to every topic",
+    Permission.ADMIN: "All of the above, and operate the cluster",
+    None: "Check the broker",
+}
+PERMISSION_TABLE = re.compile(r"(?<=<!-- Generated by scripts/reference.py\. -->\n\n)(?:\|.*\n)+")
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+class Attribute(NamedTuple):
+    """A field, constant or property. declaration: its type and value, as written."""
+
+    declaration: str
+    doc: str
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument(
+        "--check", action="store_true", help="change nothing, exit 1 if something would change"
+    )
+    check = parser.parse_args().check
+    pages = {"docs/api.md": api_page(), "docs/security.md": security_page()}
+    stale = [name for name, text in pages.items() if (ROOT / name).read_text(encoding="utf-8") != text]
+    if check and stale:
+        sys.stdout.write(f"out of date: {', '.join(stale)}; run scripts/reference.py\n")
+        return 1
+    for name in stale:
+        (ROOT / name).write_text(pages[name], encoding="utf-8")
+    return 0
+
+
+# The permission table
+
+
+def security_page() -> str:
+    rows = ["| Permission | Purpose | Requests |", "|---|---|---|"]
+    for permission in (*Permission, None):
+        names = sorted(op.request.__name__ for op in OPERATIONS.values() if op.permission is permission)
+        label = f"`{permission}`" if permission else "none"
+        rows.append(f"| {label} | {PURPOSES[permission]} | {', '.join(names)} |")
+    page = (ROOT / "docs" / "security.md").read_text(encoding="utf-8")
+    page, count = PERMISSION_TABLE.subn("\n".join(rows) + "\n", page)
+    if count != 1:
+        raise SystemExit("docs/security.md has lost the comment that marks its permission table")
+    return page
+
+
+# The Python API
+
+
+def api_page() -> str:
+    if missing := [name for name in tq.__all__ if f"tq.{name}" not in ENTRIES]:
+        raise SystemExit(f"add these public names to SECTIONS in scripts/reference.py: {', '.join(missing)}")
+    contents = [
+        f"| {title} | {', '.join(map(link_to, names.split()))} |" for title, names in SECTIONS.items()
+    ]
+    blocks = [INTRODUCTION, "\n".join(["| Topic | Names |", "|---|---|", *contents])]
+    for title, names in SECTIONS.items():
+        blocks.append(f"## {title}")
+        for name in names.split():
+            blocks += [f"### `{name}`", *entry(name)]
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def link_to(name: str) -> str:
+    return f"[`{name.rpartition('.')[2]}`](#{name.replace('.', '').lower()})"
+
+
+def entry(name: str) -> Iterator[str]:
+    if name in SUMMARIES:
+        yield SUMMARIES[name]
+    elif inspect.isclass(value := resolve(name)):
+        yield from class_entry(value, is_importable="." in name)
+    else:
+        yield from function_entry(definition_of(value), value.__name__)
+
+
+def resolve(name: str) -> Any:
+    if "." in name:
+        return pkgutil.resolve_name(name)
+    found = {
+        cls
+        for package in PACKAGES
+        for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}.")
+        if inspect.isclass(cls := vars(import_module(module.name)).get(name))
+        and cls.__module__ == module.name
+    }
+    if len(found) != 1:
+        raise SystemExit(f"found {len(found)} classes named {name}; update SECTIONS in scripts/reference.py")
+    return found.pop()
+
+
+def class_entry(cls: type, *, is_importable: bool) -> Iterator[str]:
+    """What a class inherits from another entry is not repeated."""
+    base = cls.__mro__[1]
+    base_entry = next((name for name in ENTRIES if name.rpartition(".")[2] == base.__name__), None)
+    members = own_members(definition_of(cls)) if base_entry else members_of(cls)
+    hidden = INTERNAL.get(cls.__name__, "").split()
+    constructor = members.get("__init__") if is_importable and "__init__" not in hidden else None
+    if isinstance(constructor, Function):
+        yield signature(constructor, cls.__name__)
+    yield markdown(ast.get_docstring(definition_of(cls)) or "")
+    if isinstance(constructor, Function):
+        yield markdown(ast.get_docstring(constructor) or "")
+    if base_entry and issubclass(cls, tq.TqError):
+        yield f"A {link_to(base_entry)} with the code `{cls.code}` and the outcome `{cls.outcome}`."
+        hidden += ["code", "outcome"]
+    elif base_entry:
+        yield f"It has the methods of {link_to(base_entry)}."
+    shown = {name: each for name, each in members.items() if name[0] != "_" and name not in hidden}
+    attributes = {name: each for name, each in shown.items() if isinstance(each, Attribute)}
+    yield attribute_table(attributes, "Value" if issubclass(cls, Enum) else "Type and default")
+    for name, member in shown.items():
+        if isinstance(member, Function):
+            yield f"#### `{cls.__name__}.{name}`"
+            yield from function_entry(member, name)
+
+
+def function_entry(function: Function, name: str) -> Iterator[str]:
+    doc = ast.get_docstring(function)
+    if not doc:
+        raise SystemExit(f"the public function {name} needs a docstring")
+    yield signature(function, name)
+    yield markdown(doc)
+
+
+def attribute_table(attributes: dict[str, Attribute], heading: str) -> str:
+    if not attributes:
+        return ""
+    rows = [["Name", heading, "Description"], ["---"] * 3]
+    for name, (declaration, doc) in attributes.items():
+        rows.append([f"`{name}`", code_cell(declaration), " ".join(doc.split())])
+    columns = 3 if any(each.doc for each in attributes.values()) else 2
+    return "\n".join(f"| {' | '.join(row[:columns])} |" for row in rows)
+
+
+def code_cell(code: str) -> str:
+    """GitHub and MkDocs disagree on how to escape a pipe between backticks, so such a cell uses HTML."""
+    if "|" not in code:
+        return f"`{code}`"
+    return f"<code>{html.escape(code, quote=False).replace('|', '&#124;')}</code>"
+
+
+def members_of(cls: type) -> dict[str, Function | Attribute]:
+    """A class's members and those that it inherits from tq's classes."""
+    members: dict[str, Function | Attribute] = {}
+    node = definition_of(cls)
+    # A TypedDict keeps its bases at run time only from Python 3.12, so they are looked up in its module.
+    for base in node.bases:
+        parent = getattr(sys.modules[cls.__module__], ast.unparse(base).partition("[")[0], None)
+        if inspect.isclass(parent) and parent.__module__.startswith("tq."):
+            members |= members_of(parent)
+    return members | own_members(node)
+
+
+def own_members(node: ast.ClassDef) -> dict[str, Function | Attribute]:
+    """Of several overloads, the implementation comes last and so is kept."""
+    members: dict[str, Function | Attribute] = {}
+    for statement, following in pairwise([*node.body, None]):
+        is_documented = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
+        doc = str(following.value.value) if is_documented else ""
+        if isinstance(statement, Function):
+            decorators = " ".join(map(ast.unparse, statement.decorator_list))
+            if "property" in decorators:
+                members[statement.name] = Attribute(
+                    ast.unparse(statement.returns), ast.get_docstring(statement) or ""
+                )
+            elif ".setter" not in decorators:
+                members[statement.name] = statement
+        elif isinstance(statement, ast.AnnAssign):
+            name, _, declaration = ast.unparse(statement).partition(": ")
+            members[name] = Attribute(declaration, doc)
+        elif isinstance(statement, ast.Assign):
+            members[ast.unparse(statement.targets[0])] = Attribute(ast.unparse(statement.value), doc)
+    return members
+
+
+def definition_of(value: Any) -> Any:
+    """The statement that defines a top-level class or function."""
+    return top_level(value.__module__)[value.__name__]
+
+
+@cache
+def top_level(module: str) -> dict[str, ast.stmt]:
+    body = ast.parse(inspect.getsource(sys.modules[module])).body
+    return {node.name: node for node in body if isinstance(node, Function | ast.ClassDef)}
+
+
+def signature(function: Function, name: str) -> str:
+    """A code block with the function's parameters and result, without `self`."""
+    parameters = list(parameters_of(function.args))
+    if parameters[:1] in (["self"], ["cls"]):
+        parameters = parameters[2:] if parameters[1:2] == ["/"] else parameters[1:]
+    start = f"async {name}" if isinstance(function, ast.AsyncFunctionDef) else name
+    result = "" if function.name == "__init__" else f" -> {ast.unparse(function.returns)}"
+    text = f"{start}({', '.join(parameters)}){result}"
+    if len(text) > LINE_COLUMNS_MAX:
+        text = "\n".join([f"{start}(", *(f"    {each}," for each in parameters), f"){result}"])
+    return f"```python\n{text}\n```"
+
+
+def parameters_of(arguments: ast.arguments) -> Iterator[str]:
+    def shown(argument: ast.arg, default: ast.expr | None) -> str:
+        return ast.unparse(argument) + (f" = {ast.unparse(default)}" if default else "")
+
+    positional = [*arguments.posonlyargs, *arguments.args]
+    defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
+    for count, (argument, default) in enumerate(zip(positional, defaults, strict=True), 1):
+        yield shown(argument, default)
+        if count == len(arguments.posonlyargs):
+            yield "/"
+    if arguments.vararg or arguments.kwonlyargs:
+        yield "*" + (ast.unparse(arguments.vararg) if arguments.vararg else "")
+    yield from map(shown, arguments.kwonlyargs, arguments.kw_defaults)
+    if arguments.kwarg:
+        yield "**" + ast.unparse(arguments.kwarg)
+
+
+def markdown(doc: str) -> str:
+    """Indented paragraphs of a docstring become code blocks, and lines such as `name: text` list items."""
+    blocks = []
+    for paragraph in re.split(r"\n\n|\n(?=Raises )", doc):
+        if paragraph.startswith("    "):
+            blocks.append(f"```text\n{textwrap.dedent(paragraph)}\n```")
+            continue
+        prose, *described = re.split(r"(?m)^([a-z_]+(?:, [a-z_]+)*): ", paragraph)
+        items = [
+            f"- `{names.replace(', ', '`, `')}`: {' '.join(text.split())}"
+            for names, text in zip(described[::2], described[1::2], strict=True)
+        ]
+        blocks += [prose.strip(), "\n".join(items)]
+    return "\n\n".join(filter(None, blocks))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
