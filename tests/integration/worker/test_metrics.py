@@ -17,7 +17,7 @@ from tq.worker.metrics import WorkerMetrics
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
-PAGE = ROOT / "docs" / "worker.md"
+PAGE = ROOT / "docs" / "metrics.md"
 
 
 def exported(registry: CollectorRegistry) -> str:

@@ -193,6 +193,19 @@ def test_the_pages_about_python_begin_with_examples_that_work_after_those_steps(
     assert task_id in newcomer.run(f"tq-admin status {task_id}")
 
 
+def test_the_workflow_examples_print_what_their_comments_say(newcomer: Newcomer) -> None:
+    tasks, chains, durable_task, signals, *_ = (block.text for block in blocks_of("docs/workflows.md"))
+    (newcomer.directory / "flows.py").write_text(tasks + durable_task)
+
+    newcomer.reserve_broker_port()
+    newcomer.start("tq-worker flows:app --dev")
+
+    for example in (chains, signals):
+        promised = re.findall(r"(?m)^print\(.*  # (.*)$", example)
+        assert promised
+        assert newcomer.python(example).splitlines() == promised
+
+
 @pytest.mark.timeout(INSTALL_SECONDS_MAX + 30)
 def test_the_install_commands_give_the_three_programs(tmp_path: Path) -> None:
     install = BLOCKS[0].text
