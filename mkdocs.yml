@@ -8,43 +8,62 @@ validation:
   omitted_files: warn
   unrecognized_links: warn
   anchors: warn
+hooks:
+  - scripts/site_hooks.py  # adds the pages outside docs/
 nav:
   - Home: index.md
-  - Getting started:
+  - Start:
       - Quickstart: quickstart.md
       - Task lifecycle: lifecycle.md
-  - How-to:
+      - Glossary: glossary.md
+  - Develop:
       - Write tasks: tasks.md
-      - Build workflows: workflows.md
       - Run workers: worker.md
-      - Use FastAPI and SQLAlchemy: fastapi.md
-      - Use Django: django.md
+      - Build workflows: workflows.md
+      - Flow control: flow-control.md
+      - Schedules: schedules.md
+      - Python clients: client.md
+      - Key-value store and topics: kv.md
       - Test tasks: testing.md
+  - Integrate:
+      - Run Celery applications: celery.md
+      - Django: django.md
+      - FastAPI and SQLAlchemy: fastapi.md
+      - StackDuck compatibility: stackduck.md
+      - rustq compatibility: rustq.md
+      - Interoperability: interop.md
+  - Operate:
       - Deploy to production: production.md
       - Kubernetes and Docker: kubernetes.md
       - Operate a cluster: cluster.md
-      - Run behind a proxy: proxies.md
       - Secure a broker: security.md
+      - Run behind a proxy: proxies.md
+      - Sizing: sizing.md
       - Use the dashboard: dashboard.md
       - Collect logs and traces: observability.md
-      - Run Celery applications: celery.md
-      - Migrate from StackDuck: stackduck.md
-      - Migrate from rustq: rustq.md
+      - Upgrade: upgrading.md
+      - Troubleshooting: troubleshooting.md
   - Reference:
-      - Python clients: client.md
-      - Flow control: flow-control.md
-      - Schedules: schedules.md
-      - Key-value store and topics: kv.md
+      - Python API: api.md
       - tq-admin: admin.md
       - Configuration: configuration.md
-      - REST: rest.md
-      - gRPC: grpc.md
-      - Interoperability: interop.md
-      - TCP protocol: protocol.md
-      - Metrics: metrics.md
       - Limits: limits.md
-      - Sizing: sizing.md
+      - Metrics: metrics.md
+      - REST API: rest.md
+      - gRPC: grpc.md
+      - TCP protocol: protocol.md
+  - Project:
       - Performance: performance.md
       - Comparison: comparison.md
-  - Internals:
       - Architecture: architecture.md
+      - Changelog: CHANGELOG.md
+      - Contributing: CONTRIBUTING.md
+  - Design notes:
+      - State machine: tq/broker/machine/DESIGN.md
+      - Engine: tq/broker/engine/DESIGN.md
+      - Replication: tq/broker/replication/DESIGN.md
+      - Routing: tq/broker/routing/DESIGN.md
+      - Protocol: tq/protocol/DESIGN.md
+      - Worker: tq/worker/DESIGN.md
+      - Dashboard: tq/broker/api/dashboard/DESIGN.md
+      - Chaos testing: tests/faults/cluster/DESIGN.md

@@ -6,18 +6,21 @@ import re
 from pathlib import Path
 from typing import get_args
 
+import yaml
+
+import tq
 from tests.static.sources import ROOT, name_of, sources, text_of
 from tq import errors, limits, messages, task
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
-from tq.config.models import BrokerSection, PersistenceSection
+from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
 
 
-def links_of(path: Path) -> list[str]:
+def links_in(text: str) -> list[str]:
     """The targets inside the repository, without their anchors."""
-    targets = (target.partition("#")[0] for target in LINK.findall(text_of(path)))
+    targets = (target.partition("#")[0] for target in LINK.findall(text))
     return [
         target for target in targets if target and "://" not in target and not target.startswith("mailto:")
     ]
@@ -27,19 +30,71 @@ def test_every_link_in_a_document_leads_somewhere() -> None:
     broken = [
         f"{name_of(path)} -> {target}"
         for path in sources("*.md")
-        for target in links_of(path)
+        for target in links_in(text_of(path))
         if not (path.parent / target).exists()
     ]
 
     assert not broken
 
 
-def test_every_page_of_the_documentation_is_in_its_index() -> None:
-    index = ROOT / "docs" / "index.md"
-    listed = {(index.parent / target).resolve() for target in links_of(index)}
-    pages = set(sources("docs/*.md"))
+def site_contents() -> list[tuple[str, list[Path]]]:
+    """The groups of `nav`, after the home page. A page that is not in docs/ is named from the root."""
+    _home, *groups = yaml.safe_load(text_of(ROOT / "mkdocs.yml"))["nav"]
+    in_docs = {path.name: path for path in sources("docs/*.md")}
+    return [
+        (title, [in_docs.get(name, ROOT / name) for entry in entries for name in entry.values()])
+        for group in groups
+        for title, entries in group.items()
+    ]
 
-    assert {name_of(page) for page in pages - listed - {index}} == set()
+
+def contents_of(page: Path, groups: list[tuple[str, str]]) -> list[tuple[str, list[Path]]]:
+    return [(title, [(page.parent / link).resolve() for link in links_in(text)]) for title, text in groups]
+
+
+def test_the_readme_and_the_index_group_the_pages_as_the_site_does() -> None:
+    readme, index = ROOT / "README.md", ROOT / "docs" / "index.md"
+    rows = re.findall(r"(?m)^\| ([\w ]+) \| (\[.*)", text_of(readme).partition("\n## Documentation\n")[2])
+    sections = re.findall(r"(?m)^## (.+)\n\n((?:\|.*\n)+)", text_of(index))
+
+    assert contents_of(readme, rows) == site_contents()
+    assert contents_of(index, sections) == site_contents()
+
+
+def test_every_document_is_in_the_table_of_contents() -> None:
+    listed = [page for _, pages in site_contents() for page in pages]
+    documents = sources("docs/*.md", "*DESIGN.md", "CHANGELOG.md", "CONTRIBUTING.md")
+
+    assert sorted([*listed, ROOT / "docs" / "index.md"]) == list(documents)
+
+
+def test_every_public_name_is_in_the_api_reference() -> None:
+    documented = re.findall(r"(?m)^### `tq\.(\w+)`$", text_of(ROOT / "docs" / "api.md"))
+
+    assert sorted(documented) == sorted(tq.__all__)
+
+
+def test_troubleshooting_covers_exactly_the_alerts() -> None:
+    rules = "".join(map(text_of, sources("deploy/*.yml", "deploy/*.yaml")))
+    alerts = re.findall(r"\balert: (\w+)", rules)
+    page = text_of(ROOT / "docs" / "troubleshooting.md")
+
+    assert alerts
+    assert sorted(re.findall(r"(?m)^\| `(Tq\w+)` \| [^|]+ \| [^|]+ \|$", page)) == sorted(alerts)
+
+
+def test_the_lifecycle_diagram_has_every_status() -> None:
+    diagram = text_of(ROOT / "docs" / "lifecycle.md").split("```")[1]
+
+    assert [status for status in task.STATUS_OF_STATE.values() if status not in diagram] == []
+
+
+def test_every_grpc_service_is_in_the_table_of_its_page() -> None:
+    page = text_of(ROOT / "docs" / "grpc.md")
+    services = re.findall(r"(?m)^service (\w+)", "".join(map(text_of, sources("tq/proto/*.proto"))))
+
+    assert services
+    assert [name for name in services if not re.search(rf"(?m)^\| `[\w.]+\.{name}` \|", page)] == []
 
 
 def test_every_message_is_on_the_protocol_page() -> None:
@@ -88,21 +143,26 @@ def test_the_changelog_has_an_unreleased_section() -> None:
 def test_documented_limits_match_the_code() -> None:
     page = text_of(ROOT / "docs" / "limits.md")
     mib, broker, kept = 1024**2, BrokerSection(), PersistenceSection()
+    key = ApiKeySection(name="app", key_hash="", permissions=())
     expected = {
         "Payload": f"{task.PAYLOAD_BYTES_MAX // mib} MiB",
         "Metadata": f"{task.METADATA_BYTES_MAX // 1024} KiB in {limits.METADATA_ITEMS_MAX:,} ",
-        "Tasks per submit": f"{limits.BATCH_ITEMS_MAX:,} over TCP, {BATCH_TASKS_MAX:,} over REST",
+        "Tasks per submit": f"{limits.BATCH_ITEMS_MAX:,} over TCP and gRPC, {BATCH_TASKS_MAX:,} over REST",
         "TCP message": f"{limits.FRAME_BYTES_MAX // mib} MiB",
         "Dependencies": f"{task.DEPENDENCIES_MAX:,} per task, {limits.BATCH_DEPENDENCIES_MAX:,} per submit",
         "Names": f"{task.NAME_CHARS_MAX} ",
         "Retries": f"{task.RETRIES_MAX:,} ",
         "Timeout": f"{task.TIMEOUT_MS_MAX // 86_400_000} days",
         "Stored error": f"{task.ERROR_CHARS_MAX:,} ",
-        "Waiting tasks": f"{broker.queue_depth_threshold:,}",
+        "Size of a payload": f"{task.PAYLOAD_BYTES_MAX // mib} MiB",
+        "Tasks that wait": f"{broker.queue_depth_threshold:,} ",
+        "`broker.queue_depth_threshold": f"{broker.queue_depth_threshold:,} ",
+        "Requests per API key": f"{key.rate_limit_per_second:g} per second",
+        "How long a result": f"{kept.completed_task_retention_days:g} days",
         "Connections": f"{broker.max_connections:,} ",
         "Leases per worker": f"{limits.CAPACITY_MAX:,} ",
-        "Retention of finished": f"{kept.completed_task_retention_days:g} days",
-        "Retention of dead": f"{kept.dead_letter_retention_days:g} days",
+        "`completed_task_retention_days": f"{kept.completed_task_retention_days:g} days",
+        "`dead_letter_retention_days": f"{kept.dead_letter_retention_days:g} days",
     }
 
     for name, limit in expected.items():

@@ -62,7 +62,7 @@ KNOWN_FAILURES = {
     "test_mutable_errback_called_by_chord_from_group_fail_multiple_on_body_failure",
     "test_replaced_task_nesting_level_0",
 }
-"""docs/celery.md explains each."""
+"""CONTRIBUTING.md explains each."""
 
 
 def fetch_source():
