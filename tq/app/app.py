@@ -14,8 +14,6 @@ from __future__ import annotations
 import inspect
 import os
 import ssl
-import threading
-import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
@@ -26,7 +24,6 @@ from typing import (
     ClassVar,
     ParamSpec,
     Protocol,
-    TypedDict,
     TypeVar,
     Unpack,
     cast,
@@ -35,26 +32,26 @@ from typing import (
 from uuid import UUID
 
 from tq import ids
+from tq.app.connection import DEFAULT_BROKER as DEFAULT_BROKER
+from tq.app.connection import AppConnection, ConnectionSettings, newest_with_tasks
 from tq.app.context import CURRENT
 from tq.app.definition import FALLBACK_NAME, Definition, Kind, Registry, define, in_lane_of
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
 from tq.app.options import SubmitOptions, TaskOptions, check_options
-from tq.app.task_function import Prepared, TaskFunction
+from tq.app.submitter import Prepared
+from tq.app.task_function import TaskFunction
 from tq.app.value_types import Converter, ValueTypes, builtin_converter
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
-from tq.parsing import Duration, duration_s
+from tq.parsing import Duration
 from tq.task import TaskSpec
 
 if TYPE_CHECKING:
     from tq.app.schedules import AppSchedules
-    from tq.client.aio import AsyncClient
     from tq.client.schedule_info import Missed, Overlap
-    from tq.client.sync import Client
     from tq.timing import Cron, Interval
-    from tq.workflow import Node
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -62,28 +59,17 @@ Middleware = TypeVar("Middleware", bound=AsyncMiddleware | SyncMiddleware)
 RawHandler = TypeVar("RawHandler", bound=Callable[[bytes], Any])
 Hook = TypeVar("Hook", bound=Callable[[], object])
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
+Dialing = ConnectionSettings
+"""Its name until 0.2.0."""
 
-DEFAULT_BROKER = "127.0.0.1:6379"
 KEY_CHECK_INTERVAL_MS = 60_000
 """How often, per task type, a deduplicated send looks up the type of the task that it matched."""
 KEY_CHECK_SECONDS = 1.0
 
 
-class Dialing(TypedDict):
-    """Connection arguments for `Client` and `AsyncClient`."""
-
-    addresses: str | Sequence[str]
-    api_key: str | None
-    tls: ssl.SSLContext | bool
-
-
-class App:
+class App(AppConnection):
     """A set of tasks with their middleware and hooks. It connects to the broker on first use."""
 
-    _worker_dialing: ClassVar[Dialing | None] = None
-    """The connection of the worker that runs in this process, if any."""
-    _with_tasks: ClassVar[weakref.WeakKeyDictionary[App, None]] = weakref.WeakKeyDictionary()
-    """The Apps that have tasks, oldest first."""
     commit_hook: ClassVar[Callable[[App, Prepared[Any]], None] | None] = None
     """Submits a call if the current database transaction commits. Set by a framework integration."""
 
@@ -105,14 +91,11 @@ class App:
         send_timeout: deadline of a send, including retries. Defaults to 30 s.
         clock, new_id: for tests.
         """
+        super().__init__(broker_addr, api_key=api_key, tls=tls, send_timeout=send_timeout)
         self.clock: Clock = clock or SystemClock()
         self.async_middleware: list[AsyncMiddleware] = []
         self.sync_middleware: list[SyncMiddleware] = []
-        self._broker_addr = broker_addr
-        self._api_key = api_key
-        self._tls = tls
         self._new_id = new_id
-        self._send_timeout_s = None if send_timeout is None else duration_s(send_timeout, "send_timeout")
         self._converters: dict[type, Converter | None] = {}
         self._functions: list[Callable[..., object]] = []
         self._types = ValueTypes(self._functions, self._converters)
@@ -121,9 +104,6 @@ class App:
         self._lifespans: list[Lifespan] = []
         self._start_hooks: list[Callable[[], object]] = []
         self._stop_hooks: list[Callable[[], object]] = []
-        self._client_lock = threading.Lock()
-        self._client: Client | None = None
-        self._async_client: AsyncClient | None = None
 
     # Task registration
 
@@ -320,12 +300,12 @@ class App:
             if name in self._definitions:
                 raise BadRequest(f"task {name!r} is already registered; pass a different name=")
             self._definitions[name] = definition
-        App._with_tasks[self] = None
+        self._mark_has_tasks()
 
     @staticmethod
     def newest() -> App:
         """Return the newest App that has tasks or, without one, an App with the default connection."""
-        return next(reversed(list(App._with_tasks)), None) or App()
+        return cast("App | None", newest_with_tasks()) or App()
 
     @property
     def value_types(self) -> ValueTypes:
@@ -390,28 +370,6 @@ class App:
 
     # Sending
 
-    @property
-    def client(self) -> Client:
-        """The App's blocking client. Created on first use; thread-safe."""
-        if (client := self._client) is not None:
-            return client
-        with self._client_lock:
-            if self._client is None:
-                from tq.client.sync import Client  # deferred: most worker processes never send
-
-                self._client = Client(**self.dialing())
-            return self._client
-
-    @property
-    def async_client(self) -> AsyncClient:
-        """The App's async client. Created on first use; works on any event loop."""
-        with self._client_lock:
-            if self._async_client is None:
-                from tq.client.aio import AsyncClient
-
-                self._async_client = AsyncClient(**self.dialing())
-            return self._async_client
-
     def submit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """Submit calls built with `.prepare(...)`, in order and in as few requests as possible.
 
@@ -452,22 +410,6 @@ class App:
                 _warn_if_other_type(name, matched.task_type)
         return task_ids
 
-    def submit_workflow(self, root: Node) -> str:
-        """Submit a workflow's tree and return its id. `send` on a chain or group ends here."""
-        try:
-            return self.client.submit_workflow(root, call_timeout=self._send_timeout_s)
-        except BrokerUnavailable as error:
-            self._explain_address(error)
-            raise
-
-    async def asubmit_workflow(self, root: Node) -> str:
-        """`submit_workflow` for async code."""
-        try:
-            return await self.async_client.submit_workflow(root, call_timeout=self._send_timeout_s)
-        except BrokerUnavailable as error:
-            self._explain_address(error)
-            raise
-
     def submit_on_commit(self, call: Prepared[R]) -> Handle[R]:
         """Submit a call built with `.prepare(...)` if the current database transaction commits.
 
@@ -496,20 +438,6 @@ class App:
             return ids.new_ids(count, self.clock.now_ms(), os.urandom)
         return [self._new_id() for _ in range(count)]
 
-    def close(self) -> None:
-        """Close the blocking client. The App reconnects if it is used again."""
-        with self._client_lock:
-            client, self._client = self._client, None
-        if client is not None:
-            client.close()
-
-    async def aclose(self) -> None:
-        """Close the async client's connections on the running event loop."""
-        with self._client_lock:
-            client, self._async_client = self._async_client, None
-        if client is not None:
-            await client.close()
-
     def _specs(self, prepared: list[Prepared[R]]) -> list[TaskSpec]:
         from tq.client.chunking import to_specs  # deferred, like the clients
 
@@ -529,49 +457,12 @@ class App:
                     due.append((name, task_id))
         return due
 
-    def _explain_address(self, error: BrokerUnavailable) -> None:
-        if isinstance(self._broker_addr, str) and ":" not in self._broker_addr:
-            error.add_note(
-                f"In App({self._broker_addr!r}), the argument is the broker's host, not an app name."
-            )
-
     def _handles(self, prepared: list[Prepared[R]], task_ids: list[str]) -> list[Handle[R]]:
         # Use the broker's ids: a unique key may have matched an existing task.
         return [
             Handle(self, task_id, is_raw=each.is_raw, types=each.types)
             for each, task_id in zip(prepared, task_ids, strict=True)
         ]
-
-    def adopt_worker_connection(self, dialing: Dialing) -> None:
-        """Connect as the worker does. Called by `tq-worker` on the App that it serves.
-
-        Other Apps in the process follow, unless they were given their own address.
-        """
-        App._worker_dialing = dialing
-        self._broker_addr = self._api_key = self._tls = None
-        with self._client_lock:
-            # Not closed: the application may have kept a reference at import.
-            self._client = self._async_client = None
-
-    def dialing(self) -> Dialing:
-        """Return the addresses, API key and TLS setting that the App's clients use."""
-        worker = App._worker_dialing
-        if worker is not None and not self._broker_addr:
-            return {
-                "addresses": worker["addresses"],
-                "api_key": self._api_key or worker["api_key"],
-                "tls": worker["tls"] if self._tls is None else self._tls,
-            }
-        tls = self._tls
-        if tls is None:
-            from tq.client.tls import context_of_environment
-
-            tls = context_of_environment(os.environ) or False
-        return {
-            "addresses": self._broker_addr or os.environ.get("TQ_BROKER_ADDR") or DEFAULT_BROKER,
-            "api_key": self._api_key or os.environ.get("TQ_API_KEY") or None,
-            "tls": tls,
-        }
 
 
 class Decorator(Protocol):

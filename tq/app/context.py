@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overl
 
 from tq import ids
 from tq.app.control import Stopped, Suspended
+from tq.app.running import RUNNING
 from tq.client.durations import Duration, duration_ms
 from tq.clock import Clock, SystemClock
 from tq.limits import PROGRESS_CHARS_MAX
@@ -24,8 +25,7 @@ from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
 
 if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.steps import Steps
+    from tq.app.steps import StepApp, Steps
     from tq.app.value_types import ValueTypes
     from tq.app.workflows import Workflow
 
@@ -77,7 +77,7 @@ class TaskContext:
         self._deadline_ms = now_ms + delivery.timeout_ms
         self._is_extended = False
         self._stop_reason = ""
-        self._origin: tuple[App, ValueTypes] | None = None
+        self._origin: tuple[StepApp, ValueTypes] | None = None
         self._steps: Steps | None = None
 
     @property
@@ -240,7 +240,7 @@ class TaskContext:
                 f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"
                 " signal; send it to a worker, or use the tq_app fixture in a test"
             )
-        from tq.app.steps import Steps  # deferred: it imports this module, and most tasks have no steps
+        from tq.app.steps import Steps  # deferred: it loads asyncio, and most tasks have no steps
 
         with _CREATING_STEPS:
             self._steps = self._steps or Steps(self, *self._origin)
@@ -248,7 +248,7 @@ class TaskContext:
 
     # The remaining members are for the worker.
 
-    def enable_steps(self, app: App, types: ValueTypes) -> None:
+    def enable_steps(self, app: StepApp, types: ValueTypes) -> None:
         """Let the handler save steps, with this App's clients and these application classes."""
         self._origin = app, types
 
@@ -281,8 +281,8 @@ class TaskContext:
 
 
 _CREATING_STEPS = threading.Lock()
-CURRENT: ContextVar[TaskContext] = ContextVar("tq_current_task")
-"""Set by the executors around each handler call."""
+CURRENT = cast("ContextVar[TaskContext]", RUNNING)
+"""The running task with its full type: the executors always set a TaskContext."""
 DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")
 """The type and queue of a task function that is being called directly."""
 

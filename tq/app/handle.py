@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
-from tq.app.context import CURRENT
 from tq.app.hints import missing_attribute, warn_once
+from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
 from tq.client.durations import Duration
@@ -150,8 +150,8 @@ def _progress(tree: WorkflowTree) -> Progress:
 
 
 def _warn_if_in_task() -> None:
-    if (context := CURRENT.get(None)) is not None:
+    if (task := RUNNING.get(None)) is not None:
         warn_once(
-            f"{context.task_type} holds a worker slot while it waits for another task's result, which "
+            f"{task.delivery.task_type} holds a worker slot while it waits for another task's result, which "
             "deadlocks when every slot does so; use ctx.call(name, task.s(...)), which frees the slot"
         )

@@ -5,11 +5,13 @@ from __future__ import annotations
 import builtins
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Protocol, Unpack
 
 from tq.app.cron import Cron
 from tq.app.definition import TRIAL_ID, Definition
+from tq.app.handle import ClientProvider, Handle
 from tq.app.key_templates import key_templates
+from tq.app.options import SubmitOptions
 from tq.app.serialization import pack_arguments
 from tq.app.workflows import Signature
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
@@ -19,16 +21,17 @@ from tq.errors import BadRequest
 from tq.messages import ScheduleSpec
 from tq.timing import Interval
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.handle import Handle
-    from tq.app.options import SubmitOptions
+
+class ScheduleApp(ClientProvider, Protocol):
+    """The part of an App that its schedules use."""
+
+    def handle(self, task_id: str) -> Handle[Any]: ...
 
 
 class AppSchedules:
     """Manages the broker's schedules. Each method has an async form that starts with `a`."""
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: ScheduleApp) -> None:
         self._app = app
 
     def set(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:

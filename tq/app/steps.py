@@ -14,10 +14,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import ContextVar
 from itertools import count
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from tq import ids
 from tq.app.control import Stopped, Suspended, checked_delay_ms, mark_final
+from tq.app.handle import ClientProvider
+from tq.app.running import RunningTask
 from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.step_order import LoopOrder, ThreadOrder
 from tq.app.value_types import ValueTypes
@@ -44,8 +46,6 @@ from tq.protocol.validate import check_request
 from tq.task import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.context import TaskContext
     from tq.client.durations import Duration
     from tq.client.info import TaskInfo
 
@@ -65,6 +65,13 @@ They let a finished step's result pass through `gather` or a TaskGroup to the co
 
 _Exchange: TypeAlias = Generator[Callable[[Any], Any], Any, T]
 """Yields calls on a blocking or async client, and receives their results."""
+
+
+class StepApp(ClientProvider, Protocol):
+    """The part of an App that steps use."""
+
+    @property
+    def value_types(self) -> ValueTypes: ...
 
 
 class _Key(NamedTuple):
@@ -131,7 +138,7 @@ class Steps:
     suspension: set once a wait has suspended the attempt, even if the handler swallowed the exception.
     """
 
-    def __init__(self, context: TaskContext, app: App, types: ValueTypes) -> None:
+    def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
         self.suspension: Suspended | None = None
         self._context = context
         self._app = app

@@ -14,7 +14,6 @@ from typing import (
     Concatenate,
     Generic,
     ParamSpec,
-    Protocol,
     TypeVar,
     Unpack,
     cast,
@@ -24,54 +23,22 @@ from typing import (
 from tq import ids
 from tq.app.context import DIRECT_CALL
 from tq.app.definition import TRIAL_ID, Definition
-from tq.app.handle import ClientProvider, Handle
+from tq.app.handle import Handle
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import OptionChanges, SubmitOptions
-from tq.app.serialization import STANDARD_TYPES, pack_arguments
-from tq.app.value_types import ValueTypes
+from tq.app.serialization import pack_arguments
+from tq.app.submitter import Prepared as Prepared
+from tq.app.submitter import Submitter
 from tq.app.workflows import Signature, Target
 from tq.client.task import Task
-from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.task import TaskSpec
-from tq.workflow import Node
 
 P = ParamSpec("P")
 Rest = ParamSpec("Rest")
 C = TypeVar("C")
 R = TypeVar("R")
-
-
-class Prepared(Generic[R]):
-    """A validated, serialized call with its task id, ready for `App.submit_many`."""
-
-    __slots__ = ("is_raw", "task", "types")
-
-    def __init__(self, task: Task, *, is_raw: bool, types: ValueTypes = STANDARD_TYPES) -> None:
-        self.task = task
-        self.is_raw = is_raw
-        self.types = types
-
-
-class Submitter(ClientProvider, Protocol):
-    """The part of an App that a sender uses."""
-
-    clock: Clock
-
-    def new_id(self) -> str: ...
-
-    def new_ids(self, count: int) -> list[bytes]: ...
-
-    def submit_specs(self, specs: list[TaskSpec]) -> list[str]: ...
-
-    async def asubmit_specs(self, specs: list[TaskSpec]) -> list[str]: ...
-
-    def submit_on_commit(self, call: Prepared[R]) -> Handle[R]: ...
-
-    def submit_workflow(self, root: Node) -> str: ...
-
-    async def asubmit_workflow(self, root: Node) -> str: ...
 
 
 class Sender(Generic[P, R]):

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar, overl
 from uuid import UUID
 
 from tq import ids, limits
-from tq.app.handle import Handle
+from tq.app.connection import AppConnection, newest_with_tasks
+from tq.app.handle import ClientProvider, Handle
+from tq.app.submitter import Prepared, Submitter
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
 from tq.errors import BadRequest
@@ -25,7 +27,6 @@ if TYPE_CHECKING:
     from tq.app.definition import Definition
     from tq.app.key_templates import KeyTemplates
     from tq.app.options import SubmitOptions
-    from tq.app.task_function import Submitter
     from tq.client.durations import Duration, Timestamp
 
 R = TypeVar("R")
@@ -128,15 +129,13 @@ class Workflow(ABC, Generic[R_co]):
     @abstractmethod
     def _result_targets(self) -> Iterator[Target]: ...
 
-    def _app(self) -> Submitter:
+    def _app(self) -> Submitter | AppConnection:
         """Return the App of the first task. An empty group has none, so it uses the newest App."""
         if (first := next(self._targets(), None)) is not None:
             return first.app
-        from tq.app.app import App  # deferred: it imports this module
+        return newest_with_tasks() or AppConnection()
 
-        return App.newest()
-
-    def _handle(self, app: Submitter, task_id: str) -> Handle[R_co]:
+    def _handle(self, app: ClientProvider, task_id: str) -> Handle[R_co]:
         return Handle(app, task_id, is_raw=self.has_raw_result, types=self.result_types())
 
 
@@ -183,8 +182,6 @@ class Signature(Workflow[R_co]):
 
     def send_on_commit(self) -> Handle[R_co]:
         """Submit the call if the current database transaction commits, as a task's `send_on_commit` does."""
-        from tq.app.task_function import Prepared  # deferred: it imports this module
-
         definition = self._target.definition
         task = Task.from_spec(self._new_spec())
         return self._target.app.submit_on_commit(

@@ -37,11 +37,12 @@ def tq_broker() -> Iterator[MemoryBroker]:
 def tq_app(tq_broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[AppUnderTest]:
     """Connect every App to the in-memory broker for this test, regardless of its configured address."""
     from tq.app.app import App
+    from tq.app.connection import AppConnection
     from tq.testing.app_under_test import AppUnderTest
 
     under_test = AppUnderTest(tq_broker)
-    monkeypatch.setattr(App, "client", property(under_test.client_of))
-    monkeypatch.setattr(App, "async_client", property(under_test.async_client_of))
+    monkeypatch.setattr(AppConnection, "client", property(under_test.client_of))
+    monkeypatch.setattr(AppConnection, "async_client", property(under_test.async_client_of))
     monkeypatch.setattr(App, "schedules", property(under_test.schedules_of))
     # The setter ignores the clock that App.__init__ assigns.
     monkeypatch.setattr(

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from tq import ids
 from tq.app.app import App
+from tq.app.connection import AppConnection
 from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
@@ -105,18 +106,22 @@ class AppUnderTest:
         self.serve(app)
         return AppSchedules(app)
 
-    def client_of(self, app: App) -> Client:
+    def client_of(self, app: AppConnection) -> Client:
         """Replaces `App.client`."""
-        self._apps[id(app)] = app
+        self._register(app)
         return self.client
 
-    def async_client_of(self, app: App) -> AsyncClient:
+    def async_client_of(self, app: AppConnection) -> AsyncClient:
         """Replaces `App.async_client`, with one client per event loop."""
-        self._apps[id(app)] = app
+        self._register(app)
         loop = asyncio.get_running_loop()
         if loop not in self._async_clients:
             self._async_clients[loop] = AsyncClient(self.address)
         return self._async_clients[loop]
+
+    def _register(self, app: AppConnection) -> None:
+        if isinstance(app, App):  # an empty group may be sent without one
+            self._apps[id(app)] = app
 
     # Running tasks
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import watchfiles
 
-from tq.app.app import DEFAULT_BROKER
+from tq.app.connection import DEFAULT_BROKER
 from tq.client.routing import parse_addresses
 from tq.config import WorkerSection
 from tq.errors import BadRequest

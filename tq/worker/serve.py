@@ -11,7 +11,8 @@ from dataclasses import replace
 
 import uvloop
 
-from tq.app.app import DEFAULT_BROKER, App
+from tq.app.app import App
+from tq.app.connection import DEFAULT_BROKER
 from tq.client.routing import parse_addresses
 from tq.config import WorkerConfig
 from tq.errors import TqError

@@ -18,7 +18,7 @@ from typing import Protocol
 import uvloop
 
 from tq import ids
-from tq.app.app import Dialing
+from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
 from tq.limits import HEARTBEAT_MS_ADVISED
 from tq.messages import Abort, Delivery, Drain, Reply, SettleItem
@@ -67,7 +67,7 @@ class Session:
     worker_id: if empty, the host name and process id.
     """
 
-    def __init__(self, dialing: Dialing, worker_id: str, listener: SessionListener) -> None:
+    def __init__(self, dialing: ConnectionSettings, worker_id: str, listener: SessionListener) -> None:
         host, self._pid = socket.gethostname(), os.getpid()
         self._identity = WorkerIdentity(
             session_id=ids.new_id(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from tq.app.app import Dialing
+from tq.app.connection import ConnectionSettings
 from tq.app.definition import Kind
 from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
@@ -52,7 +52,7 @@ def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
     )
 
 
-def connect_options(dialing: Dialing) -> ConnectOptions:
+def connect_options(dialing: ConnectionSettings) -> ConnectOptions:
     """Raises BadRequest for an invalid address."""
     tls = dialing["tls"]
     context = client_context() if tls is True else tls or None

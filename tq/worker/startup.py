@@ -8,7 +8,8 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tq.app.app import App, Dialing
+from tq.app.app import App
+from tq.app.connection import ConnectionSettings
 from tq.client.tls import client_context
 from tq.worker.loading import load_app
 from tq.worker.output import application_logging
@@ -34,13 +35,13 @@ class StartupSettings(NamedTuple):
         with application_logging(self.log_level, self.log_format):
             return load_app(self.app_path)
 
-    def share_connection(self, app: App) -> Dialing:
+    def share_connection(self, app: App) -> ConnectionSettings:
         """Resolve the worker's connection, with the App's as the fallback, and make the App use it.
 
         Raises BadRequest for an invalid certificate.
         """
         own = app.dialing()
-        dialing = Dialing(
+        dialing = ConnectionSettings(
             addresses=self.broker_addrs or own["addresses"],
             api_key=self.api_key or own["api_key"],
             tls=self.tls_context() or own["tls"],

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from tq import App, BadRequest, Client
-from tq.app.app import Dialing
+from tq.app.connection import ConnectionSettings
 from tq.integrations.broker_url import parse_broker_url
 
 ENDPOINTS_MAX = 64
@@ -18,7 +18,7 @@ _PRIORITY_ORDERS = ("low-first", "high-first")
 class Endpoint(NamedTuple):
     """`priority_order` is the URL's option; if it is empty, each queue's arguments decide."""
 
-    dialing: Dialing
+    dialing: ConnectionSettings
     client: Client
     priority_order: str
 

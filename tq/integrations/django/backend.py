@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from tq import App, BadRequest, Priority, Task, TaskNotFound, ids
-from tq.app.task_function import Prepared
+from tq.app.submitter import Prepared
 from tq.integrations.django import results
 from tq.integrations.django.project import app_for
 from tq.integrations.django.results import DjangoTask, TaskResult

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from tq import App
-from tq.app.task_function import Prepared
+from tq.app.submitter import Prepared
 
 OUTBOX_APP = "tq.integrations.django.outbox"
 

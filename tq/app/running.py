@@ -1,0 +1,27 @@
+"""The running task, as handles and durable steps see it. `TaskContext` is built on them."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Protocol
+
+from tq.messages import Delivery
+from tq.telemetry.task_logger import TaskLogger
+
+
+class RunningTask(Protocol):
+    """The part of a `TaskContext` that does not depend on workflows."""
+
+    @property
+    def delivery(self) -> Delivery: ...
+
+    @property
+    def logger(self) -> TaskLogger: ...
+
+    def check_cancelled(self) -> None: ...
+
+    def mark_stopped(self, reason: str) -> None: ...
+
+
+RUNNING: ContextVar[RunningTask] = ContextVar("tq_current_task")
+"""Set by the executors around each handler call."""
