@@ -257,7 +257,7 @@ def test_every_sample_file_loads_for_broker_and_worker(sample: Path) -> None:
 
 def test_the_page_holds_the_reference_tables_as_they_are_declared() -> None:
     page = (ROOT / "docs" / "configuration.md").read_text()
-    assert reference() in page, "run python -m tq.config and put what it prints into docs/configuration.md"
+    assert page.endswith(reference()), "end docs/configuration.md with what python -m tq.config prints"
 
 
 def test_every_setting_says_what_it_means() -> None:
