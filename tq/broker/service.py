@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from tq.broker.admission import Admission
 from tq.broker.auth.permissions import PERMISSION_OF, Access, AuthCallback, Principal, denial
@@ -23,10 +23,7 @@ from tq.messages import (
     GetHealth,
     GetTask,
     Health,
-    Import,
-    KvGet,
     KvPut,
-    ListTasks,
     Push,
     Reply,
     Request,
@@ -34,13 +31,13 @@ from tq.messages import (
     Submit,
     SubmitWorkflow,
 )
-from tq.protocol.operations import requests_where
+from tq.protocol.operations import OPERATIONS, Resource, requests_where
 
 STOPPING_RETRY_MS = 2_000
 """Roughly the duration of a restart."""
 
 _WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
-_RESOURCE_CHECKED = frozenset({GetTask, ListTasks, GetHealth, Import, KvGet, KvPut, Signal, SubmitWorkflow})
+_USES = {request: operation.uses for request, operation in OPERATIONS.items() if operation.uses}
 
 
 class Caller(NamedTuple):
@@ -149,14 +146,10 @@ class Service:
             answer(rejection)
             return
         try:
-            if (
-                request_type is Submit
-                and (rejection := self._check_submit(cast("Submit", request))) is not None
-            ):
-                answer(rejection)
-                return
-            if request_type in _RESOURCE_CHECKED:
+            if request_type in _USES:
                 self._handle_checked(caller.peer, request, answer)
+            elif request_type is GetHealth and self._disk is not None:
+                self._backend.handle(caller.peer, request, partial(_report_disk, self._disk, answer))
             else:
                 self._backend.handle(caller.peer, request, answer)
         except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
@@ -164,28 +157,28 @@ class Service:
 
     def _handle_checked(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """Start a request that the reply budget, the disk reserve or the depth limit affects."""
-        if isinstance(request, SubmitWorkflow):
-            if rejection := self._check_workflow(request):
-                answer(rejection)
-                return
-        elif isinstance(request, (GetTask, ListTasks, KvGet)):
-            if self._replies is not None:
-                answer = partial(
-                    self._replies.deliver, peer, partial(self._repeat_read, peer, request), answer
-                )
-        elif self._disk is not None:
-            if isinstance(request, GetHealth):
-                answer = partial(_report_disk, self._disk, answer)
-            elif rejection := self._disk.refuse_tasks():
-                if isinstance(request, KvPut | Signal):
-                    refused = "puts" if isinstance(request, KvPut) else "signals"
-                    text = f"{refused} are rejected while {rejection.text}"
-                    rejection = BrokerUnavailable(text, retry_after_ms=rejection.retry_after_ms)
-                answer(rejection)
-                return
-        self._backend.handle(peer, request, answer)
+        rejection: TqError | None = None
+        if isinstance(request, Submit):
+            rejection = self._check_submit(request)
+        elif isinstance(request, SubmitWorkflow):
+            rejection = self._check_workflow(request)
+        elif Resource.DISK in _USES[type(request)]:
+            rejection = self._check_disk(request)
+        elif self._replies is not None:
+            answer = partial(self._replies.deliver, peer, partial(self._repeat_read, peer, request), answer)
+        if rejection is None:
+            self._backend.handle(peer, request, answer)
+        else:
+            answer(rejection)
 
-    def _repeat_read(self, peer: Peer, request: GetTask | ListTasks | KvGet, answer: ReplyCallback) -> None:
+    def _check_disk(self, request: Request) -> TqError | None:
+        rejection = None if self._disk is None else self._disk.refuse_tasks()
+        if rejection is None or not isinstance(request, KvPut | Signal):
+            return rejection
+        text = f"{'puts' if isinstance(request, KvPut) else 'signals'} are rejected while {rejection.text}"
+        return BrokerUnavailable(text, retry_after_ms=rejection.retry_after_ms)
+
+    def _repeat_read(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         if self._stage is _Stage.CLOSED:
             answer(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
         elif isinstance(request, GetTask):

@@ -6,10 +6,10 @@ Other modules derive their lookup tables from `OPERATIONS` at import, so a reque
 from __future__ import annotations
 
 from collections.abc import Callable
-from enum import Enum, IntEnum, StrEnum, auto
+from enum import Enum, Flag, IntEnum, StrEnum, auto
 from typing import NamedTuple, get_args
 
-from tq import messages
+from tq import messages as m
 from tq.messages import Push, Reply, Request
 from tq.protocol.records import Record
 from tq.protocol.schemas import PUSHES, schema_of
@@ -137,6 +137,18 @@ class Route(Enum):
     """The leader's Raft layer rather than its backend."""
 
 
+class Resource(Flag):
+    """What a request uses. The service checks each before it starts the request."""
+
+    NONE = 0
+    DISK = auto()
+    """Stores new data, so it is rejected below the disk reserve."""
+    TASKS = auto()
+    """Creates tasks, which count towards the queue depth."""
+    REPLY = auto()
+    """Has a reply that may be large, which counts against the memory budget."""
+
+
 class Operation(NamedTuple):
     """One request type. Its wire schema comes from the annotations of `request`.
 
@@ -152,6 +164,7 @@ class Operation(NamedTuple):
     permission: Permission | None
     idempotency: Idempotency
     route: Route
+    uses: Resource = Resource.NONE
     while_draining: bool = False
     long_poll: bool = False
     since: int = 1
@@ -162,545 +175,109 @@ class Operation(NamedTuple):
         return self.permission not in (None, Permission.WORK_TASKS)
 
 
+# Short names, so that each row fits on a line.
+_Op, F = Operation, FrameType
+ANYONE, VIEW, SUBMIT, CANCEL = None, Permission.READ_TASKS, Permission.SUBMIT_TASKS, Permission.CANCEL_TASKS
+WORK, ADMIN = Permission.WORK_TASKS, Permission.ADMIN
+READ_KV, WRITE_KV = Permission.READ_KV, Permission.WRITE_KV
+PUBLISH, SUBSCRIBE = Permission.PUBLISH_TOPICS, Permission.SUBSCRIBE_TOPICS
+READ, SAFE = Idempotency.READ, Idempotency.SAFE_WRITE
+CHECKED, UNSAFE = Idempotency.CHECKED_WRITE, Idempotency.UNSAFE_WRITE
+LEADER, LOCAL, CHOSEN = Route.LEADER, Route.LOCAL, Route.BY_CONSISTENCY
+SESSION, MEMBERSHIP = Route.SESSION, Route.MEMBERSHIP
+DISK, TASKS, REPLY = Resource.DISK, Resource.TASKS, Resource.REPLY
+
+# A comment gives the reason for the idempotency of the row below it.
 _TABLE = (
-    Operation(
-        messages.Submit,
-        reply=messages.Submitted,
-        frame=FrameType.SUBMIT_TASK,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,  # the client generates the task ids
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.GetTask,
-        reply=TaskView,
-        frame=FrameType.QUERY_STATUS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.BY_CONSISTENCY,
-        long_poll=True,
-    ),
-    Operation(
-        messages.Watch,
-        reply=messages.Watching,
-        frame=FrameType.WATCH,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.Cancel,
-        reply=messages.TaskRef,
-        frame=FrameType.CANCEL_TASK,
-        permission=Permission.CANCEL_TASKS,
-        idempotency=Idempotency.CHECKED_WRITE,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.Retry,
-        reply=messages.TaskRef,
-        frame=FrameType.RETRY_TASK,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.UNSAFE_WRITE,  # the task may have run and failed again
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.UpdateTask,
-        reply=messages.TaskRef,
-        frame=FrameType.UPDATE_TASK,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.UNSAFE_WRITE,  # a resent run_now could skip the next backoff too
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.ListTasks,
-        reply=messages.TaskPage,
-        frame=FrameType.LIST_TASKS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.BY_CONSISTENCY,
-    ),
-    Operation(
-        messages.SearchTasks,
-        reply=messages.SearchPage,
-        frame=FrameType.SEARCH_TASKS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.GetTimings,
-        reply=messages.Timings,
-        frame=FrameType.GET_TIMINGS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.Purge,
-        reply=messages.Purged,
-        frame=FrameType.PURGE,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.UNSAFE_WRITE,  # a resend would also delete newer tasks, and miscount
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.PauseQueue,
-        reply=messages.Done,
-        frame=FrameType.PAUSE_QUEUE,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.ResumeQueue,
-        reply=messages.Done,
-        frame=FrameType.RESUME_QUEUE,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.ListLimits,
-        reply=messages.Limits,
-        frame=FrameType.LIST_LIMITS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.SetLimit,
-        reply=messages.Done,
-        frame=FrameType.SET_LIMIT,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.GetStats,
-        reply=messages.Stats,
-        frame=FrameType.STATS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.BY_CONSISTENCY,
-    ),
-    Operation(
-        messages.ListWorkers,
-        reply=messages.Workers,
-        frame=FrameType.LIST_WORKERS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.GetCluster,
-        reply=messages.Cluster,
-        frame=FrameType.GET_CLUSTER,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LOCAL,
-    ),
-    Operation(
-        messages.GetHealth,
-        reply=messages.Health,
-        frame=FrameType.GET_HEALTH,
-        permission=None,
-        idempotency=Idempotency.READ,
-        route=Route.LOCAL,
-        while_draining=True,
-    ),
-    Operation(
-        messages.AddNode,
-        reply=messages.Cluster,
-        frame=FrameType.ADD_NODE,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.MEMBERSHIP,
-    ),
-    Operation(
-        messages.RemoveNode,
-        reply=messages.Cluster,
-        frame=FrameType.REMOVE_NODE,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.UNSAFE_WRITE,  # a resend would report an unknown node
-        route=Route.MEMBERSHIP,
-    ),
-    Operation(
-        messages.TransferLeadership,
-        reply=messages.Cluster,
-        frame=FrameType.TRANSFER_LEADERSHIP,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.UNSAFE_WRITE,  # the new leader would step down too
-        route=Route.MEMBERSHIP,
-    ),
-    Operation(
-        messages.Backup,
-        reply=messages.BackedUp,
-        frame=FrameType.BACKUP,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.UNSAFE_WRITE,  # the directory may exist by now
-        route=Route.LOCAL,
-    ),
-    Operation(
-        messages.DrainWorker,
-        reply=messages.Drained,
-        frame=FrameType.DRAIN_WORKER,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.GetSeries,
-        reply=messages.Series,
-        frame=FrameType.GET_SERIES,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.ListQueues,
-        reply=messages.Queues,
-        frame=FrameType.LIST_QUEUES,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.ListFailures,
-        reply=messages.Failures,
-        frame=FrameType.LIST_FAILURES,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.GroupDeadLetters,
-        reply=messages.DeadLetters,
-        frame=FrameType.GROUP_DEAD_LETTERS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.CancelMany,
-        reply=messages.Changed,
-        frame=FrameType.CANCEL_MANY,
-        permission=Permission.CANCEL_TASKS,
-        idempotency=Idempotency.UNSAFE_WRITE,  # other tasks may match by now
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.RetryMany,
-        reply=messages.Changed,
-        frame=FrameType.RETRY_MANY,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.UNSAFE_WRITE,  # the tasks may have run and failed again
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.ForgetMany,
-        reply=messages.Changed,
-        frame=FrameType.FORGET_MANY,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.UNSAFE_WRITE,  # other tasks may match by now
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.Import,
-        reply=messages.Changed,
-        frame=FrameType.IMPORT_TASKS,
-        permission=Permission.ADMIN,
-        idempotency=Idempotency.SAFE_WRITE,  # existing ids are skipped
-        route=Route.LEADER,
-    ),
-    Operation(
-        messages.SetSchedule,
-        reply=messages.ScheduleView,
-        frame=FrameType.SET_SCHEDULE,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.DeclareSchedules,
-        reply=messages.Done,
-        frame=FrameType.DECLARE_SCHEDULES,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.ListSchedules,
-        reply=messages.SchedulePage,
-        frame=FrameType.LIST_SCHEDULES,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.PauseSchedule,
-        reply=messages.ScheduleView,
-        frame=FrameType.PAUSE_SCHEDULE,
-        permission=Permission.CANCEL_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.TriggerSchedule,
-        reply=messages.TaskRef,
-        frame=FrameType.TRIGGER_SCHEDULE,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.DeleteSchedule,
-        reply=messages.ScheduleDeleted,
-        frame=FrameType.DELETE_SCHEDULE,
-        permission=Permission.CANCEL_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.KvPut,
-        reply=messages.KvWritten,
-        frame=FrameType.KV_PUT,
-        permission=Permission.WRITE_KV,
-        idempotency=Idempotency.SAFE_WRITE,  # put_id identifies it
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.KvGet,
-        reply=messages.KvPage,
-        frame=FrameType.KV_GET,
-        permission=Permission.READ_KV,
-        idempotency=Idempotency.READ,
-        route=Route.BY_CONSISTENCY,
-        since=2,
-    ),
-    Operation(
-        messages.KvDelete,
-        reply=messages.Done,
-        frame=FrameType.KV_DELETE,
-        permission=Permission.WRITE_KV,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.KvWatch,
-        reply=messages.Done,
-        frame=FrameType.KV_WATCH,
-        permission=Permission.READ_KV,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.KvUnwatch,
-        reply=messages.Done,
-        frame=FrameType.KV_UNWATCH,
-        permission=Permission.READ_KV,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.Publish,
-        reply=messages.Published,
-        frame=FrameType.PUBLISH,
-        permission=Permission.PUBLISH_TOPICS,
-        idempotency=Idempotency.UNSAFE_WRITE,  # delivery is at most once
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.Subscribe,
-        reply=messages.Done,
-        frame=FrameType.SUBSCRIBE,
-        permission=Permission.SUBSCRIBE_TOPICS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.Unsubscribe,
-        reply=messages.Done,
-        frame=FrameType.UNSUBSCRIBE,
-        permission=Permission.SUBSCRIBE_TOPICS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.SubmitWorkflow,
-        reply=messages.TaskRef,
-        frame=FrameType.SUBMIT_WORKFLOW,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,  # the client generates the task ids
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.GetWorkflow,
-        reply=messages.WorkflowTree,
-        frame=FrameType.GET_WORKFLOW,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.BY_CONSISTENCY,
-        since=2,
-    ),
-    Operation(
-        messages.SaveStep,
-        reply=messages.Step,
-        frame=FrameType.SAVE_STEP,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        while_draining=True,
-        since=2,
-    ),
-    Operation(
-        messages.AwaitStep,
-        reply=messages.Step,
-        frame=FrameType.AWAIT_STEP,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.LEADER,
-        while_draining=True,
-        since=2,
-    ),
-    Operation(
-        messages.LoadSteps,
-        reply=messages.StepPage,
-        frame=FrameType.LOAD_STEPS,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.LEADER,
-        while_draining=True,
-        since=2,
-    ),
-    Operation(
-        messages.ListSteps,
-        reply=messages.StepPage,
-        frame=FrameType.LIST_STEPS,
-        permission=Permission.READ_TASKS,
-        idempotency=Idempotency.READ,
-        route=Route.BY_CONSISTENCY,
-        since=2,
-    ),
-    Operation(
-        messages.Signal,
-        reply=messages.TaskRef,
-        frame=FrameType.SIGNAL,
-        permission=Permission.SUBMIT_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,  # the client generates the signal id
-        route=Route.LEADER,
-        since=2,
-    ),
-    Operation(
-        messages.Register,
-        reply=messages.Registered,
-        frame=FrameType.REGISTER,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,  # the session id identifies it
-        route=Route.SESSION,
-    ),
-    Operation(
-        messages.Heartbeat,
-        reply=messages.Done,
-        frame=FrameType.HEARTBEAT,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.SESSION,
-        while_draining=True,
-    ),
-    Operation(
-        messages.SetCapacity,
-        reply=messages.Done,
-        frame=FrameType.SET_CAPACITY,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.SESSION,
-        while_draining=True,
-    ),
-    Operation(
-        messages.Prefetch,
-        reply=messages.Done,
-        frame=FrameType.PREFETCH,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.SESSION,
-        while_draining=True,
-        since=2,
-    ),
-    Operation(
-        messages.Claim,
-        reply=messages.Claimed,
-        frame=FrameType.CLAIM_TASK,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.UNSAFE_WRITE,  # the lost reply may hold leases; Register recovers them
-        route=Route.SESSION,
-        long_poll=True,
-    ),
-    Operation(
-        messages.Settle,
-        reply=messages.Settled,
-        frame=FrameType.TASK_RESULT,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,  # the fencing token makes a duplicate a no-op
-        route=Route.SESSION,
-        while_draining=True,
-    ),
-    Operation(
-        messages.Extend,
-        reply=messages.Settled,
-        frame=FrameType.EXTEND,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.SESSION,
-        while_draining=True,
-    ),
-    Operation(
-        messages.Deregister,
-        reply=messages.Done,
-        frame=FrameType.DEREGISTER,
-        permission=Permission.WORK_TASKS,
-        idempotency=Idempotency.SAFE_WRITE,
-        route=Route.SESSION,
-        while_draining=True,
-    ),
-    Operation(
-        messages.Ping,
-        reply=messages.Done,
-        frame=FrameType.PING,
-        permission=None,
-        idempotency=Idempotency.READ,
-        route=Route.LOCAL,
-        while_draining=True,
-    ),
+    # The client generates the task ids.
+    _Op(m.Submit, m.Submitted, F.SUBMIT_TASK, SUBMIT, SAFE, LEADER, DISK | TASKS),
+    _Op(m.GetTask, TaskView, F.QUERY_STATUS, VIEW, READ, CHOSEN, REPLY, long_poll=True),
+    _Op(m.Watch, m.Watching, F.WATCH, VIEW, READ, LEADER),
+    _Op(m.Cancel, m.TaskRef, F.CANCEL_TASK, CANCEL, CHECKED, LEADER),
+    # The task may have run and failed again.
+    _Op(m.Retry, m.TaskRef, F.RETRY_TASK, SUBMIT, UNSAFE, LEADER),
+    # A resent run_now could skip the next backoff too.
+    _Op(m.UpdateTask, m.TaskRef, F.UPDATE_TASK, SUBMIT, UNSAFE, LEADER, since=2),
+    _Op(m.ListTasks, m.TaskPage, F.LIST_TASKS, VIEW, READ, CHOSEN, REPLY),
+    _Op(m.SearchTasks, m.SearchPage, F.SEARCH_TASKS, VIEW, READ, LEADER, since=2),
+    _Op(m.GetTimings, m.Timings, F.GET_TIMINGS, VIEW, READ, LEADER, since=2),
+    # A resend would also delete newer tasks, and miscount.
+    _Op(m.Purge, m.Purged, F.PURGE, ADMIN, UNSAFE, LEADER),
+    _Op(m.PauseQueue, m.Done, F.PAUSE_QUEUE, ADMIN, SAFE, LEADER),
+    _Op(m.ResumeQueue, m.Done, F.RESUME_QUEUE, ADMIN, SAFE, LEADER),
+    _Op(m.ListLimits, m.Limits, F.LIST_LIMITS, VIEW, READ, LEADER, since=2),
+    _Op(m.SetLimit, m.Done, F.SET_LIMIT, ADMIN, SAFE, LEADER, since=2),
+    _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN),
+    _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER),
+    _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL),
+    _Op(m.GetHealth, m.Health, F.GET_HEALTH, ANYONE, READ, LOCAL, while_draining=True),
+    _Op(m.AddNode, m.Cluster, F.ADD_NODE, ADMIN, SAFE, MEMBERSHIP),
+    # A resend would report an unknown node.
+    _Op(m.RemoveNode, m.Cluster, F.REMOVE_NODE, ADMIN, UNSAFE, MEMBERSHIP),
+    # The new leader would step down too.
+    _Op(m.TransferLeadership, m.Cluster, F.TRANSFER_LEADERSHIP, ADMIN, UNSAFE, MEMBERSHIP),
+    # The directory may exist by now.
+    _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL),
+    _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER),
+    _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER),
+    _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER),
+    _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER),
+    _Op(m.GroupDeadLetters, m.DeadLetters, F.GROUP_DEAD_LETTERS, VIEW, READ, LEADER),
+    # Other tasks may match by now.
+    _Op(m.CancelMany, m.Changed, F.CANCEL_MANY, CANCEL, UNSAFE, LEADER),
+    # The tasks may have run and failed again.
+    _Op(m.RetryMany, m.Changed, F.RETRY_MANY, SUBMIT, UNSAFE, LEADER),
+    # Other tasks may match by now.
+    _Op(m.ForgetMany, m.Changed, F.FORGET_MANY, ADMIN, UNSAFE, LEADER),
+    # Existing ids are skipped.
+    _Op(m.Import, m.Changed, F.IMPORT_TASKS, ADMIN, SAFE, LEADER, DISK),
+    _Op(m.SetSchedule, m.ScheduleView, F.SET_SCHEDULE, SUBMIT, SAFE, LEADER, since=2),
+    _Op(m.DeclareSchedules, m.Done, F.DECLARE_SCHEDULES, SUBMIT, SAFE, LEADER, since=2),
+    _Op(m.ListSchedules, m.SchedulePage, F.LIST_SCHEDULES, VIEW, READ, LEADER, since=2),
+    _Op(m.PauseSchedule, m.ScheduleView, F.PAUSE_SCHEDULE, CANCEL, SAFE, LEADER, since=2),
+    _Op(m.TriggerSchedule, m.TaskRef, F.TRIGGER_SCHEDULE, SUBMIT, SAFE, LEADER, since=2),
+    _Op(m.DeleteSchedule, m.ScheduleDeleted, F.DELETE_SCHEDULE, CANCEL, SAFE, LEADER, since=2),
+    # `put_id` identifies it.
+    _Op(m.KvPut, m.KvWritten, F.KV_PUT, WRITE_KV, SAFE, LEADER, DISK, since=2),
+    _Op(m.KvGet, m.KvPage, F.KV_GET, READ_KV, READ, CHOSEN, REPLY, since=2),
+    _Op(m.KvDelete, m.Done, F.KV_DELETE, WRITE_KV, SAFE, LEADER, since=2),
+    _Op(m.KvWatch, m.Done, F.KV_WATCH, READ_KV, READ, LEADER, since=2),
+    _Op(m.KvUnwatch, m.Done, F.KV_UNWATCH, READ_KV, READ, LEADER, since=2),
+    # Delivery is at most once.
+    _Op(m.Publish, m.Published, F.PUBLISH, PUBLISH, UNSAFE, LEADER, since=2),
+    _Op(m.Subscribe, m.Done, F.SUBSCRIBE, SUBSCRIBE, READ, LEADER, since=2),
+    _Op(m.Unsubscribe, m.Done, F.UNSUBSCRIBE, SUBSCRIBE, READ, LEADER, since=2),
+    # The client generates the task ids.
+    _Op(m.SubmitWorkflow, m.TaskRef, F.SUBMIT_WORKFLOW, SUBMIT, SAFE, LEADER, DISK | TASKS, since=2),
+    _Op(m.GetWorkflow, m.WorkflowTree, F.GET_WORKFLOW, VIEW, READ, CHOSEN, since=2),
+    _Op(m.SaveStep, m.Step, F.SAVE_STEP, WORK, SAFE, LEADER, while_draining=True, since=2),
+    _Op(m.AwaitStep, m.Step, F.AWAIT_STEP, WORK, SAFE, LEADER, while_draining=True, since=2),
+    _Op(m.LoadSteps, m.StepPage, F.LOAD_STEPS, WORK, READ, LEADER, while_draining=True, since=2),
+    _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, since=2),
+    # The client generates the signal id.
+    _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, DISK, since=2),
+    # The session id identifies it.
+    _Op(m.Register, m.Registered, F.REGISTER, WORK, SAFE, SESSION),
+    _Op(m.Heartbeat, m.Done, F.HEARTBEAT, WORK, SAFE, SESSION, while_draining=True),
+    _Op(m.SetCapacity, m.Done, F.SET_CAPACITY, WORK, SAFE, SESSION, while_draining=True),
+    _Op(m.Prefetch, m.Done, F.PREFETCH, WORK, SAFE, SESSION, while_draining=True, since=2),
+    # The lost reply may hold leases; Register recovers them.
+    _Op(m.Claim, m.Claimed, F.CLAIM_TASK, WORK, UNSAFE, SESSION, long_poll=True),
+    # The fencing token makes a duplicate a no-op.
+    _Op(m.Settle, m.Settled, F.TASK_RESULT, WORK, SAFE, SESSION, while_draining=True),
+    _Op(m.Extend, m.Settled, F.EXTEND, WORK, SAFE, SESSION, while_draining=True),
+    _Op(m.Deregister, m.Done, F.DEREGISTER, WORK, SAFE, SESSION, while_draining=True),
+    _Op(m.Ping, m.Done, F.PING, ANYONE, READ, LOCAL, while_draining=True),
 )
 
 _PUSH_FRAMES: dict[type[Push], FrameType] = {
-    messages.Deliver: FrameType.DELIVER,
-    messages.Abort: FrameType.ABORT,
-    messages.TaskEnded: FrameType.TASK_ENDED,
-    messages.Draining: FrameType.DRAINING,
-    messages.Drain: FrameType.DRAIN,
-    messages.KvChanged: FrameType.KV_CHANGED,
-    messages.TopicMessage: FrameType.TOPIC_MESSAGE,
+    m.Deliver: FrameType.DELIVER,
+    m.Abort: FrameType.ABORT,
+    m.TaskEnded: FrameType.TASK_ENDED,
+    m.Draining: FrameType.DRAINING,
+    m.Drain: FrameType.DRAIN,
+    m.KvChanged: FrameType.KV_CHANGED,
+    m.TopicMessage: FrameType.TOPIC_MESSAGE,
 }
 
 OPERATIONS: dict[type[Request], Operation] = {op.request: op for op in _TABLE}
