@@ -11,15 +11,17 @@ from tests.sim.consensus import Consensus, Environment
 from tests.sim.flow import LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.applier import Applier
+from tq.broker.engine.component import Components
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.leadership import on_elected, on_step_down
-from tq.broker.engine.primitives import Primitives
+from tq.broker.engine.kv.handlers import KvHandlers
+from tq.broker.engine.leadership import Leadership
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
+from tq.broker.engine.topics import Topics
 from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
@@ -110,16 +112,23 @@ class Broker:
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
         reads = ReadBatcher(around.disk_thread, self._applier.flush, around.clock.monotonic_ns)
-        self.primitives = Primitives(self._loop, store, reads, self.machine, self._proposer, self._stamp)
         limits = DepthLimits(
             self.machine.state, queue_max=0, scheduled_max=0, now_ms=self._stamp, count_new=len
         )
-        self._handlers = {
-            **self.primitives.handlers(),
-            **TaskHandlers(self._loop, self._proposer, limits, self.machine.state).handlers(),
-            **WorkflowHandlers(self._proposer, limits).handlers(),
-            **WorkflowReader(self.machine).handlers(),
-        }
+        state, proposer = self.machine.state, self._proposer
+        components = [
+            Leadership(
+                state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._stamp
+            ),
+            self._dispatcher,
+            self._workers,
+            TaskHandlers(self._loop, proposer, limits, state),
+            WorkflowHandlers(proposer, limits),
+            WorkflowReader(self.machine),
+            KvHandlers(store, reads, self.machine, proposer, self._stamp),
+            Topics(self._loop),
+        ]
+        self.components = Components(components, proposer)
 
     # ------------------------------------------------------------ life
 
@@ -153,12 +162,13 @@ class Broker:
             return
         self._leads = leads
         if not leads:
-            on_step_down(self._registry, self._dispatcher, self._waiters)
-            self.primitives.on_step_down()
+            for hook in self.components.on_step_down:
+                hook()
             return
         state = self.machine.state
         self._entry_clock = EntryClock(self._around.clock, state.clock_ms)
-        on_elected(state, self._workers, self._proposer, now_ms=self._stamp())
+        for hook in self.components.on_elected:
+            hook()
         self._ticker.reschedule()
 
     def committed(self, index: int, data: bytes) -> None:
@@ -210,7 +220,7 @@ class Broker:
     def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
         """A request that needs no session."""
         if self._may_attend(answer):
-            self._handlers[type(request)](peer, request, answer)
+            self.components.handlers[type(request)](peer, request, answer)
 
     def gone(self, peer: Peer) -> None:
         self._workers.disconnected(peer)
@@ -248,16 +258,15 @@ class Broker:
         return outcome
 
     def _act(self, outcome: ApplyResult) -> None:
-        if outcome.effects:
-            self._dispatcher.perform_effects(outcome)
-        self.primitives.on_applied()
+        for hook in self.components.on_applied:
+            hook(outcome)
         self._ticker.reschedule()
 
     def _run_periodic_jobs(self) -> None:
         self._loop.call_later(PERIODIC_JOB_SECONDS, self._run_periodic_jobs)
         if self._leads:
-            self._workers.close_lost_sessions()
-            self.primitives.sweep()
+            for hook in self.components.sweep:
+                hook()
         self._applier.sync()
 
     def _next_due_ms(self) -> int | None:

@@ -48,14 +48,14 @@ class _Connection:
     def __init__(self, world: World, node: SimNode, on_push: Callable[[Push], None]) -> None:
         self._world, self._node, self._on_push = world, node, on_push
         self._process = node.process
-        self._primitives = node.broker.primitives
+        self._components = node.broker.components
         self._is_dismissed = False
         self.is_behind = False
 
     @property
     def is_open(self) -> bool:
         broker = self._node.broker
-        return not self._is_dismissed and broker is not None and broker.primitives is self._primitives
+        return not self._is_dismissed and broker is not None and broker.components is self._components
 
     def send(self, request: Request, on_reply: Callable[[Reply], None] = lambda _: None) -> None:
         """An error closes the connection."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from tq.errors import TqError
 from tq.messages import Push, Reply, Request
@@ -23,6 +23,10 @@ class Peer(Protocol):
     def dismiss(self, error: TqError) -> None:
         """Disconnect the peer because this node can no longer send its pushes. Never raises."""
         ...
+
+
+Handler: TypeAlias = Callable[[Peer, Any, ReplyCallback], None]
+HandlerTable: TypeAlias = dict[type[Request], Handler]
 
 
 @runtime_checkable

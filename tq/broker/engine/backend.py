@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from tq.broker.backend import Capabilities, Peer, ReplyCallback
+from tq.broker.backend import Capabilities, HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.backups import BackupRunner
 from tq.broker.engine.admin.handlers import AdminHandlers
 from tq.broker.engine.admin.retention import Purger
 from tq.broker.engine.applier import Applier
+from tq.broker.engine.component import Components
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
 from tq.broker.engine.flow_handlers import FlowHandlers, measure_flow
-from tq.broker.engine.handler_table import HandlerTable
-from tq.broker.engine.leadership import on_elected, on_step_down, renew_leases
-from tq.broker.engine.primitives import Primitives
+from tq.broker.engine.kv.handlers import KvHandlers
+from tq.broker.engine.leadership import Leadership, renew_leases
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
@@ -30,15 +30,15 @@ from tq.broker.engine.reporting.task_log import TaskLogger
 from tq.broker.engine.schedules.service import ScheduleService
 from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
+from tq.broker.engine.topics import Topics
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.events import EventBus
-from tq.broker.machine.commands import (
-    Tick,
-)
+from tq.broker.machine.commands import Tick
 from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.records import LiveTask
 from tq.broker.metrics.samples import BackendSamples
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.sessions.registry import WorkerRegistry
@@ -48,10 +48,7 @@ from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.store import Store
 from tq.clock import Clock
 from tq.errors import Unsupported
-from tq.messages import (
-    Health,
-    Request,
-)
+from tq.messages import Health, Request
 from tq.task import IN_PROGRESS, PENDING, TaskSpec
 
 SWEEP_SECONDS = 0.25
@@ -161,7 +158,8 @@ class NativeBackend:
         self.checkpoint = self._applier.checkpoint
         self._build_worker_components(feed)
         self._build_query_components()
-        self._handlers = self.handlers()
+        self._components = self._list_components()
+        self._handlers = self._components.handlers
 
     def _build_worker_components(self, feed: EventBus) -> None:
         loop, clock, settings = self._loop, self._clock, self._settings
@@ -201,6 +199,7 @@ class NativeBackend:
             counters=self._counters,
             now_ms=self._now_ms,
             durability=settings.durability,
+            log_tasks=self._log_tasks,
         )
         dead_letters = self._admin.dead_letters
         self._reader = TaskReader(
@@ -219,29 +218,44 @@ class NativeBackend:
             completed_max=settings.max_completed_tasks,
             history_bytes_max=settings.max_history_bytes,
         )
-        self._primitives = Primitives(loop, store, reads, self._applier.machine, self._proposer, self._now_ms)
+        self._kv = KvHandlers(store, reads, self._applier.machine, self._proposer, self._now_ms)
+        self._topics = Topics(loop)
         self._schedules = ScheduleService(
             loop, self._applier.machine, self._proposer, self._now_ms, self._is_full
         )
         self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version, settings.data_dir)
 
+    def _list_components(self) -> Components:
+        """Hooks run in this order: deliveries precede reports, and lost workers precede schedules."""
+        state, proposer = self._state, self._proposer
+        leadership = Leadership(
+            state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._now_ms
+        )
+        components = [
+            leadership,
+            self._dispatcher,
+            self._workers,
+            TaskHandlers(self._loop, proposer, self._limits, state),
+            FlowHandlers(state, proposer),
+            WorkflowHandlers(proposer, self._limits),
+            WorkflowReader(self._applier.machine),
+            self._reader,
+            self._kv,
+            self._topics,
+            self._schedules,
+            self._searcher,
+            self._admin,
+            self._purger,
+            self._backups,
+            self._health_reporter,
+            self._publisher,
+        ]
+        if self._is_clustered:
+            components.append(self.versions)
+        return Components(components, proposer)
+
     def handlers(self) -> HandlerTable:
-        """Merge the request tables of all components."""
-        return {
-            **TaskHandlers(self._loop, self._proposer, self._limits, self._state).handlers(),
-            **FlowHandlers(self._state, self._proposer).handlers(),
-            **WorkflowHandlers(self._proposer, self._limits).handlers(),
-            **WorkflowReader(self._applier.machine).handlers(),
-            **self._workers.handlers(),
-            **self._reader.handlers(),
-            **self._searcher.handlers(),
-            **self._admin.handlers(),
-            **self._purger.handlers(),
-            **self._backups.handlers(),
-            **self._primitives.handlers(),
-            **self._schedules.handlers(),
-            **self._health_reporter.handlers(),
-        }
+        return self._handlers
 
     # ------------------------------------------------------------ Backend interface
 
@@ -260,7 +274,7 @@ class NativeBackend:
             workers=self._registry.connected_count(),
             commits=self._proposer.commits,
         )._replace(
-            primitives=self._primitives.measures(),
+            primitives=self._kv.measures(self._topics),
             schedules=self._schedules.measures(),
             flow=measure_flow(self._state),
         )
@@ -297,14 +311,13 @@ class NativeBackend:
             return
         self._is_leader = is_leader
         if not is_leader:
-            on_step_down(self._registry, self._dispatcher, self._waiters)
-            self._primitives.on_step_down()
-            self._schedules.on_leadership_change(is_leader=False)
+            for hook in self._components.on_step_down:
+                hook()
             return
         self._entry_clock = EntryClock(self._clock, self._state.clock_ms)
         self._stall_detector.reset()
-        on_elected(self._state, self._workers, self._proposer, now_ms=self._now_ms())
-        self._schedules.on_leadership_change(is_leader=True)
+        for hook in self._components.on_elected:
+            hook()
         self._ticker.reschedule()
 
     def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
@@ -321,15 +334,13 @@ class NativeBackend:
         self._schedules.sweep()
         await self._schedules.catch_up()
         collected = Event()
-        self._primitives.collect(collected.set)
+        self._kv.collect(collected.set)
         await collected.wait()
         self._purger.enforce_retention()
 
     def disconnected(self, peer: Peer) -> None:
-        self._workers.disconnected(peer)
-        self._waiters.release(peer)
-        self._reader.release(peer)
-        self._primitives.release(peer)
+        for hook in self._components.disconnected:
+            hook(peer)
         self._reads.drop(peer)
 
     async def stop(self) -> None:
@@ -337,14 +348,12 @@ class NativeBackend:
             return
         self._is_stopped = True
         self._ticker.stop()
-        self._schedules.stop()
         for job in self._periodic_jobs:
             job.cancel()
-        self._dispatcher.stop()
-        self._primitives.stop()
-        self._reader.end_waits()
-        await self._searcher.close()
-        await self._backups.close()
+        for hook in self._components.stop:
+            hook()
+        for hook in self._components.close:
+            await hook()
         await self._proposer.drain()
         await self._reads.close()
         self._applier.stop()
@@ -375,20 +384,13 @@ class NativeBackend:
             )
 
     def _on_applied(self, outcome: ApplyResult) -> None:
-        if outcome.effects:
-            self._dispatcher.perform_effects(outcome)
-        if outcome.ended and self._waiters.any():
-            self._reader.notify_waiters(outcome)
-        self._primitives.on_applied()
-        self._schedules.on_applied()
-        notable = self._counters.record(outcome)
-        self._admin.on_applied(outcome, notable)
-        if (notable or outcome.attempts) and self._log.is_leader:
-            self._task_log.log_tasks(outcome, notable)
-        self._publisher.publish_task_updates(outcome)
-        if self._is_clustered:
-            self.versions.on_applied()
+        for hook in self._components.on_applied:
+            hook(outcome)
         self._ticker.reschedule()
+
+    def _log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
+        if self._log.is_leader:
+            self._task_log.log_tasks(outcome, notable)
 
     def _enforce_retention(self) -> None:
         if self._is_leader:
@@ -401,9 +403,8 @@ class NativeBackend:
     def _sweep(self) -> None:
         if self._is_leader:
             self._check_for_stall()
-            self._workers.close_lost_sessions()
-            self._primitives.sweep()
-            self._schedules.sweep()
+            for hook in self._components.sweep:
+                hook()
 
     def _is_full(self) -> bool:
         return 0 < self._settings.queue_depth_threshold <= self.depth

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
+from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
@@ -37,7 +38,7 @@ RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
 
 
-class TaskDispatcher:
+class TaskDispatcher(Component):
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -61,7 +62,9 @@ class TaskDispatcher:
         self._read_count = READ_MAX
         self._is_stopped = False
 
-    def perform_effects(self, outcome: ApplyResult) -> None:
+    def on_applied(self, outcome: ApplyResult) -> None:
+        if not outcome.effects:
+            return
         aborts: dict[bytes, list[tuple[bytes, int, str]]] = {}
         for effect in outcome.effects:
             if isinstance(effect, DeliverTasks):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from heapq import nlargest
 from operator import attrgetter
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import SetOverride
 from tq.broker.machine.flow.keys import Key
@@ -18,7 +18,7 @@ from tq.messages.flow import SCOPES
 from tq.task import PENDING
 
 
-class FlowHandlers:
+class FlowHandlers(Component):
     def __init__(self, state: MachineState, proposer: Proposer) -> None:
         self._state = state
         self._proposer = proposer

@@ -6,6 +6,9 @@ lease for its remaining time before the first tick.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from tq.broker.engine.component import Component
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.worker_handlers import WorkerHandlers
@@ -20,20 +23,39 @@ LEASES_MAX = 2_000
 """Leases in one command."""
 
 
-def on_elected(state: MachineState, workers: WorkerHandlers, proposer: Proposer, *, now_ms: int) -> None:
-    """Renew the leases and start every session's grace period. now_ms: the entry clock."""
-    if now_ms - state.clock_ms > RENEW_THRESHOLD_MS:
-        renew_leases(state, proposer, state.clock_ms)
-    workers.start_grace_periods()
+class Leadership(Component):
+    def __init__(
+        self,
+        state: MachineState,
+        proposer: Proposer,
+        workers: WorkerHandlers,
+        registry: WorkerRegistry,
+        dispatcher: TaskDispatcher,
+        waiters: Waiters,
+        now_ms: Callable[[], int],
+    ) -> None:
+        """now_ms: the entry clock."""
+        self._state = state
+        self._proposer = proposer
+        self._workers = workers
+        self._registry = registry
+        self._dispatcher = dispatcher
+        self._waiters = waiters
+        self._now_ms = now_ms
 
+    def on_elected(self) -> None:
+        """Renew the leases and start every session's grace period."""
+        if self._now_ms() - self._state.clock_ms > RENEW_THRESHOLD_MS:
+            renew_leases(self._state, self._proposer, self._state.clock_ms)
+        self._workers.start_grace_periods()
 
-def on_step_down(registry: WorkerRegistry, dispatcher: TaskDispatcher, waiters: Waiters) -> None:
-    """Dismiss workers and watchers so that they find the new leader; this node may be partitioned."""
-    peers = dict.fromkeys((*registry.clear(), *waiters.peers()))
-    dispatcher.end_claims()
-    for peer in peers:
-        waiters.release(peer)
-        peer.dismiss(stepped_down_error())
+    def on_step_down(self) -> None:
+        """Dismiss workers and watchers so that they find the new leader; this node may be partitioned."""
+        peers = dict.fromkeys((*self._registry.clear(), *self._waiters.peers()))
+        self._dispatcher.end_claims()
+        for peer in peers:
+            self._waiters.release(peer)
+            peer.dismiss(stepped_down_error())
 
 
 def renew_leases(state: MachineState, proposer: Proposer, then_ms: int) -> None:

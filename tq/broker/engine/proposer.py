@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.codec import pack_entry, unpack_entry
-from tq.broker.machine.commands import GATED_COMMANDS, Command, SubmitTasks
+from tq.broker.machine.commands import COMMANDS, Command, SubmitTasks
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.task_fields import find_gated_field
 from tq.broker.machine.versions import BASE_VERSION, SUPPORTED_VERSION
@@ -129,7 +129,7 @@ class Proposer:
         if isinstance(command, SubmitTasks):
             gate = find_gated_field(command.tasks, self._version())
         else:
-            gate = GATED_COMMANDS.get(type(command))
+            gate = COMMANDS[type(command)][1:]
         return None if gate is None else self.check_version(*gate)
 
     def check_version(self, required: int, feature: str) -> Unsupported | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 
-from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.depth_limits import DepthLimits
-from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
 from tq.broker.machine.records import PREFETCHED
@@ -19,7 +19,7 @@ PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
 """Long enough for a worker to return a prefetched task or report that it has started."""
 
 
-class TaskHandlers:
+class TaskHandlers(Component):
     def __init__(
         self, loop: AbstractEventLoop, proposer: Proposer, limits: DepthLimits, state: MachineState
     ) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import deque
 
-from tq.broker.backend import Peer, ReplyCallback, is_behind
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback, is_behind
+from tq.broker.engine.component import Component
 from tq.broker.engine.subscriptions import Subscriptions
+from tq.broker.sessions.registry import stepped_down_error
 from tq.messages import Done, Publish, Published, Subscribe, TopicMessage, Unsubscribe
 
 CONNECTION_TOPICS_MAX = 10_000
@@ -29,8 +30,10 @@ class _Backlog:
         self.size = 0
 
 
-class Topics:
+class Topics(Component):
     """`delivered` and `dropped` count one per message and subscriber."""
+
+    cluster_version = 2
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self.subscriptions = Subscriptions(
@@ -45,11 +48,13 @@ class Topics:
     def handlers(self) -> HandlerTable:
         return {Publish: self._publish, Subscribe: self._subscribe, Unsubscribe: self._unsubscribe}
 
-    def peers(self) -> list[Peer]:
-        return self.subscriptions.peers()
+    def on_step_down(self) -> None:
+        """Dismiss the subscribers, so that they find the new leader."""
+        for peer in self.subscriptions.peers():
+            self.disconnected(peer)
+            peer.dismiss(stepped_down_error())
 
-    def release(self, peer: Peer) -> None:
-        """Forget a disconnected peer."""
+    def disconnected(self, peer: Peer) -> None:
         self.subscriptions.remove(peer)
         if (backlog := self._backlogs.pop(peer, None)) is not None:
             self._held_bytes -= backlog.size

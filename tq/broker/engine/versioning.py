@@ -10,8 +10,10 @@ from typing import TypeVar
 import msgpack
 
 from tq.broker.awaiting import awaited
+from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import RaiseVersion
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import TqError
@@ -27,7 +29,7 @@ _log = get_logger("broker")
 _Item = TypeVar("_Item")
 
 
-class VersionManager:
+class VersionManager(Component):
     """The engine's side of version negotiation and divergence detection.
 
     supported: the highest version this release can apply.
@@ -74,7 +76,7 @@ class VersionManager:
         """Return the most recent state digests by log index, oldest first."""
         return self._digests
 
-    def on_applied(self) -> None:
+    def on_applied(self, outcome: ApplyResult) -> None:
         """Record a digest at the first entry of each interval of log time, the same entry on every node."""
         interval = self._state.clock_ms // DIGEST_INTERVAL_MS
         if interval != self._interval:

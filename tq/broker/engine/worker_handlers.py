@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.reporting.publisher import (
     CAPACITY,
@@ -65,7 +65,7 @@ from tq.task import BLOCKED, PENDING, Cause
 _Key = TypeVar("_Key")
 
 
-class WorkerHandlers:
+class WorkerHandlers(Component):
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -256,8 +256,8 @@ class WorkerHandlers:
             self._publisher.publish_worker_update(session_id, GONE)
             self._close(session_id, Cause.RELEASED, answer)
 
-    def close_lost_sessions(self) -> None:
-        """Close the sessions of timed-out workers. The leader calls this several times a second."""
+    def sweep(self) -> None:
+        """Close the sessions of timed-out workers."""
         # A registration with an unknown outcome may have committed since the last call.
         self.start_grace_periods()
         for session_id in self._registry.take_lost():

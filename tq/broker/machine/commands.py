@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
+from tq.broker.machine.versions import BASE_VERSION
 from tq.messages import ScheduleSpec, SettleItem, StepRef, WorkflowNode
 from tq.task import EndedTask, TaskSpec
 
@@ -321,71 +322,53 @@ Command: TypeAlias = (
     | AddSignal
 )
 
-COMMAND_CODES: dict[type[Command], int] = {
-    SubmitTasks: 1,
-    OpenSession: 2,
-    CloseSession: 3,
-    ChangeCapacity: 4,
-    ClaimTasks: 5,
-    SettleTasks: 6,
-    ExtendLeases: 7,
-    CancelTask: 8,
-    RetryTask: 9,
-    DeleteTasks: 10,
-    SetPause: 11,
-    Tick: 12,
-    DrainSessions: 13,
-    ImportTasks: 14,
-    RaiseVersion: 15,
-    ChangeTask: 16,
-    UpdatePrefetch: 17,
-    FreeKinds: 20,
-    PutField: 23,
-    DeleteField: 24,
-    ExpireFields: 25,
-    ReclaimFields: 26,
-    SetOverride: 30,
-    SetQueueWeights: 31,
-    PutSchedule: 35,
-    FireSchedule: 36,
-    SetSchedulePause: 37,
-    RunSchedule: 38,
-    RetireSchedule: 39,
-    RemoveSchedule: 40,
-    AddNodes: 43,
-    RecordStep: 44,
-    WaitForStep: 45,
-    AddSignal: 46,
-}
-"""Each command's code in the log. Codes are never reused."""
 
-SCHEDULES_VERSION = 2
-"""The cluster version that adds schedules."""
-KV_VERSION = 2
-"""The cluster version that adds the key-value store and topics."""
+class CommandRow(NamedTuple):
+    """A command's code in the log, the cluster version that added it, and the feature's name for errors."""
 
-GATED_COMMANDS: dict[type[Command], tuple[int, str]] = {
-    ChangeTask: (2, "UpdateTask"),
-    UpdatePrefetch: (2, "Prefetch"),
-    SetOverride: (2, "SetLimit"),
-    SetQueueWeights: (2, "queue weights"),
-    FreeKinds: (2, "freeing queue and task type names"),
-    PutSchedule: (SCHEDULES_VERSION, "a schedule"),
-    FireSchedule: (SCHEDULES_VERSION, "a schedule"),
-    SetSchedulePause: (SCHEDULES_VERSION, "a schedule"),
-    RunSchedule: (SCHEDULES_VERSION, "a schedule"),
-    RetireSchedule: (SCHEDULES_VERSION, "a schedule"),
-    RemoveSchedule: (SCHEDULES_VERSION, "a schedule"),
-    PutField: (KV_VERSION, "the key-value store"),
-    DeleteField: (KV_VERSION, "the key-value store"),
-    ExpireFields: (KV_VERSION, "the key-value store"),
-    ReclaimFields: (KV_VERSION, "the key-value store"),
-    AddNodes: (2, "a workflow"),
-    RecordStep: (2, "a durable step"),
-    WaitForStep: (2, "a durable step"),
-    AddSignal: (2, "a signal"),
+    code: int
+    version: int = BASE_VERSION
+    feature: str = ""
+
+
+COMMANDS: dict[type[Command], CommandRow] = {
+    SubmitTasks: CommandRow(1),
+    OpenSession: CommandRow(2),
+    CloseSession: CommandRow(3),
+    ChangeCapacity: CommandRow(4),
+    ClaimTasks: CommandRow(5),
+    SettleTasks: CommandRow(6),
+    ExtendLeases: CommandRow(7),
+    CancelTask: CommandRow(8),
+    RetryTask: CommandRow(9),
+    DeleteTasks: CommandRow(10),
+    SetPause: CommandRow(11),
+    Tick: CommandRow(12),
+    DrainSessions: CommandRow(13),
+    ImportTasks: CommandRow(14),
+    RaiseVersion: CommandRow(15),
+    ChangeTask: CommandRow(16, 2, "UpdateTask"),
+    UpdatePrefetch: CommandRow(17, 2, "Prefetch"),
+    FreeKinds: CommandRow(20, 2, "freeing queue and task type names"),
+    PutField: CommandRow(23, 2, "the key-value store"),
+    DeleteField: CommandRow(24, 2, "the key-value store"),
+    ExpireFields: CommandRow(25, 2, "the key-value store"),
+    ReclaimFields: CommandRow(26, 2, "the key-value store"),
+    SetOverride: CommandRow(30, 2, "SetLimit"),
+    SetQueueWeights: CommandRow(31, 2, "queue weights"),
+    PutSchedule: CommandRow(35, 2, "a schedule"),
+    FireSchedule: CommandRow(36, 2, "a schedule"),
+    SetSchedulePause: CommandRow(37, 2, "a schedule"),
+    RunSchedule: CommandRow(38, 2, "a schedule"),
+    RetireSchedule: CommandRow(39, 2, "a schedule"),
+    RemoveSchedule: CommandRow(40, 2, "a schedule"),
+    AddNodes: CommandRow(43, 2, "a workflow"),
+    RecordStep: CommandRow(44, 2, "a durable step"),
+    WaitForStep: CommandRow(45, 2, "a durable step"),
+    AddSignal: CommandRow(46, 2, "a signal"),
 }
-"""Commands added after version 1: the cluster version each needs, and the feature's name for errors."""
+"""Codes are never reused. The log decoder of each command derives from its annotations."""
+COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}
 
 TICK_TASKS_MAX = 2_000
 """Bounds the time one entry may take to apply."""

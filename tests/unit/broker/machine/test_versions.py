@@ -10,7 +10,7 @@ from tests.unit.broker.machine.test_determinism import random_workload
 from tq.broker.engine.codec import pack_entry, unpack_attempt, unpack_ended, unpack_entry
 from tq.broker.machine.commands import (
     COMMAND_CODES,
-    GATED_COMMANDS,
+    COMMANDS,
     ImportTasks,
     RaiseVersion,
     SettleTasks,
@@ -42,7 +42,7 @@ def test_version_1_writes_the_same_bytes_as_the_first_release() -> None:
 def test_every_command_added_after_version_1_is_gated() -> None:
     added = {command for command, code in COMMAND_CODES.items() if code > COMMAND_CODES[RaiseVersion]}
 
-    assert added == set(GATED_COMMANDS)
+    assert added == {command for command, row in COMMANDS.items() if row.version > 1 and row.feature}
 
 
 def test_version_survives_a_restart_and_never_decreases() -> None:

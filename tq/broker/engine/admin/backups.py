@@ -20,8 +20,8 @@ from hashlib import sha256
 from pathlib import Path
 
 from tq.broker.awaiting import awaited
-from tq.broker.backend import ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.rocksdb.files import sync_directory, sync_file, write_durably
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.messages import BackedUp, Backup
@@ -32,7 +32,7 @@ STAGING = "backup-staging"
 BLOCK_BYTES = 1024 * 1024
 
 
-class BackupRunner:
+class BackupRunner(Component):
     def __init__(
         self,
         loop: AbstractEventLoop,

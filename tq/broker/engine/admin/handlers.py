@@ -5,9 +5,9 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
-from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.bulk import BulkOperations
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
@@ -44,7 +44,7 @@ from tq.messages import (
 )
 
 
-class AdminHandlers:
+class AdminHandlers(Component):
     def __init__(
         self,
         store: Store,
@@ -58,8 +58,10 @@ class AdminHandlers:
         counters: TaskCounters,
         now_ms: Callable[[], int],
         durability: str,
+        log_tasks: Callable[[ApplyResult, list[LiveTask]], None],
     ) -> None:
-        """now_ms: the entry clock."""
+        """now_ms: the entry clock. log_tasks: receives finished tasks, including all dead letters."""
+        self._log_tasks = log_tasks
         self._store = store
         self._state = state
         self._registry = registry
@@ -101,13 +103,14 @@ class AdminHandlers:
         self._timings.sample()
         self._counted_seq = self._state.sequence
 
-    def on_applied(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
-        """notable: finished tasks, including all dead letters."""
+    def on_applied(self, outcome: ApplyResult) -> None:
+        notable = self._counters.record(outcome)
         # Each submitted task takes a seq. An entry that changes no task still costs a commit.
         seqs, self._counted_seq = self._state.sequence - self._counted_seq, self._state.sequence
         self.throttle.count_changes(1 + seqs + len(outcome.leased) + len(outcome.ended))
         if notable or outcome.attempts:
             self._failures.record(outcome, notable, self._state.clock_ms)
+            self._log_tasks(outcome, notable)
 
     def sample(self) -> None:
         """Call about once a second."""

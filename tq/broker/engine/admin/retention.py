@@ -25,10 +25,10 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.backend import ReplyCallback
+from tq.broker.backend import HandlerTable, ReplyCallback
 from tq.broker.engine.admin.result_expiry import ExpiredResults
 from tq.broker.engine.codec import unpack_ended
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, IndexPage, PageSearch, bucket_rows
@@ -204,7 +204,7 @@ CallLater = Callable[[float, Callable[[], None]], object]
 """(delay in seconds, callback)"""
 
 
-class Purger:
+class Purger(Component):
     def __init__(
         self,
         store: Store,

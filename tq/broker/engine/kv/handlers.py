@@ -1,26 +1,44 @@
-"""Handles the requests of the key-value store."""
+"""Handles the requests of the key-value store, and runs its watches and expiry."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
+from tq.broker.engine.kv.collector import Collector
 from tq.broker.engine.kv.reader import read_page
 from tq.broker.engine.kv.watches import KeyWatches
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
+from tq.broker.engine.topics import Topics
 from tq.broker.machine.commands import DeleteField, PutField
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.machine import Machine
+from tq.broker.metrics.samples import PrimitiveSamples
+from tq.broker.sessions.registry import stepped_down_error
 from tq.broker.storage.store import Store
 from tq.messages import Done, KvDelete, KvGet, KvPage, KvPut, KvUnwatch, KvWatch
 
 
-class KvHandlers:
-    def __init__(self, store: Store, reads: ReadBatcher, proposer: Proposer, watches: KeyWatches) -> None:
+class KvHandlers(Component):
+    cluster_version = 2
+
+    def __init__(
+        self,
+        store: Store,
+        reads: ReadBatcher,
+        machine: Machine,
+        proposer: Proposer,
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._kv = machine.kv
         self._store = store
         self._reads = reads
         self._proposer = proposer
-        self._watches = watches
+        self._watches = KeyWatches()
+        self.collect = Collector(store, reads, machine, proposer, now_ms).collect
 
     def handlers(self) -> HandlerTable:
         return {
@@ -30,6 +48,36 @@ class KvHandlers:
             KvWatch: self._watch,
             KvUnwatch: self._unwatch,
         }
+
+    def on_applied(self, outcome: ApplyResult) -> None:
+        if changes := self._kv.changes:
+            self._watches.notify(changes)
+
+    def on_step_down(self) -> None:
+        """Dismiss the watchers, so that they find the new leader."""
+        for peer in self._watches.keys.peers():
+            self.disconnected(peer)
+            peer.dismiss(stepped_down_error())
+
+    def sweep(self) -> None:
+        self._watches.report_stale()
+        self.collect()
+
+    def disconnected(self, peer: Peer) -> None:
+        self._watches.release(peer)
+
+    def measures(self, topics: Topics) -> PrimitiveSamples:
+        totals = self._kv.totals
+        return PrimitiveSamples(
+            keys=totals.keys,
+            fields=totals.fields,
+            value_bytes=totals.value_bytes,
+            watches=self._watches.keys.count,
+            skipped_changes=self._watches.skipped,
+            subscriptions=topics.subscriptions.count,
+            delivered_messages=topics.delivered,
+            dropped_messages=topics.dropped,
+        )
 
     def _put(self, peer: Peer, request: KvPut, answer: ReplyCallback) -> None:
         self._proposer.add(PutField(*request), answer, size=len(request.value))

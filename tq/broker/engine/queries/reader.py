@@ -9,8 +9,8 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import PageArguments
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
@@ -29,7 +29,7 @@ from tq.messages import GetTask, GroupDeadLetters, ListTasks, Reply, TaskEnded, 
 from tq.task import COMPLETED, TaskView
 
 
-class TaskReader:
+class TaskReader(Component):
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -83,12 +83,13 @@ class TaskReader:
             answer,
         )
 
-    def end_waits(self) -> None:
-        """Complete all long polls with the task's current state, at shutdown."""
+    def stop(self) -> None:
+        """Complete all long polls with the task's current state."""
         self._long_polls.end_all()
 
-    def release(self, peer: Peer) -> None:
-        """Drop a disconnected peer's long polls and unsent results."""
+    def disconnected(self, peer: Peer) -> None:
+        """Drop a disconnected peer's watches, long polls and unsent results."""
+        self._waiters.release(peer)
         self._long_polls.release(peer)
         self._finished_sender.release(peer)
 
@@ -127,8 +128,10 @@ class TaskReader:
         else:
             answer(Watching())
 
-    def notify_waiters(self, outcome: ApplyResult) -> None:
+    def on_applied(self, outcome: ApplyResult) -> None:
         """Notify the waiters of tasks that this entry finished. The read is queued after its writes."""
+        if not (outcome.ended and self._waiters.any()):
+            return
         awaited = {task.task_id: task for task in outcome.ended if self._waiters.is_awaited(task.task_id)}
         if not awaited:
             return

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.codec import unpack_ended, unpack_metadata
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import read_payload, searchable_text, summarize
 from tq.broker.engine.queries.batcher import STOPPING, as_error
 from tq.broker.engine.queries.pagination import IndexPage, PageSearch
@@ -53,7 +53,7 @@ class _Match(NamedTuple):
     arguments: str
 
 
-class TaskSearcher:
+class TaskSearcher(Component):
     def __init__(self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock) -> None:
         self._new_scan = partial(_Scan, store, throttle, machine, clock)
         self._running: set[asyncio.Task[SearchPage]] = set()

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.machine.state import MachineState
 from tq.broker.replication.log import ReplicatedLog
 from tq.errors import Unsupported
@@ -53,7 +53,7 @@ class Standalone(NamedTuple):
     missing_nodes: tuple[str, ...] = ()
 
 
-class HealthReporter:
+class HealthReporter(Component):
     def __init__(
         self,
         node_id: str,

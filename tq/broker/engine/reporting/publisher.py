@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from tq import json_views
+from tq.broker.engine.component import Component
 from tq.broker.events import EventBus, Fields
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
@@ -26,7 +27,7 @@ REGISTERED, DISCONNECTED, CAPACITY, DRAINING, GONE, LOST = (
 """The `change` values of a worker_update. GONE is a clean shutdown; LOST is a session that timed out."""
 
 
-class EventPublisher:
+class EventPublisher(Component):
     """Events are stamped with log time."""
 
     def __init__(
@@ -43,8 +44,8 @@ class EventPublisher:
         self._state = state
         self._registry = registry
 
-    def publish_task_updates(self, outcome: ApplyResult) -> None:
-        """Publish the final status of each changed task. Call before the next entry is applied."""
+    def on_applied(self, outcome: ApplyResult) -> None:
+        """Publish the final status of each changed task."""
         now_ms, feed = self._state.clock_ms, self._feed
         if feed.is_wanted(now_ms):
             feed.publish(now_ms, "task_update", self._task_updates(outcome, outcome.changed))

@@ -9,19 +9,19 @@ from contextlib import suppress
 from functools import partial
 from heapq import nsmallest
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.schedules.declarations import Declarations
 from tq.broker.engine.schedules.firing import RETRY_MS, ScheduleTimers
 from tq.broker.engine.schedules.planning import next_due_ms
 from tq.broker.machine.commands import (
-    SCHEDULES_VERSION,
     PutSchedule,
     RemoveSchedule,
     RunSchedule,
     SetSchedulePause,
 )
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.schedules import Schedule, declared_in_code, not_found
 from tq.broker.metrics.samples import ScheduleSamples
@@ -32,7 +32,6 @@ from tq.messages import (
     ListSchedules,
     PauseSchedule,
     Reply,
-    Request,
     SchedulePage,
     ScheduleRun,
     ScheduleView,
@@ -42,7 +41,9 @@ from tq.messages import (
 from tq.schedule import check_schedule
 
 
-class ScheduleService:
+class ScheduleService(Component):
+    cluster_version = 2
+
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -58,7 +59,10 @@ class ScheduleService:
         self._is_full = is_full
         self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, is_full)
         self._declarations = Declarations(machine, proposer, now_ms)
-        self._handlers: HandlerTable = {
+        self.catch_up = self._timers.catch_up
+
+    def handlers(self) -> HandlerTable:
+        return {
             SetSchedule: self._set,
             DeclareSchedules: self._declare,
             ListSchedules: self._list,
@@ -66,19 +70,22 @@ class ScheduleService:
             TriggerSchedule: self._trigger,
             DeleteSchedule: self._delete,
         }
-        self.sweep = self._declarations.sweep
-        self.catch_up = self._timers.catch_up
-        self.stop = self._timers.stop
 
-    def handlers(self) -> HandlerTable:
-        return dict.fromkeys(self._handlers, self._handle)
-
-    def on_leadership_change(self, is_leader: bool) -> None:
+    def on_elected(self) -> None:
         self._declarations.clear()
-        self._timers.set_active(is_leader)
+        self._timers.set_active(True)
 
-    def on_applied(self) -> None:
-        """Call after every entry."""
+    def on_step_down(self) -> None:
+        self._declarations.clear()
+        self._timers.set_active(False)
+
+    def sweep(self) -> None:
+        self._declarations.sweep()
+
+    def stop(self) -> None:
+        self._timers.stop()
+
+    def on_applied(self, outcome: ApplyResult) -> None:
         if changed := self._table.changed:
             self._timers.add(changed)
             changed.clear()
@@ -93,12 +100,6 @@ class ScheduleService:
             self._timers.submitted,
             self._timers.skipped,
         )
-
-    def _handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
-        if error := self._proposer.check_version(SCHEDULES_VERSION, type(request).__name__):
-            answer(error)
-        else:
-            self._handlers[type(request)](peer, request, answer)
 
     def _set(self, peer: Peer, request: SetSchedule, answer: ReplyCallback) -> None:
         try:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.depth_limits import DepthLimits
-from tq.broker.engine.handler_table import HandlerTable
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import AddNodes, AddSignal, RecordStep, WaitForStep
 from tq.errors import BadRequest, TqError
@@ -14,7 +14,7 @@ from tq.messages.workflows import TASK
 from tq.workflow import check_node, node_bytes
 
 
-class WorkflowHandlers:
+class WorkflowHandlers(Component):
     def __init__(self, proposer: Proposer, limits: DepthLimits) -> None:
         self._proposer = proposer
         self._limits = limits

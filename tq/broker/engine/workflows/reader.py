@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.handler_table import HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
 from tq.broker.machine.workflows import rows
@@ -23,7 +23,7 @@ PAGE_BYTES_MAX = 2 * 1024 * 1024
 """Value bytes read per page of steps, which the last value may exceed."""
 
 
-class WorkflowReader:
+class WorkflowReader(Component):
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._state = machine.state

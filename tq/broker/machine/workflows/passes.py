@@ -11,12 +11,12 @@ from typing import Any
 
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import CancelTask, SubmitTasks
+from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.finalize import finish_task, on_dependency_completed
 from tq.broker.machine.handlers.control import cancel_task
 from tq.broker.machine.handlers.submit import submit_tasks
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.task_fields import decode_task_spec
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.endings import note_failure
 from tq.broker.machine.workflows.resume import revive_member
@@ -36,7 +36,7 @@ from tq.errors import TqError
 from tq.ids import ID_BYTES, to_text
 from tq.limits import PASSED_RESULT_BYTES_MAX
 from tq.messages.workflows import CHAIN, TASK
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER
+from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, TaskSpec
 from tq.workflow_values import array_header, as_value, with_text_input
 
 ENTRY_WORK_MAX = 1_000
@@ -197,7 +197,7 @@ def _fail(state: MachineState, owner: Composite, task: LiveTask) -> None:
 
 def _submit_handler(state: MachineState, owner: Composite, row: bytes) -> TqError | None:
     fields, input_mode = rows.unpack(row)
-    spec = decode_task_spec(list(fields))
+    spec = row_decoder(TaskSpec)(fields)
     if owner.failures:
         seed = spec.task_id + rows.pack(owner.failures)
         spec = spec._replace(task_id=blake2b(seed, digest_size=ID_BYTES).digest())

@@ -1,0 +1,76 @@
+"""The life cycle that the engine's components share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.proposer import Proposer
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.versions import BASE_VERSION
+from tq.messages import Request
+
+
+class Component:
+    """A part of the engine. It overrides the hooks that it needs, which all run on the event loop."""
+
+    cluster_version = BASE_VERSION
+    """Below this version its requests are rejected, reads too: the next leader might not know them."""
+
+    def handlers(self) -> HandlerTable:
+        return {}
+
+    def on_applied(self, outcome: ApplyResult) -> None:
+        """An entry has been applied and its replies are sent. Runs on every node."""
+
+    def on_elected(self) -> None:
+        """This node has become the leader."""
+
+    def on_step_down(self) -> None:
+        """This node is no longer the leader."""
+
+    def sweep(self) -> None:
+        """The leader's periodic job, run four times a second."""
+
+    def disconnected(self, peer: Peer) -> None:
+        """Forget a peer whose connection has closed."""
+
+    def stop(self) -> None:
+        """Cancel timers and end waits. The log still accepts commands."""
+
+    async def close(self) -> None:
+        """Wait for background work, after every component has stopped."""
+
+
+class Components:
+    """The hooks of some components, in their order. A hook that is not overridden costs nothing."""
+
+    def __init__(self, components: Sequence[Component], proposer: Proposer) -> None:
+        def overriding(name: str) -> list[Callable[..., Any]]:
+            default = getattr(Component, name)
+            return [getattr(each, name) for each in components if getattr(type(each), name) is not default]
+
+        self.on_applied = overriding("on_applied")
+        self.on_elected = overriding("on_elected")
+        self.on_step_down = overriding("on_step_down")
+        self.sweep = overriding("sweep")
+        self.disconnected = overriding("disconnected")
+        self.stop = overriding("stop")
+        self.close = overriding("close")
+        self.handlers: HandlerTable = {}
+        for each in components:
+            for request, handler in each.handlers().items():
+                if each.cluster_version > BASE_VERSION:
+                    handler = partial(_handle_from_version, proposer, each.cluster_version, handler)
+                self.handlers[request] = handler
+
+
+def _handle_from_version(
+    proposer: Proposer, version: int, handler: Handler, peer: Peer, request: Request, answer: ReplyCallback
+) -> None:
+    if error := proposer.check_version(version, type(request).__name__):
+        answer(error)
+    else:
+        handler(peer, request, answer)

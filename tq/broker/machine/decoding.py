@@ -1,0 +1,44 @@
+"""Rebuilds named tuples from the plain tuples that msgpack returns, by their annotations.
+
+Nothing is validated. A logged or stored row was checked when it was accepted, perhaps against other limits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from types import NoneType, UnionType
+from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
+
+T = TypeVar("T")
+
+
+@cache
+def row_decoder(cls: type[T]) -> Callable[[tuple[Any, ...]], T]:
+    """Return the decoder of a NamedTuple. Fields added since a row was written take their defaults."""
+    decoders = enumerate(map(_field_decoder, get_type_hints(cls).values()))
+    nested = [(position, decode) for position, decode in decoders if decode is not None]
+
+    def decode_row(row: tuple[Any, ...]) -> T:
+        for position, decode in nested:
+            if position < len(row) and row[position] is not None:
+                row = (*row[:position], decode(row[position]), *row[position + 1 :])
+        return cls(*row)
+
+    return decode_row
+
+
+def _field_decoder(hint: Any) -> Callable[[Any], Any] | None:
+    """Return None if the value contains no named tuple, and so needs no decoding."""
+    if hasattr(hint, "_fields"):
+        return row_decoder(hint)
+    origin, args = get_origin(hint), get_args(hint)
+    decoders = list(map(_field_decoder, args))
+    if not any(decoders):
+        return None
+    if (first := decoders[0]) is not None:
+        if origin in (Union, UnionType) and args[1:] == (NoneType,):
+            return first
+        if origin is tuple and args[1:] == (...,):
+            return lambda rows: tuple(map(first, rows))
+    raise TypeError(f"{hint} cannot be decoded; put a named tuple in a field or in a list of its own")
