@@ -15,14 +15,14 @@ from tq.broker.engine.component import Components
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.handlers.tasks import TaskHandlers
+from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
-from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.topics import Topics
-from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick

@@ -16,7 +16,9 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.disk_reserve import DiskReserve
+from tq.broker.admission.limits import Admission, Limits
+from tq.broker.admission.reply_budget import ReplyBudget
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.expiry import check_expiry
@@ -26,14 +28,12 @@ from tq.broker.auth.tls import TlsContext
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Backend
 from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged
-from tq.broker.disk_reserve import DiskReserve
 from tq.broker.engine.admin.backup_schedule import BackupSchedule
 from tq.broker.events import EVENTS_MAX, EventBus
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.cluster.member import ClusterMember
-from tq.broker.reply_budget import ReplyBudget
 from tq.broker.service import STOPPING_RETRY_MS, NullPeer, Service
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem

@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import OpenAccess
 from tq.broker.engine.backend import EngineSettings, NativeBackend

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.broker.api.rest.serving import TASKS, run, running
-from tq.broker.disk_reserve import MEASURE_INTERVAL_MS, MIB
+from tq.broker.admission.disk_reserve import MEASURE_INTERVAL_MS, MIB
 
 
 def test_warns_then_rejects_new_tasks_then_recovers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.broker.api.rest.serving import run, running
 from tq import AsyncClient, BrokerUnavailable
-from tq.broker.disk_reserve import MEASURE_INTERVAL_MS
+from tq.broker.admission.disk_reserve import MEASURE_INTERVAL_MS
 from tq.broker.engine.kv.reader import read_page
 from tq.broker.storage.data_dir import STORE_NAME
 from tq.broker.storage.rocks import RocksStore

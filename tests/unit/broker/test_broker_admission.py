@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.errors import BadRequest, Outcome, QueueFull, TooManyConnections
 
 ADMISSION = Admission(Limits(queue_depth_max=10, connections_max=2))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.broker.api.double import MemoryBackend
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.auth.permissions import OpenAccess, Permission, principal
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.metrics.request_counters import RequestCounters

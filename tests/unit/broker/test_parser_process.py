@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, run
 from tests.support.waiting import async_wait_until
-from tq.broker.parser_process import ParserProcess
+from tq.broker.api.parser_process import ParserProcess
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.ids import from_text
 from tq.protocol.validate import check_tasks

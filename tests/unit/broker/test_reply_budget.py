@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from tests.support.waiting import async_wait_until
-from tq.broker.admission import Limits
-from tq.broker.reply_budget import LARGE_BYTES, WAITING_MAX, ReplyBudget
+from tq.broker.admission.limits import Limits
+from tq.broker.admission.reply_budget import LARGE_BYTES, WAITING_MAX, ReplyBudget
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable
 from tq.messages import TaskPage

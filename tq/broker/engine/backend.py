@@ -16,7 +16,9 @@ from tq.broker.engine.component import Components
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.flow_handlers import FlowHandlers, measure_flow
+from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
+from tq.broker.engine.handlers.tasks import TaskHandlers
+from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership, renew_leases
 from tq.broker.engine.proposer import Proposer, ignore_reply
@@ -28,11 +30,9 @@ from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Sta
 from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
 from tq.broker.engine.schedules.service import ScheduleService
-from tq.broker.engine.task_handlers import TaskHandlers
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.topics import Topics
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
-from tq.broker.engine.worker_handlers import WorkerHandlers
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.events import EventBus

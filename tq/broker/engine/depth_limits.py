@@ -1,6 +1,6 @@
 """Optional depth limits per queue and for scheduled tasks, so that one backlog cannot block other work.
 
-The leader checks them before proposing a submit. The broker-wide limit is in `tq.broker.admission`.
+The leader checks them before proposing a submit. The broker-wide limit is in `tq.broker.admission.limits`.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import uvloop
 
 from tests.integration.broker.api.double import MemoryBackend
 from tests.support.waiting import async_wait_until
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import Access, OpenAccess
 from tq.broker.metrics.request_counters import RequestCounters

@@ -15,8 +15,8 @@ from tests.integration.broker.api.grpc import serving as grpc_serving
 from tests.integration.broker.api.grpc.stackduck_calls import dequeue, enqueue
 from tests.integration.broker.api.rest.serving import JSON, TASKS, run, scripted
 from tq.broker.api.grpc import server
+from tq.broker.api.parser_process import PARTS_MAX, ParserProcess
 from tq.broker.auth.rate_limit import RateLimiter
-from tq.broker.parser_process import PARTS_MAX, ParserProcess
 from tq.errors import BrokerUnavailable
 from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck

@@ -6,7 +6,7 @@ import asyncio
 
 from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.engine.harness import Engine, spec, with_engine
-from tq.broker.admission import MIB, Admission, Limits
+from tq.broker.admission.limits import MIB, Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import OpenAccess
 from tq.broker.metrics.request_counters import RequestCounters

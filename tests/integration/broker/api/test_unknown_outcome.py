@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, with_engine
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.auth.permissions import OpenAccess, Principal
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service

@@ -18,7 +18,7 @@ import websockets
 from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.auth.samples import SAMPLES, TASK_ID
 from tq import ids
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.server import RestServer

@@ -7,7 +7,7 @@ import asyncio
 from tests.integration.broker.api.double import MemoryBackend
 from tests.integration.broker.api.serving import run, serving
 from tests.integration.broker.auth.keyring import key, keyring, verdict_of
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.auth.permissions import (
     Access,
     AuthCallback,

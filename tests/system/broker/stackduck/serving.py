@@ -15,7 +15,7 @@ from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client, run
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import OpenAccess, Permission, principal
 from tq.broker.events import EventBus

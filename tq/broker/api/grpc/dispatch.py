@@ -18,7 +18,7 @@ from urllib.parse import unquote
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from tq.broker.admission import Admission
+from tq.broker.admission.limits import Admission
 from tq.broker.api.auth import authenticate_token, bearer_of
 from tq.broker.api.errors import status_of, with_task_ids
 from tq.broker.api.grpc.runtime.call import (

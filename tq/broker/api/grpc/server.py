@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 import grpc
 
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc import GRPCIO_RELEASE
 from tq.broker.api.grpc.acceptor import Acceptor
 from tq.broker.api.grpc.anonymous_limit import AnonymousStreamLimit

@@ -13,8 +13,8 @@ from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse, unary_handler
 from tq.broker.api.grpc.runtime.call import Handler
+from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
-from tq.broker.parser_process import ParserProcess
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.json_values import pack_value, parse_json
 from tq.messages import GetWorkflow, ListSteps, Signal, Step, StepPage, SubmitWorkflow, TaskRef, WorkflowTree

@@ -13,6 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import Response
 
+from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.rest.bodies import BodyReader
 from tq.broker.api.rest.dispatch import CALL_S_MAX, RestDispatcher, charge_if_malformed
 from tq.broker.api.rest.errors import (
@@ -46,7 +47,6 @@ from tq.broker.api.rest.routes.workflows import add_workflow_routes
 from tq.broker.auth.permissions import PERMISSION_OF
 from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
-from tq.broker.parser_process import ParserProcess
 from tq.broker.service import Service
 from tq.clock import Clock
 from tq.errors import TqError

@@ -19,7 +19,7 @@ from uvicorn.config import Config
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.errors import ErrorResponder, HttpError, request_timeout
 from tq.errors import BadRequest, TqError
 

@@ -14,7 +14,7 @@ from typing import cast
 from uvicorn.config import Config
 from uvicorn.server import ServerState
 
-from tq.broker.admission import Admission
+from tq.broker.admission.limits import Admission
 from tq.broker.api.rest.app import RestContext, make_app
 from tq.broker.api.rest.connection import HttpConnection
 from tq.broker.api.rest.errors import ErrorResponder

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, cast
 
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service

@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Callable
 from itertools import accumulate
 
-from tq.broker.admission import Admission
+from tq.broker.admission.limits import Admission
 from tq.broker.api.tcp.connection import TcpConnection
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.metrics.request_counters import RequestCounters

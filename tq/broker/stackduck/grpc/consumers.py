@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from tq.broker.api.grpc.decode import bounded
 from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse
-from tq.broker.parser_process import is_slow_to_parse
+from tq.broker.api.parser_process import is_slow_to_parse
 from tq.broker.service import Caller
 from tq.broker.stackduck.grpc.claim_session import BUFFER_BYTES_MAX, ClaimSession
 from tq.broker.stackduck.grpc.job_views import JobViewBuilder, lease_of, message_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from tq.broker.parser_process import ParserProcess, is_slow_to_parse
+from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.service import Caller, Service
 from tq.broker.stackduck.grpc.claim_session import ClaimSession
 from tq.broker.stackduck.grpc.leases import JobLease

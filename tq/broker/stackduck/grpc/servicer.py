@@ -24,8 +24,8 @@ from tq.broker.api.grpc.dispatch import (
     unary_handler,
 )
 from tq.broker.api.grpc.runtime.call import Handler
+from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.auth.permissions import denial
-from tq.broker.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.service import Caller
 from tq.broker.stackduck.grpc.completion import Done, JobFinisher
 from tq.broker.stackduck.grpc.consumers import Consumers

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from tests.integration.broker.api.grpc.raw import RawClient
 from tests.integration.broker.engine.harness import Engine
 from tests.support.waiting import async_wait_until
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Access, OpenAccess
 from tq.broker.auth.rate_limit import RateLimiter

@@ -177,7 +177,7 @@ def test_method_that_does_not_exist_is_unimplemented() -> None:
 
 def test_requests_in_flight_are_bounded_in_bytes() -> None:
     async def scenario() -> None:
-        from tq.broker.admission import Limits
+        from tq.broker.admission.limits import Limits
 
         backend = MemoryBackend()
         async with serving(backend=backend, limits=Limits(bytes_in_flight_total_max=1_000)) as here:

@@ -20,7 +20,7 @@ from tests.integration.broker.api.grpc.serving import (
     trailing,
 )
 from tests.integration.broker.auth.keyring import key, keyring
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import Permission
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.clock import ManualClock

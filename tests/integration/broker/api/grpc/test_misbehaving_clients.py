@@ -24,7 +24,7 @@ from tests.integration.broker.api.grpc.serving import (
 )
 from tests.integration.broker.api.grpc.test_calls import NoVerdict
 from tests.support.logged import logged
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.grpc import acceptor, server
 from tq.broker.api.grpc.runtime import completion_queue, response_limit
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited

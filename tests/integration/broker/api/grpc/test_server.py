@@ -22,7 +22,7 @@ from tests.integration.broker.api.grpc.serving import (
     serving,
 )
 from tests.integration.broker.auth.certificates import Authority
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.auth.tls import TlsContext, TlsFiles
 from tq.clock import SystemClock
 from tq.messages import Submit

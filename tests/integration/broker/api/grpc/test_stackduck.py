@@ -18,7 +18,7 @@ from tests.integration.broker.api.grpc.stackduck_calls import (
     retry,
     status_of,
 )
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.proto import stackduck_pb2 as duck
 from tq.task import ERROR_CHARS_MAX, lease_ms
 

@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from tests.integration.broker.api.grpc.serving import WAIT_S, refused, run, serving, trailing
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.proto import taskqueue_pb2 as pb
 
 ID = "018f0000-0000-7000-8000-000000000001"

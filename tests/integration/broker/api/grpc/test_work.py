@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from tests.integration.broker.api.grpc.serving import GRACE_MS, TASK_QUEUE, refused, run, serving, trailing
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.messages import Draining
 from tq.proto import taskqueue_pb2 as pb
 from tq.task import Cause, State

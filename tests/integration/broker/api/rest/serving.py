@@ -14,7 +14,7 @@ import httpx
 from tests.integration.broker.api.serving import WAIT_S, ProtocolClient
 from tests.integration.broker.api.serving import run as run  # noqa: PLC0414  re-exported
 from tests.support.waiting import async_wait_until
-from tq.broker.admission import Admission, Limits
+from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
 from tq.broker.api.rest.server import RestServer

@@ -17,7 +17,7 @@ from tests.integration.broker.api.rest.serving import (
     scripted,
 )
 from tests.integration.broker.api.rest.test_rest_events import address, next_of, tell
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.rest import server as rest_server
 from tq.broker.api.rest.connection import Phase
 from tq.messages import GetStats

@@ -16,7 +16,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from tests.integration.broker.api.rest.serving import ScriptedServer, run, running, scripted
 from tests.integration.broker.api.rest.test_rest_access import Keys
 from tests.integration.broker.api.serving import WAIT_S
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.routes.events import BEARER, SUBPROTOCOL
 from tq.broker.auth.permissions import Permission
 from tq.broker.events import EventBus

@@ -18,7 +18,7 @@ from tests.integration.broker.api.rest.serving import (
 )
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
 from tests.integration.broker.api.serving import WAIT_S
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader
 from tq.broker.api.rest.connection import HttpConnection, Phase
 from tq.messages import GetStats, ListTasks, PauseQueue, Request, Submit, TaskPage

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.integration.broker.api.serving import run, serving
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.backend import PacedPeer
 from tq.ids import new_id
 from tq.messages import Deliver, Register, Submit

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from tests.integration.broker.api.serving import WAIT_S, ProtocolClient, Serving, run, serving
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
 from tq.ids import new_id

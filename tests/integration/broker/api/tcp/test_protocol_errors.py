@@ -11,7 +11,7 @@ from io import StringIO
 import pytest
 
 from tests.integration.broker.api.serving import run, serving
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp.server import PEER_WARNINGS_MAX
 from tq.errors import BrokerUnavailable, ProtocolError
 from tq.ids import new_id

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.integration.broker.api.serving import run, serving
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import Access, AuthCallback, Permission, Principal, principal
 from tq.errors import (
     AuthenticationFailed,

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from tests.integration.broker.api.serving import ProtocolClient, Serving, run, serving
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.errors import TqError
 from tq.ids import new_id
 from tq.messages import Done, GetTask, Ping, Register, Submit

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.broker.api.serving import run, serving
-from tq.broker.admission import Limits
+from tq.broker.admission.limits import Limits
 from tq.errors import BrokerUnavailable
 from tq.ids import new_id
 from tq.messages import Done, GetTask, Ping, Submit

@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from tq import ids, json_views
 from tq.broker.api.errors import renamed
+from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, BodyReader, check_media_type
 from tq.broker.api.rest.dispatch import RestDispatcher
 from tq.broker.api.rest.errors import json_response
@@ -48,7 +49,6 @@ from tq.broker.api.rest.models.responses import (
 )
 from tq.broker.api.rest.models.types import OR_NULL, PriorityNumber
 from tq.broker.api.rest.openapi import RESERVED_PATH_ERRORS, response_spec, route_spec
-from tq.broker.parser_process import ParserProcess, is_slow_to_parse
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError
 from tq.messages import (
     LOCAL,

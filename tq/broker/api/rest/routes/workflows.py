@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from tq import json_views
+from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, BodyReader, check_media_type
 from tq.broker.api.rest.dispatch import RestDispatcher
 from tq.broker.api.rest.errors import json_response
@@ -22,7 +23,6 @@ from tq.broker.api.rest.models.types import NO_ID, Base64, Name, NewId
 from tq.broker.api.rest.models.workflows import NewWorkflow, read_workflow
 from tq.broker.api.rest.openapi import route_spec
 from tq.broker.api.workflows import INLINE_BYTES_MAX, send_parts
-from tq.broker.parser_process import ParserProcess
 from tq.errors import BadRequest, InvalidStatus, QueueFull, TaskNotFound
 from tq.ids import to_text
 from tq.json_values import pack_value

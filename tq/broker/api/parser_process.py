@@ -186,7 +186,7 @@ async def _start() -> _Child:
         # uvloop's subprocess support forks, which is unsafe with gRPC's threads. -P keeps the working
         # directory off sys.path, and the new session keeps Ctrl-C away.
         process = Popen(  # noqa: ASYNC220  a millisecond, once a minute at most
-            (sys.executable, "-P", "-m", "tq.broker.parser_process"),
+            (sys.executable, "-P", "-m", "tq.broker.api.parser_process"),
             stdin=theirs.fileno(),
             stdout=theirs.fileno(),
             start_new_session=True,

@@ -1,0 +1,1 @@
+"""Protects the broker's resources: queue depth, connections, disk space and memory."""

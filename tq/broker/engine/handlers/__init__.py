@@ -1,0 +1,1 @@
+"""Handlers of the requests about tasks, flow control and workers."""
