@@ -95,7 +95,7 @@ class Broker:
             self._applier.buffer,
             self._registry,
             around.clock,
-            propose=partial(self._proposer.add, answer=ignore_reply),
+            propose=partial(self._proposer.add, on_reply=ignore_reply),
         )
         self._waiters = Waiters()
         self._workers = WorkerHandlers(

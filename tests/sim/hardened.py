@@ -103,7 +103,7 @@ class ProductionNode:
             self._snapshots,
             self,
             clock=lambda: around.world.now,
-            chance=around.rng.random,
+            rng=around.rng.random,
             times=TIMES,
             applied=applied,
             installed=around.drive.snapshots.installed,

@@ -92,8 +92,8 @@ class Backend(Protocol):
 
     async def start(self) -> None: ...
 
-    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
-        """Start a request. Never raises: errors are passed to `answer`, possibly before this returns."""
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        """Start a request. Never raises: errors are passed to `on_reply`, possibly before this returns."""
         ...
 
     def disconnected(self, peer: Peer) -> None:

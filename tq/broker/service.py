@@ -133,8 +133,8 @@ class Service:
             1, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
         )
 
-    def handle(self, caller: Caller, request: Request, answer: ReplyCallback) -> None:
-        """Start a request. `answer` is called exactly once with a reply or an error, possibly inline."""
+    def handle(self, caller: Caller, request: Request, on_reply: ReplyCallback) -> None:
+        """Start a request. `on_reply` is called exactly once with a reply or an error, possibly inline."""
         request_type = type(request)
         self._observer.requests[request_type] += 1
         rejection: TqError | None = None
@@ -143,19 +143,19 @@ class Service:
         elif self._is_guarded:
             rejection = self._guard(caller, request)
         if rejection is not None:
-            answer(rejection)
+            on_reply(rejection)
             return
         try:
             if request_type in _USES:
-                self._handle_checked(caller.peer, request, answer)
+                self._handle_checked(caller.peer, request, on_reply)
             elif request_type is GetHealth and self._disk is not None:
-                self._backend.handle(caller.peer, request, partial(_report_disk, self._disk, answer))
+                self._backend.handle(caller.peer, request, partial(_report_disk, self._disk, on_reply))
             else:
-                self._backend.handle(caller.peer, request, answer)
+                self._backend.handle(caller.peer, request, on_reply)
         except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
             self._on_fatal(error)
 
-    def _handle_checked(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def _handle_checked(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         """Start a request that the reply budget, the disk reserve or the depth limit affects."""
         rejection: TqError | None = None
         if isinstance(request, Submit):
@@ -165,11 +165,13 @@ class Service:
         elif Resource.DISK in _USES[type(request)]:
             rejection = self._check_disk(request)
         elif self._replies is not None:
-            answer = partial(self._replies.deliver, peer, partial(self._repeat_read, peer, request), answer)
+            on_reply = partial(
+                self._replies.deliver, peer, partial(self._repeat_read, peer, request), on_reply
+            )
         if rejection is None:
-            self._backend.handle(peer, request, answer)
+            self._backend.handle(peer, request, on_reply)
         else:
-            answer(rejection)
+            on_reply(rejection)
 
     def _check_disk(self, request: Request) -> TqError | None:
         rejection = None if self._disk is None else self._disk.refuse_tasks()
@@ -178,13 +180,13 @@ class Service:
         text = f"{'puts' if isinstance(request, KvPut) else 'signals'} are rejected while {rejection.text}"
         return BrokerUnavailable(text, retry_after_ms=rejection.retry_after_ms)
 
-    def _repeat_read(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def _repeat_read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         if self._stage is _Stage.CLOSED:
-            answer(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
+            on_reply(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
         elif isinstance(request, GetTask):
-            self._backend.handle(peer, request._replace(wait_ms=0), answer)
+            self._backend.handle(peer, request._replace(wait_ms=0), on_reply)
         else:
-            self._backend.handle(peer, request, answer)
+            self._backend.handle(peer, request, on_reply)
 
     def _check_submit(self, request: Submit) -> TqError | None:
         tasks, depth = request.tasks, self._backend.depth
@@ -258,5 +260,5 @@ class Service:
         return self._stage is _Stage.DRAINING and request_type in _WHILE_DRAINING
 
 
-def _report_disk(disk: DiskReserve, answer: ReplyCallback, reply: Reply | TqError) -> None:
-    answer(disk.add_to_health(reply) if isinstance(reply, Health) else reply)
+def _report_disk(disk: DiskReserve, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
+    on_reply(disk.add_to_health(reply) if isinstance(reply, Health) else reply)

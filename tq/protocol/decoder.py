@@ -121,9 +121,9 @@ def guess_request_id(body: bytes | bytearray) -> int:
         return 0
 
 
-def read_reply(kind: type[Reply], values: tuple[object, ...]) -> Reply:
+def read_reply(cls: type[Reply], values: tuple[object, ...]) -> Reply:
     """The fields of an ACK after its request id; raises Fault."""
-    return cast(Reply, REPLIES[kind].read(values[1:]))
+    return cast(Reply, REPLIES[cls].read(values[1:]))
 
 
 def read_error(values: tuple[object, ...]) -> TqError | None:
@@ -134,10 +134,10 @@ def read_error(values: tuple[object, ...]) -> TqError | None:
     fields = cast(_ErrorFields, _ERROR.read(values))
     if not fields.code:
         return None
-    kind, text = BY_CODE.get(fields.code), fields.text
-    if kind is None:
-        kind, text = _KIND_OF_OUTCOME.get(fields.outcome, OutcomeUnknown), f"{fields.code}: {text}"
-    return kind(text, retry_after_ms=fields.retry_after_ms, leader=fields.leader)
+    cls, text = BY_CODE.get(fields.code), fields.text
+    if cls is None:
+        cls, text = _ERROR_OF_OUTCOME.get(fields.outcome, OutcomeUnknown), f"{fields.code}: {text}"
+    return cls(text, retry_after_ms=fields.retry_after_ms, leader=fields.leader)
 
 
 def read_hello(values: tuple[object, ...]) -> HelloReceived:
@@ -179,7 +179,7 @@ def _refuse_ext(code: int, _data: bytes) -> NoReturn:
     raise ValueError(f"ext type {code}; ext types are not used")
 
 
-_KIND_OF_OUTCOME: dict[str, type[TqError]] = {
+_ERROR_OF_OUTCOME: dict[str, type[TqError]] = {
     Outcome.REJECTED: BadRequest,
     Outcome.UNAVAILABLE: BrokerUnavailable,
     Outcome.UNKNOWN: OutcomeUnknown,

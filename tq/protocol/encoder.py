@@ -62,7 +62,7 @@ class Encoder:
     def close(self, error: TqError | None) -> bytes:
         return self._frame(FrameType.CLOSE, _error_fields(error) if error else ("",))
 
-    def _frame(self, kind: FrameType, values: tuple[object, ...]) -> bytes:
+    def _frame(self, frame_type: FrameType, values: tuple[object, ...]) -> bytes:
         try:
             body: bytes = self._packer.pack(values)
         except (TypeError, ValueError, OverflowError) as error:
@@ -70,7 +70,7 @@ class Encoder:
             raise BadRequest(f"a field cannot be encoded: {error}") from error
         if len(body) > _PACKER_BYTES_KEPT_MAX:
             self._packer = _new_packer()
-        return frame(kind, body)
+        return frame(frame_type, body)
 
 
 _PACKER_BYTES_KEPT_MAX = 256 * 1024
@@ -101,10 +101,10 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 @cache
-def _added_fields(kind: type[Any]) -> tuple[int, tuple[object, ...]]:
+def _added_fields(cls: type[Any]) -> tuple[int, tuple[object, ...]]:
     """Return a message's width in protocol version 1, and the defaults of the fields added since."""
-    hints = get_type_hints(kind, include_extras=True)
-    added = tuple(kind._field_defaults[name] for name, hint in hints.items() if marker_of(hint, Since))
+    hints = get_type_hints(cls, include_extras=True)
+    added = tuple(cls._field_defaults[name] for name, hint in hints.items() if marker_of(hint, Since))
     return len(hints) - len(added), added
 
 

@@ -29,10 +29,10 @@ _SHOWN_CHARS_MAX = 40
 class FieldError(Exception):
     """An invalid value. `path` is built from the inside out; `row` is the value's index in its column."""
 
-    def __init__(self, text: str, kind: type[TqError] = BadRequest) -> None:
+    def __init__(self, text: str, cls: type[TqError] = BadRequest) -> None:
         super().__init__(text)
         self.text = text
-        self.kind = kind
+        self.cls = cls
         self.path = ""
         self.row = 0
 
@@ -43,7 +43,7 @@ class FieldError(Exception):
 
     def error(self) -> TqError:
         """Build the error for the sender, such as `tasks[3].priority: 300 is out of range; 0 to 255`."""
-        return self.kind(f"{self.path.lstrip('.')}: {self.text}" if self.path else self.text)
+        return self.cls(f"{self.path.lstrip('.')}: {self.text}" if self.path else self.text)
 
 
 class Field(Protocol):

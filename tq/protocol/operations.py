@@ -282,7 +282,7 @@ _PUSH_FRAMES: dict[type[Push], FrameType] = {
 
 OPERATIONS: dict[type[Request], Operation] = {op.request: op for op in _TABLE}
 REPLY_OF: dict[type[Request], type[Reply]] = {op.request: op.reply for op in _TABLE}
-REQUESTS: dict[type, Record] = {kind: schema_of(kind, is_request=True) for kind in get_args(Request)}
+REQUESTS: dict[type, Record] = {cls: schema_of(cls, is_request=True) for cls in get_args(Request)}
 TYPE_OF: dict[type[Request] | type[Push], FrameType] = {op.request: op.frame for op in _TABLE} | _PUSH_FRAMES
 """Frame type of each request and push. Replies use ACK and errors NACK."""
 REQUEST_OF_TYPE: dict[int, Record] = {op.frame: REQUESTS[op.request] for op in _TABLE}

@@ -12,16 +12,16 @@ _BATCH_ROWS_MIN = 8
 
 
 class Record:
-    """Validates a row and converts it to `kind`, a NamedTuple or plain tuple.
+    """Validates a row and converts it to `cls`, a NamedTuple or plain tuple.
 
     Missing trailing fields take their defaults and extra ones are ignored, so either side may be newer.
     """
 
-    def __init__(self, kind: type[tuple[Any, ...]], /, **fields: Field) -> None:
-        self.kind = kind
+    def __init__(self, cls: type[tuple[Any, ...]], /, **fields: Field) -> None:
+        self.cls = cls
         self.names = tuple(fields)
         self.fields = tuple(fields.values())
-        defaults: dict[str, object] = getattr(kind, "_field_defaults", {})
+        defaults: dict[str, object] = getattr(cls, "_field_defaults", {})
         self._reads = tuple(field.read for field in fields.values())
         self.width = len(fields)
         self.width_min = self.width - len(defaults)
@@ -39,10 +39,10 @@ class Record:
         except FieldError as invalid:
             raise invalid.within(f".{self.names[len(done)]}") from None
         done += self.tails[len(done)]
-        return tuple.__new__(self.kind, done)
+        return tuple.__new__(self.cls, done)
 
     def read_column(self, column: Sequence[object]) -> Sequence[tuple[Any, ...]]:
-        if len(column) < _BATCH_ROWS_MIN or not set(map(type, column)) <= {tuple, self.kind}:
+        if len(column) < _BATCH_ROWS_MIN or not set(map(type, column)) <= {tuple, self.cls}:
             return read_each(self, column)  # type: ignore[return-value]  # what read() gives
         rows: Sequence[tuple[object, ...]] = column  # type: ignore[assignment]  # just checked
         widths = set(map(len, rows))
@@ -55,8 +55,8 @@ class Record:
         checked = self._read_columns(columns)
         if any(new is not old for new, old in zip(checked, columns, strict=True)):
             rows = list(zip(*checked, strict=True))
-        kind, tail, make = self.kind, self.tails[width], tuple.__new__
-        return [make(kind, row + tail) for row in rows]
+        cls, tail, make = self.cls, self.tails[width], tuple.__new__
+        return [make(cls, row + tail) for row in rows]
 
     def parts(self, value: object) -> Iterator[tuple[str, Field, object]]:
         if isinstance(value, (tuple, list)) and len(value) >= self.width_min:

@@ -50,9 +50,9 @@ def validation_error(field: Field, value: object, *, inside: str = "") -> TqErro
     errors = [
         invalid.within(inside).error() for invalid in islice(_field_errors(field, value), ERRORS_SHOWN_MAX)
     ]
-    kinds = {type(error) for error in errors}
-    kind = kinds.pop() if len(kinds) == 1 else BadRequest
-    return kind("; ".join(error.text for error in errors))
+    classes = {type(error) for error in errors}
+    cls = classes.pop() if len(classes) == 1 else BadRequest
+    return cls("; ".join(error.text for error in errors))
 
 
 def _field_errors(field: Field, value: object) -> Iterator[FieldError]:

@@ -18,8 +18,8 @@ from tq.protocol.operations import OPERATIONS
 
 def check_supported(request: Request, version: int) -> None:
     """Raise Unsupported, naming the request or field, if it needs a protocol newer than `version`."""
-    kind = type(request)
-    name, needed = kind.__name__, OPERATIONS[kind].since
+    cls = type(request)
+    name, needed = cls.__name__, OPERATIONS[cls].since
     if needed <= version:
         name, needed = next(_new_values(request, name, version), (name, needed))
     if needed > version:
@@ -43,10 +43,10 @@ def _new_values(value: Any, path: str, version: int) -> Iterator[tuple[str, int]
 
 
 @cache
-def _fields_to_check(kind: type, version: int) -> tuple[tuple[str, int], ...]:
+def _fields_to_check(cls: type, version: int) -> tuple[tuple[str, int], ...]:
     """Return the name and version of each field that is newer than `version` or contains one that is."""
     fields = []
-    for name, hint in get_type_hints(kind, include_extras=True).items():
+    for name, hint in get_type_hints(cls, include_extras=True).items():
         since = marker_of(hint, Since) or Since(1)
         if since.version > version or _contains_new_field(hint, version):
             fields.append((name, since.version))

@@ -37,7 +37,7 @@ class SingleNodeLog:
             MemorySnapshots(),
             self._failed,
             clock=lambda: self.world.now,
-            chance=Random(1).random,
+            rng=Random(1).random,
             times=TIMES,
             address_of=str,
             on_role=lambda role, leader, term: None,

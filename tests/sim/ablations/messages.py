@@ -52,7 +52,7 @@ _ANYBODY = Change(VoterIdentities, "recognises", lambda self, peer: True)
 _ANY_EPOCH = edited(RaftCore, "_received", ("if epoch == self._epochs.get(peer):", "if True:"))
 _ANY_TERM = edited(
     MessageHandler,
-    "_is_answer",
+    "_is_current_reply",
     ("return term == self._raft.term and self._raft.is_leader", "return self._raft.is_leader"),
 )
 
@@ -159,7 +159,7 @@ MESSAGES = (
         "M4",
         "a conflict is answered with the first entry of its term",
         (edited(MessageHandler, "_mismatch", ("while previous - 1 > commit and", "while False and")),),
-        Scene(test_inbound.test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round),
+        Scene(test_inbound.test_conflict_is_current_replyed_with_the_first_entry_of_its_term_in_one_round),
     ),
     Ablation(
         "M4",
@@ -270,7 +270,7 @@ MESSAGES = (
         (
             edited(
                 MessageHandler,
-                "_is_answer",
+                "_is_current_reply",
                 ("if term > self._raft.term and self._is_member(peer):", "if False:"),
             ),
         ),

@@ -108,7 +108,7 @@ def test_every_request_has_a_number_and_a_schema() -> None:
     requests = set(get_args(messages.Request))
 
     assert set(REQUESTS) == requests
-    assert {record.kind for record in REQUEST_OF_TYPE.values()} == requests
+    assert {record.cls for record in REQUEST_OF_TYPE.values()} == requests
     assert set(REPLY_OF) == requests
 
 
@@ -120,7 +120,7 @@ def test_every_push_has_a_number_and_a_schema() -> None:
     pushes = set(get_args(messages.Push))
 
     assert set(PUSHES) == pushes
-    assert {record.kind for record in PUSH_OF_TYPE.values()} == pushes
+    assert {record.cls for record in PUSH_OF_TYPE.values()} == pushes
 
 
 def test_no_two_classes_share_a_number() -> None:
@@ -130,7 +130,7 @@ def test_no_two_classes_share_a_number() -> None:
 def test_schemas_name_the_fields_of_their_classes_in_order() -> None:
     records = [*REQUESTS.values(), *REPLIES.values(), *PUSHES.values()]
 
-    assert [record.names for record in records] == [fields_of(record.kind) for record in records]
+    assert [record.names for record in records] == [fields_of(record.cls) for record in records]
 
 
 def test_submit_decodes_to_task_specs() -> None:

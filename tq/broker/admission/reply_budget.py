@@ -31,7 +31,7 @@ class _DeferredRead(NamedTuple):
     size: int
     deadline: float
     repeat: Callable[[ReplyCallback], None]
-    answer: ReplyCallback
+    on_reply: ReplyCallback
 
 
 class ReplyBudget:
@@ -52,20 +52,20 @@ class ReplyBudget:
         self,
         peer: Peer,
         repeat: Callable[[ReplyCallback], None],
-        answer: ReplyCallback,
+        on_reply: ReplyCallback,
         reply: Reply | TqError,
     ) -> None:
-        """Pass `reply` to `answer`, or call `repeat` for a new one when there is capacity."""
+        """Pass `reply` to `on_reply`, or call `repeat` for a new one when there is capacity."""
         size = _data_bytes(reply)
         if size < LARGE_BYTES:
-            answer(reply)
+            on_reply(reply)
         elif not self._waiting and self._reserve(size):
-            self._send(size, answer, reply)
+            self._send(size, on_reply, reply)
         elif len(self._waiting) >= WAITING_MAX:
-            answer(_exhausted())
+            on_reply(_exhausted())
         else:
             deadline = self._loop.time() + self._wait_s_max
-            self._waiting.append(_DeferredRead(peer, size, deadline, repeat, answer))
+            self._waiting.append(_DeferredRead(peer, size, deadline, repeat, on_reply))
             self._schedule()
 
     def drop(self, peer: Peer) -> None:
@@ -73,7 +73,7 @@ class ReplyBudget:
         if dropped := [read for read in self._waiting if read.peer is peer]:
             self._waiting = deque(read for read in self._waiting if read.peer is not peer)
             for read in dropped:
-                read.answer(BrokerUnavailable("the client disconnected"))
+                read.on_reply(BrokerUnavailable("the client disconnected"))
 
     def _reserve(self, size: int) -> bool:
         if self._reserved_bytes + self._unsent_bytes() + size > self._bytes_max:
@@ -81,8 +81,8 @@ class ReplyBudget:
         self._reserved_bytes += size
         return True
 
-    def _send(self, size: int, answer: ReplyCallback, reply: Reply | TqError) -> None:
-        answer(reply)
+    def _send(self, size: int, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
+        on_reply(reply)
         # The servers encode and write a reply in the next loop iteration.
         self._loop.call_later(POLL_S, self._release, size)
 
@@ -98,9 +98,9 @@ class ReplyBudget:
         while self._waiting:
             read = self._waiting[0]
             if self._loop.time() >= read.deadline:
-                self._waiting.popleft().answer(_exhausted())
+                self._waiting.popleft().on_reply(_exhausted())
             elif self._reserve(read.size):
-                self._waiting.popleft().repeat(partial(self._send, read.size, read.answer))
+                self._waiting.popleft().repeat(partial(self._send, read.size, read.on_reply))
             else:
                 break
         self._schedule()

@@ -66,7 +66,7 @@ class ParserProcess:
         if self._waiting_bytes + size > max(self._waiting_bytes_max, size):
             raise BrokerUnavailable("too much JSON is waiting to be parsed; try again", retry_after_ms=1_000)
         self._waiting_bytes += size
-        answer: asyncio.Future[Any] | None = None
+        future: asyncio.Future[Any] | None = None
         try:
             async with self._starting:
                 if self._is_closed:
@@ -76,13 +76,13 @@ class ParserProcess:
                     if self._is_closed:
                         self._end()
                         raise _stopping()
-            answer = self._child.send(request)
+            future = self._child.send(request)
             self._reset_idle_timer()
-            return cast(T, await answer)
+            return cast(T, await future)
         finally:
             self._waiting_bytes -= size
             # An exception's traceback would keep these alive through this frame.
-            del function, request, answer
+            del function, request, future
 
     def close(self) -> None:
         """Stop the process and fail pending calls. Idempotent."""
@@ -123,11 +123,11 @@ class _Child:
         self._listening = asyncio.create_task(self._listen())
 
     def send(self, request: bytes) -> asyncio.Future[Any]:
-        answer = asyncio.get_running_loop().create_future()
-        self.waiting.append((answer, request))
+        future = asyncio.get_running_loop().create_future()
+        self.waiting.append((future, request))
         if len(self.waiting) == 1:
             self._sink.write(request)
-        return answer
+        return future
 
     def end(self, reason: BrokerUnavailable) -> None:
         self.has_exited = True
@@ -162,12 +162,12 @@ class _Child:
     def _on_reply(self, is_done: bool, result: Any) -> None:
         if not self.waiting:
             return  # it was ended
-        answer, _ = self.waiting.popleft()
-        if not answer.done():
+        future, _ = self.waiting.popleft()
+        if not future.done():
             if is_done:
-                answer.set_result(result)
+                future.set_result(result)
             else:
-                answer.set_exception(result)
+                future.set_exception(result)
         while self.waiting and self.waiting[0][0].done():
             self.waiting.popleft()  # the caller was cancelled
         if self.waiting:
@@ -175,9 +175,9 @@ class _Child:
 
     def _fail_pending(self, reason: BrokerUnavailable) -> None:
         while self.waiting:
-            answer, _ = self.waiting.popleft()
-            if not answer.done():
-                answer.set_exception(reason)
+            future, _ = self.waiting.popleft()
+            if not future.done():
+                future.set_exception(reason)
 
 
 async def _start() -> _Child:

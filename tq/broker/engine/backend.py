@@ -164,7 +164,7 @@ class NativeBackend:
     def _build_worker_components(self, feed: EventBus) -> None:
         loop, clock, settings = self._loop, self._clock, self._settings
         self._registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
-        propose = partial(self._proposer.add, answer=ignore_reply)
+        propose = partial(self._proposer.add, on_reply=ignore_reply)
         self._dispatcher = TaskDispatcher(loop, self._applier.buffer, self._registry, clock, propose=propose)
         self._task_log = TaskLogger(clock)
         self._publisher = EventPublisher(
@@ -320,8 +320,8 @@ class NativeBackend:
             hook()
         self._ticker.reschedule()
 
-    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
-        self._handlers.get(type(request), _unsupported)(peer, request, answer)
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        self._handlers.get(type(request), _unsupported)(peer, request, on_reply)
 
     async def catch_up(self) -> None:
         """Process everything that is due now. For use with a manual clock."""
@@ -431,5 +431,5 @@ class NativeBackend:
         self._periodic_jobs.append(self._loop.call_later(seconds, run))
 
 
-def _unsupported(peer: Peer, request: Request, answer: ReplyCallback) -> None:
-    answer(Unsupported(f"this broker does not support {type(request).__name__}"))
+def _unsupported(peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+    on_reply(Unsupported(f"this broker does not support {type(request).__name__}"))

@@ -68,9 +68,9 @@ class Components:
 
 
 def _handle_from_version(
-    proposer: Proposer, version: int, handler: Handler, peer: Peer, request: Request, answer: ReplyCallback
+    proposer: Proposer, version: int, handler: Handler, peer: Peer, request: Request, on_reply: ReplyCallback
 ) -> None:
     if error := proposer.check_version(version, type(request).__name__):
-        answer(error)
+        on_reply(error)
     else:
-        handler(peer, request, answer)
+        handler(peer, request, on_reply)

@@ -47,8 +47,8 @@ class DepthLimits:
         """Scheduled tasks that have their own limit and do not count towards the broker's."""
         return self._depth(_SCHEDULE) if self._scheduled_max else 0
 
-    def admit(self, tasks: Sequence[TaskSpec], answer: ReplyCallback) -> ReplyCallback | TqError:
-        """Reserve space for the whole batch and return `answer` wrapped to release it, or return an error."""
+    def admit(self, tasks: Sequence[TaskSpec], on_reply: ReplyCallback) -> ReplyCallback | TqError:
+        """Reserve space for the whole batch and return a callback that releases it, or return an error."""
         batches: dict[str, list[TaskSpec]] = {}
         now_ms = self._now_ms()
         for spec in tasks:
@@ -69,7 +69,7 @@ class DepthLimits:
                 self._in_flight[queue] -= len(batch)
                 if not self._in_flight[queue]:
                     del self._in_flight[queue]
-            answer(reply)
+            on_reply(reply)
 
         return release
 

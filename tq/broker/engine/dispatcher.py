@@ -78,14 +78,14 @@ class TaskDispatcher(Component):
         for session_id, items in aborts.items():
             self._registry.push(session_id, Abort(tuple(items)))
 
-    def open_claim(self, session_id: bytes, answer: ReplyCallback, wait_ms: int) -> None:
+    def open_claim(self, session_id: bytes, on_reply: ReplyCallback, wait_ms: int) -> None:
         """Reply with the session's next leases, or empty after wait_ms. An earlier claim gets an empty reply.
 
         Call before the claim's command is applied, so that leases from the same entry find it.
         """
         self.end_claim(session_id)
         timer = self._loop.call_later(wait_ms / 1000, self.end_claim, session_id) if wait_ms else None
-        self._claims[session_id] = (answer, timer)
+        self._claims[session_id] = (on_reply, timer)
 
     def take_unsent(self, peer: Peer, limit: int) -> list[Delivery]:
         """Take one chunk of at most `limit` unsent tasks, to reply to a claim."""
@@ -105,17 +105,17 @@ class TaskDispatcher(Component):
         claim = self._claims.pop(session_id, None)
         if claim is None:
             return False
-        answer, timer = claim
+        on_reply, timer = claim
         if timer is not None:
             timer.cancel()
         # Withdraw the unused credit.
         self._propose(ClaimTasks(session_id, 0))
-        answer(Claimed(deliveries))
+        on_reply(Claimed(deliveries))
         return True
 
-    def end_own_claim(self, session_id: bytes, answer: ReplyCallback) -> None:
+    def end_own_claim(self, session_id: bytes, on_reply: ReplyCallback) -> None:
         """Send an empty reply, unless this claim has been answered or replaced."""
-        if session_id in self._claims and self._claims[session_id][0] is answer:
+        if session_id in self._claims and self._claims[session_id][0] is on_reply:
             self.end_claim(session_id)
 
     def end_claims(self) -> None:

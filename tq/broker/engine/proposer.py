@@ -95,14 +95,14 @@ class Proposer:
     def add(
         self,
         command: Command,
-        answer: ReplyCallback,
+        on_reply: ReplyCallback,
         *,
         tasks: int = 1,
         size: int = 0,
         new: int = 0,
         may_linger: bool = False,
     ) -> None:
-        """Add a command to the next entry. `answer` receives the machine's reply or an error.
+        """Add a command to the next entry. `on_reply` receives the machine's reply or an error.
 
         tasks: roughly how many tasks it touches.
         size: its payload bytes.
@@ -110,16 +110,16 @@ class Proposer:
         may_linger: it may wait up to LINGER_SECONDS for other commands.
         """
         if self._is_stopped:
-            answer(
+            on_reply(
                 BrokerUnavailable(
                     "the broker is stopping; try another node or try again", retry_after_ms=1_000
                 )
             )
             return
         if self._version() < SUPPORTED_VERSION and (error := self._check_command(command)):
-            answer(error)
+            on_reply(error)
             return
-        self._waiting.append((command, answer, tasks, size, new))
+        self._waiting.append((command, on_reply, tasks, size, new))
         self.unapplied_tasks += new
         self._is_urgent = self._is_urgent or not may_linger or len(self._waiting) >= LINGERING_COMMANDS_MAX
         if self._in_flight is None and not self._is_due:
@@ -194,13 +194,13 @@ class Proposer:
             if in_flight is not None and in_flight[0] is data:
                 self.commits.observe(self._elapsed_ns() - self._proposed_ns)
                 self._is_contended = bool(self._waiting)
-                _, now_ms, commands, answers = in_flight
+                _, now_ms, commands, callbacks = in_flight
                 # The proposal may also have timed out. Clear the callbacks so that they are not called twice.
                 self._in_flight = (data, now_ms, commands, [])
                 outcome = self._apply(index, now_ms, commands)
                 self._clear_unapplied()
-                for answer, reply in zip(answers, outcome.replies, strict=True):
-                    answer(reply)
+                for on_reply, reply in zip(callbacks, outcome.replies, strict=True):
+                    on_reply(reply)
             else:
                 outcome = self._apply(index, *unpack_entry(data))
             self._on_applied(outcome)
@@ -209,7 +209,7 @@ class Proposer:
 
     def _ended(self, future: Future[int]) -> None:
         assert self._in_flight is not None, "an entry ended that was not in flight"
-        answers = self._in_flight[3]
+        callbacks = self._in_flight[3]
         self._in_flight = None
         self._clear_unapplied()
         error = future.exception() if not future.cancelled() else OutcomeUnknown()
@@ -219,8 +219,8 @@ class Proposer:
                 if isinstance(error, TqError)
                 else OutcomeUnknown(f"the write may or may not have committed: {error}")
             )
-            for answer in answers:
-                answer(refusal)
+            for on_reply in callbacks:
+                on_reply(refusal)
         if self._waiting and self._is_urgent:
             self._propose()
         elif self._waiting:

@@ -64,16 +64,16 @@ class Topics(Component):
         if self._timer is not None:
             self._timer.cancel()
 
-    def _subscribe(self, peer: Peer, request: Subscribe, answer: ReplyCallback) -> None:
-        answer(self.subscriptions.add(peer, request.topics) or Done())
+    def _subscribe(self, peer: Peer, request: Subscribe, on_reply: ReplyCallback) -> None:
+        on_reply(self.subscriptions.add(peer, request.topics) or Done())
 
-    def _unsubscribe(self, peer: Peer, request: Unsubscribe, answer: ReplyCallback) -> None:
+    def _unsubscribe(self, peer: Peer, request: Unsubscribe, on_reply: ReplyCallback) -> None:
         self.subscriptions.remove(peer, request.topics)
-        answer(Done())
+        on_reply(Done())
 
-    def _publish(self, peer: Peer, request: Publish, answer: ReplyCallback) -> None:
+    def _publish(self, peer: Peer, request: Publish, on_reply: ReplyCallback) -> None:
         message = TopicMessage(*request)
-        answer(
+        on_reply(
             Published(sum(self._send(each, message) for each in self.subscriptions.peers_of(request.topic)))
         )
 

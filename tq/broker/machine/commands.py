@@ -251,7 +251,7 @@ class SetQueueWeights(NamedTuple):
     weights: tuple[tuple[str, int], ...]
 
 
-class AddNodes(NamedTuple):
+class AddWorkflowPart(NamedTuple):
     """See the SubmitWorkflow request. Reply: TaskRef, BadRequest or LeaseLost."""
 
     workflow_id: bytes
@@ -316,7 +316,7 @@ Command: TypeAlias = (
     | DeleteField
     | ExpireFields
     | ReclaimFields
-    | AddNodes
+    | AddWorkflowPart
     | RecordStep
     | WaitForStep
     | AddSignal
@@ -362,7 +362,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     RunSchedule: CommandRow(38, 2, "a schedule"),
     RetireSchedule: CommandRow(39, 2, "a schedule"),
     RemoveSchedule: CommandRow(40, 2, "a schedule"),
-    AddNodes: CommandRow(43, 2, "a workflow"),
+    AddWorkflowPart: CommandRow(43, 2, "a workflow"),
     RecordStep: CommandRow(44, 2, "a durable step"),
     WaitForStep: CommandRow(45, 2, "a durable step"),
     AddSignal: CommandRow(46, 2, "a signal"),

@@ -28,21 +28,21 @@ class ClusterAdmin:
         self._clients = clients
         self._tasks: set[Task[None]] = set()
 
-    def show(self, request: GetCluster, answer: ReplyCallback) -> None:
+    def show(self, request: GetCluster, on_reply: ReplyCallback) -> None:
         if request.own:
-            answer(self._cluster.view())
+            on_reply(self._cluster.view())
         else:
-            self._begin(self._gather, answer)
+            self._begin(self._gather, on_reply)
 
-    def change(self, request: AddNode | RemoveNode | TransferLeadership, answer: ReplyCallback) -> None:
+    def change(self, request: AddNode | RemoveNode | TransferLeadership, on_reply: ReplyCallback) -> None:
         if not self._cluster.is_leader:
-            answer(self._cluster.not_leader())
+            on_reply(self._cluster.not_leader())
         elif isinstance(request, AddNode):
-            self._begin(partial(self._add, request), answer)
+            self._begin(partial(self._add, request), on_reply)
         elif isinstance(request, RemoveNode):
-            self._begin(partial(self._remove, request), answer)
+            self._begin(partial(self._remove, request), on_reply)
         else:
-            self._begin(partial(self._transfer, request), answer)
+            self._begin(partial(self._transfer, request), on_reply)
 
     def stop(self) -> None:
         for task in self._tasks:
@@ -66,11 +66,11 @@ class ClusterAdmin:
             await asyncio.sleep(LEADER_POLL_SECONDS)
         return cluster
 
-    def _begin(self, work: Callable[[], Coroutine[None, None, Cluster]], answer: ReplyCallback) -> None:
+    def _begin(self, work: Callable[[], Coroutine[None, None, Cluster]], on_reply: ReplyCallback) -> None:
         if len(self._tasks) >= TASKS_MAX:
-            answer(BrokerUnavailable("too many concurrent cluster requests", retry_after_ms=100))
+            on_reply(BrokerUnavailable("too many concurrent cluster requests", retry_after_ms=100))
             return
-        task = asyncio.get_running_loop().create_task(_answered(work(), answer))
+        task = asyncio.get_running_loop().create_task(_reply_with(work(), on_reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -78,8 +78,8 @@ class ClusterAdmin:
         """Merge each node's own status with the local view."""
         peers = self._cluster.peers
         asked = [self._clients.call(peer, GetCluster(own=True), STATUS_TIMEOUT_SECONDS) for peer in peers]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        reported = dict(zip(peers, map(_cluster_in, answers), strict=True))
+        replies = await asyncio.gather(*asked, return_exceptions=True)
+        reported = dict(zip(peers, map(_cluster_in, replies), strict=True))
         here = self._cluster.view()
         leader = here.leader
         if not leader:
@@ -99,8 +99,8 @@ class ClusterAdmin:
         return Cluster(tuple(_with_lag(member, lags, last) for member in members), leader)
 
 
-def _cluster_in(answer: Reply | BaseException) -> Cluster | None:
-    return answer if isinstance(answer, Cluster) else None
+def _cluster_in(reply: Reply | BaseException) -> Cluster | None:
+    return reply if isinstance(reply, Cluster) else None
 
 
 def _leads(cluster: Cluster) -> bool:
@@ -125,11 +125,11 @@ def _with_lag(member: Member, lags: dict[str, int], last: int) -> Member:
     return member._replace(lag=max(0, last - member.last_index))
 
 
-async def _answered(work: Coroutine[None, None, Cluster], answer: ReplyCallback) -> None:
+async def _reply_with(work: Coroutine[None, None, Cluster], on_reply: ReplyCallback) -> None:
     try:
-        answer(await work)
+        on_reply(await work)
     except TqError as error:
-        answer(error)
+        on_reply(error)
     except asyncio.CancelledError:
-        answer(BrokerUnavailable("the broker is stopping; try another node"))
+        on_reply(BrokerUnavailable("the broker is stopping; try another node"))
         raise

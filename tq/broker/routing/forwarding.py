@@ -54,10 +54,10 @@ class ForwardedRequest:
 
     __slots__ = ("answer", "deadline", "doubt", "peer", "request")
 
-    def __init__(self, peer: Peer, request: Request, answer: ReplyCallback, deadline: float) -> None:
+    def __init__(self, peer: Peer, request: Request, on_reply: ReplyCallback, deadline: float) -> None:
         self.peer = peer
         self.request = request
-        self.answer = answer
+        self.on_reply = on_reply
         self.deadline = deadline
         self.doubt: OutcomeUnknown | None = None
 
@@ -65,7 +65,7 @@ class ForwardedRequest:
         """Reply with the latest error, as an unknown outcome if an earlier attempt may have been applied."""
         if self.doubt is not None and not isinstance(error, OutcomeUnknown):
             error = OutcomeUnknown(f"{self.doubt.text}; tried again: {error.text}")
-        self.answer(error)
+        self.on_reply(error)
 
 
 class ForwardingBackend:
@@ -112,16 +112,16 @@ class ForwardingBackend:
     async def start(self) -> None:
         await self._own.start()
 
-    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         request_type = type(request)
         if request_type in NODE_LOCAL or read_consistency(request) == LOCAL:
-            self._own.handle(peer, request, answer)
+            self._own.handle(peer, request, on_reply)
         elif isinstance(request, Watch):
-            self._watches.watch(peer, request, answer)
+            self._watches.watch(peer, request, on_reply)
         else:
             wait_s = request.wait_ms / 1000 if isinstance(request, GetTask) else 0.0
             deadline = self._loop.time() + self._timeout_s + wait_s
-            self._try(ForwardedRequest(peer, request, answer, deadline))
+            self._try(ForwardedRequest(peer, request, on_reply, deadline))
 
     def disconnected(self, peer: Peer) -> None:
         self._watches.forget(peer)
@@ -160,19 +160,19 @@ class ForwardingBackend:
 
     def _try(self, forwarded: ForwardedRequest) -> None:
         leader = self._cluster.leader
-        answered: ReplyCallback = partial(self._answered, forwarded)
+        on_applied: ReplyCallback = partial(self._answered, forwarded)
         if needs_session(forwarded.request):
-            self._sessions.send(forwarded.peer, forwarded.request, answered)
+            self._sessions.send(forwarded.peer, forwarded.request, on_applied)
         elif self._cluster.is_leader:
-            self._own.handle(forwarded.peer, forwarded.request, answered)
+            self._own.handle(forwarded.peer, forwarded.request, on_applied)
         elif leader and leader != self._cluster.node_id:
-            self._clients.request(leader, forwarded.request, answered)
+            self._clients.request(leader, forwarded.request, on_applied)
         else:
-            answered(self._cluster.not_leader())
+            on_applied(self._cluster.not_leader())
 
     def _answered(self, forwarded: ForwardedRequest, reply: Reply | TqError) -> None:
         if not isinstance(reply, TqError):
-            forwarded.answer(reply)
+            forwarded.on_reply(reply)
         elif self._may_retry(forwarded, reply):
             if isinstance(reply, OutcomeUnknown) and type(forwarded.request) in IDEMPOTENT_WRITES:
                 forwarded.doubt = reply
@@ -204,5 +204,5 @@ class ForwardingBackend:
             else:
                 self._answered(forwarded, refusal)
 
-    def _watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
-        self._try(ForwardedRequest(peer, request, answer, self._loop.time() + self._timeout_s))
+    def _watch(self, peer: Peer, request: Watch, on_reply: ReplyCallback) -> None:
+        self._try(ForwardedRequest(peer, request, on_reply, self._loop.time() + self._timeout_s))

@@ -64,13 +64,13 @@ class LeaderCheck:
     async def start(self) -> None:
         await self._native.start()
 
-    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         if type(request) in _SPECIALLY_ROUTED:
-            self._route(peer, request, answer)
+            self._route(peer, request, on_reply)
         elif self._cluster.is_leader:
-            self._native.handle(peer, request, answer)
+            self._native.handle(peer, request, on_reply)
         else:
-            answer(self._cluster.not_leader())
+            on_reply(self._cluster.not_leader())
 
     def disconnected(self, peer: Peer) -> None:
         self._native.disconnected(peer)
@@ -82,37 +82,39 @@ class LeaderCheck:
             task.cancel()
         await asyncio.gather(*self._confirming, return_exceptions=True)
 
-    def _route(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def _route(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         """Route the less common requests that need more than a leader check."""
         level = read_consistency(request)
         if isinstance(request, GetCluster):
-            self._admin.show(request, answer)
+            self._admin.show(request, on_reply)
         elif isinstance(request, AddNode | RemoveNode | TransferLeadership):
-            self._admin.change(request, answer)
+            self._admin.change(request, on_reply)
         elif type(request) in NODE_LOCAL or level == LOCAL:
-            self._native.handle(peer, request, answer)
+            self._native.handle(peer, request, on_reply)
         elif not self._cluster.is_leader:
-            answer(self._cluster.not_leader())
+            on_reply(self._cluster.not_leader())
         elif level == LINEARIZABLE:
-            self._confirm(peer, request, answer)
+            self._confirm(peer, request, on_reply)
         else:
-            self._native.handle(peer, request, answer)
+            self._native.handle(peer, request, on_reply)
 
-    def _confirm(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def _confirm(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         if len(self._confirming) >= CONFIRMING_MAX:
-            answer(BrokerUnavailable("too many linearizable reads wait to be confirmed", retry_after_ms=100))
+            on_reply(
+                BrokerUnavailable("too many linearizable reads wait to be confirmed", retry_after_ms=100)
+            )
             return
-        task = asyncio.get_running_loop().create_task(self._read(peer, request, answer))
+        task = asyncio.get_running_loop().create_task(self._read(peer, request, on_reply))
         self._confirming.add(task)
         task.add_done_callback(self._confirming.discard)
 
-    async def _read(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    async def _read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         try:
             await self._cluster.read_index()
         except TqError as error:
-            answer(error)
+            on_reply(error)
         except asyncio.CancelledError:
-            answer(BrokerUnavailable("the broker is stopping; try another node"))
+            on_reply(BrokerUnavailable("the broker is stopping; try another node"))
             raise
         else:
-            self._native.handle(peer, request, answer)
+            self._native.handle(peer, request, on_reply)

@@ -50,16 +50,16 @@ class PeerClient(asyncio.Protocol):
         self._flush_due = False
         self._is_over = False
 
-    def request(self, request: Request, answer: ReplyCallback) -> None:
+    def request(self, request: Request, on_reply: ReplyCallback) -> None:
         """Send a request. On a disconnect it fails with BrokerUnavailable if unsent, else OutcomeUnknown."""
         if self._is_over:
-            answer(self._gone())
+            on_reply(self._gone())
         elif self._core.is_open:
-            self._send(request, answer)
+            self._send(request, on_reply)
         elif len(self._unsent) >= UNSENT_MAX:
-            answer(BrokerUnavailable(f"too many requests wait for the connection to {self.peer}"))
+            on_reply(BrokerUnavailable(f"too many requests wait for the connection to {self.peer}"))
         else:
-            self._unsent.append((request, answer))
+            self._unsent.append((request, on_reply))
 
     def close(self) -> None:
         """Close the connection and fail pending requests. Idempotent."""
@@ -76,10 +76,12 @@ class PeerClient(asyncio.Protocol):
             self._transport.abort()
         unsent, self._unsent = self._unsent, []
         awaited, self._awaited = self._awaited, {}
-        for _, answer in unsent:
-            answer(BrokerUnavailable(error.text))
-        for answer in awaited.values():
-            answer(OutcomeUnknown(f"the connection to {self.peer} was lost before it answered: {error.text}"))
+        for _, on_reply in unsent:
+            on_reply(BrokerUnavailable(error.text))
+        for on_reply in awaited.values():
+            on_reply(
+                OutcomeUnknown(f"the connection to {self.peer} was lost before it answered: {error.text}")
+            )
         self._on_ended(self)
 
     # ------------------------------------------------------------ called by the event loop
@@ -113,20 +115,20 @@ class PeerClient(asyncio.Protocol):
             self._on_push(event.push)
         elif isinstance(event, Welcomed):
             unsent, self._unsent = self._unsent, []
-            for request, answer in unsent:
-                self._send(request, answer)
+            for request, on_reply in unsent:
+                self._send(request, on_reply)
         elif isinstance(event, CloseReceived):
             self.fail(event.error or self._gone())
         elif isinstance(event, Failed):
             self.fail(event.error)
 
-    def _send(self, request: Request, answer: ReplyCallback) -> None:
+    def _send(self, request: Request, on_reply: ReplyCallback) -> None:
         try:
             request_id = self._core.send_request(request)
         except TqError as error:
-            answer(error)
+            on_reply(error)
             return
-        self._awaited[request_id] = answer
+        self._awaited[request_id] = on_reply
         if not self._flush_due:
             self._flush_due = True
             self._loop.call_soon(self._flush)
@@ -169,7 +171,7 @@ class PeerClients:
         self.on_ended: Callable[[str], None] = _ignore_end
         """Called when the shared connection to a peer ends."""
 
-    def request(self, peer: str, request: Request, answer: ReplyCallback) -> None:
+    def request(self, peer: str, request: Request, on_reply: ReplyCallback) -> None:
         """Send over the peer's shared connection; see `PeerClient.request`."""
         client = self._shared.get(peer)
         if client is None:
@@ -178,17 +180,17 @@ class PeerClients:
                 on_push=lambda push: self.on_push(peer, push),
                 on_ended=lambda ended: self._shared_ended(peer, ended),
             )
-        client.request(request, answer)
+        client.request(request, on_reply)
 
     async def call(self, peer: str, request: Request, seconds: float) -> Reply:
         """Send a request and await its reply. Raises its error, or BrokerUnavailable on timeout."""
         waiter: Future[Reply | TqError] = asyncio.get_running_loop().create_future()
 
-        def answer(reply: Reply | TqError) -> None:
+        def on_reply(reply: Reply | TqError) -> None:
             if not waiter.done():
                 waiter.set_result(reply)
 
-        self.request(peer, request, answer)
+        self.request(peer, request, on_reply)
         try:
             async with asyncio.timeout(seconds):
                 reply = await waiter

@@ -28,18 +28,18 @@ class ForwardedSessions:
         self._clients = clients
         self._client_of: dict[Peer, PeerClient] = {}
 
-    def send(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
+    def send(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         """Send to the node that has the peer's session. A registration goes to the current leader."""
         if isinstance(request, Register) and peer not in self._client_of:
             self._connect_to_leader(peer)
         client = self._client_of.get(peer)
         if client is not None:
-            client.request(request, answer)
+            client.request(request, on_reply)
         elif self._cluster.is_leader or not isinstance(request, Register):
             # Either the session is local, or there is none and the local backend rejects the request.
-            self._own.handle(peer, request, answer)
+            self._own.handle(peer, request, on_reply)
         else:
-            answer(self._cluster.not_leader())
+            on_reply(self._cluster.not_leader())
 
     def disconnected(self, peer: Peer) -> None:
         client = self._client_of.pop(peer, None)

@@ -24,7 +24,7 @@ class ForwardedWatches:
         self._is_behind = False
         self._is_stopped = False
 
-    def watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
+    def watch(self, peer: Peer, request: Watch, on_reply: ReplyCallback) -> None:
         for task_id in request.task_ids:
             self._peers.setdefault(task_id, {})[peer] = None
             self._tasks.setdefault(peer, {})[task_id] = None
@@ -37,7 +37,7 @@ class ForwardedWatches:
             else:
                 for task_id in request.task_ids:
                     self._drop(peer, task_id)
-            answer(reply)
+            on_reply(reply)
 
         self._send(self, request, watching)
 

@@ -225,7 +225,7 @@ def test_command_codes_are_never_reused() -> None:
         "DeleteField": 24,
         "ExpireFields": 25,
         "ReclaimFields": 26,
-        "AddNodes": 43,
+        "AddWorkflowPart": 43,
         "RecordStep": 44,
         "WaitForStep": 45,
         "AddSignal": 46,

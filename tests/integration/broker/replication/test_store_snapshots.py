@@ -42,7 +42,7 @@ class SnapshotNode:
             self.directory,
             asyncio.get_running_loop(),
             checkpoint=checkpoint,
-            link=lambda index: LINK,
+            entry_id_at=lambda index: LINK,
             members=lambda index: b"members",
             restart=self._restart,
             on_fatal=self.errors.append,

@@ -8,8 +8,8 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.engine.workflows.handlers import check_part
 from tq.broker.machine.commands import (
-    AddNodes,
     AddSignal,
+    AddWorkflowPart,
     CancelTask,
     ChangeTask,
     DeleteTasks,
@@ -84,7 +84,7 @@ class Requests:
                     SubmitWorkflow(nodes[0].task.task_id, part, offset, len(nodes), caller)
                 )
         request = self.pending_parts.pop(0)
-        return Tick() if check_part(request) else AddNodes(*request)
+        return Tick() if check_part(request) else AddWorkflowPart(*request)
 
     def settle(self):
         cause = self.random.choice((Cause.DONE, Cause.DONE, Cause.FATAL, Cause.SNOOZED, Cause.CRASH))

@@ -8,7 +8,7 @@ import msgpack
 
 from tests.unit.broker.machine.scenario import Scenario, spec, task_id
 from tq.broker.engine.workflows.inputs import delivered_payload
-from tq.broker.machine.commands import AddNodes, AddSignal, RaiseVersion, RecordStep, WaitForStep
+from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RaiseVersion, RecordStep, WaitForStep
 from tq.broker.machine.workflows.rows import RUNNING, Composite
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
@@ -34,7 +34,7 @@ def group(number, *members, **fields):
 
 
 def parts(root, caller=None):
-    return [AddNodes(*part) for part in plan(root, lambda: b"", caller)]
+    return [AddWorkflowPart(*part) for part in plan(root, lambda: b"", caller)]
 
 
 class Workflows(Scenario):

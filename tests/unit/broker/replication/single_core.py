@@ -38,7 +38,7 @@ class SingleCore:
             self,
             self,
             clock=lambda: self.now,
-            chance=Random(1).random,
+            rng=Random(1).random,
             times=TIMES,
         )
         for epoch, peer in enumerate(("b", "c", "watcher")):

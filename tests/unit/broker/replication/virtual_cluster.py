@@ -134,7 +134,7 @@ class Node:
             self.snapshots,
             self,
             clock=lambda: self.rig.now,
-            chance=Random(f"{self.rig.seed}/{self.name}/{self.incarnation}").random,
+            rng=Random(f"{self.rig.seed}/{self.name}/{self.incarnation}").random,
             times=TIMES,
             applied=self.stored[-1][0] if self.stored else self.installed.index if self.installed else 0,
             installed=self.installed,

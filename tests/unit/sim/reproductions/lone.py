@@ -107,7 +107,7 @@ class ManualCore:
             self.copies,
             self,
             clock=lambda: self.now,
-            chance=Random(1).random,
+            rng=Random(1).random,
             times=TIMES,
             applied=applied,
         )

@@ -133,7 +133,7 @@ class GrpcDispatcher:
         async def serve(context: Context, data: bytes) -> None:
             self.reserve_bytes(len(data))
             try:
-                context.answer((await method(context, data)).SerializeToString())
+                context.respond((await method(context, data)).SerializeToString())
             except TqError as error:
                 self.refuse(context, error)
             except Exception as error:  # noqa: BLE001  fail only this call
@@ -268,14 +268,14 @@ class GrpcDispatcher:
             open_call.end(error)
 
 
-def parse(kind: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
+def parse(cls: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
     """Parse a message, or raise BadRequest. With `calls`, first check the in-flight limit."""
     if calls is not None:
         calls.check_capacity()
     try:
-        return kind.FromString(data)
+        return cls.FromString(data)
     except DecodeError as error:
-        raise BadRequest(f"{len(data)} bytes are not a valid {kind.DESCRIPTOR.full_name}") from error
+        raise BadRequest(f"{len(data)} bytes are not a valid {cls.DESCRIPTOR.full_name}") from error
 
 
 def trailing_metadata_of(error: TqError) -> tuple[tuple[str, str], ...]:
@@ -329,7 +329,7 @@ ErrorMapper: TypeAlias = Callable[[TqError], "Message | TqError | None"]
 
 def unary_handler(
     calls: GrpcDispatcher,
-    kind: type[M],
+    cls: type[M],
     decode: Decoder[M, R],
     encode: Encoder[R],
     *,
@@ -346,7 +346,7 @@ def unary_handler(
     """
 
     def begin(call: Call, data: bytes) -> None:
-        _UnaryCall(calls, call, len(data), decode, encode, needs, map_error).begin(kind, data)
+        _UnaryCall(calls, call, len(data), decode, encode, needs, map_error).begin(cls, data)
 
     return CallbackHandler(begin)
 
@@ -370,7 +370,7 @@ class _UnaryCall(Generic[M, R]):
         self._decode, self._encode, self._needs, self._map_error = decode, encode, needs, map_error
         self._request: R
 
-    def begin(self, kind: type[M], data: bytes) -> None:
+    def begin(self, cls: type[M], data: bytes) -> None:
         self._calls.reserve_bytes(self._size)
         try:
             self._calls.check_capacity()
@@ -379,12 +379,12 @@ class _UnaryCall(Generic[M, R]):
             return
         caller = self._call.caller
         assert caller is not None, "the request is read only after authentication"
-        self._execute(caller, partial(self._read, kind, data, caller.principal))
+        self._execute(caller, partial(self._read, cls, data, caller.principal))
 
-    def _read(self, kind: type[M], data: bytes, principal: Principal) -> DecodeResult[R]:
+    def _read(self, cls: type[M], data: bytes, principal: Principal) -> DecodeResult[R]:
         if self._needs is not None and self._needs not in principal.request_types:
             raise denial(principal, self._needs)
-        return self._decode(parse(kind, data), self._call.headers)
+        return self._decode(parse(cls, data), self._call.headers)
 
     def _execute(self, caller: Caller, decoded: Callable[[], DecodeResult[R] | TqError]) -> None:
         """Execute the decoded request."""
@@ -400,7 +400,7 @@ class _UnaryCall(Generic[M, R]):
             self._refuse(self._calls.charged(caller, request))
             return
         if isinstance(request, Message):
-            self._answer(request)
+            self._respond(request)
             return
         if isinstance(request, asyncio.Future):
             request.add_done_callback(
@@ -417,23 +417,23 @@ class _UnaryCall(Generic[M, R]):
         """Must not raise, because the engine treats an exception here as fatal."""
         try:
             if not isinstance(reply, Exception):
-                self._answer(self._encode(self._request, reply))
+                self._respond(self._encode(self._request, reply))
                 return
             if not isinstance(reply, TqError):
                 self._fail(reply)
                 return
             mapped = self._map_error(reply) if self._map_error is not None else None
             if isinstance(mapped, Message):
-                self._answer(mapped)
+                self._respond(mapped)
             else:
                 self._refuse(with_task_ids(mapped or reply, self._request))
         except Exception as error:  # noqa: BLE001  fail only this call
             self._fail(error)
 
-    def _answer(self, message: Message) -> None:
+    def _respond(self, message: Message) -> None:
         data = message.SerializeToString()
         self._calls.release_bytes(self._size)
-        self._call.answer(data)
+        self._call.respond(data)
 
     def _refuse(self, error: TqError) -> None:
         self._calls.release_bytes(self._size)

@@ -22,16 +22,16 @@ from tq.task_options import REPORTED_OPTIONS
 def submitted(request: Submit, reply: Submitted) -> list[pb.SubmitTaskResponse]:
     """One response per submitted task, in order."""
     created_at = stamp(reply.created_ms)
-    answers = [
+    responses = [
         pb.SubmitTaskResponse(task_id=to_text(spec.task_id), status=state, created_at=created_at)  # type: ignore[arg-type]
         for spec, state in zip(request.tasks, reply.states, strict=True)
     ]
     for existing in reply.existing:
-        answer = answers[existing.position]
-        answer.task_id = to_text(existing.task_id)
-        answer.created_at.CopyFrom(stamp(existing.created_ms))
-        answer.existed = True
-    return answers
+        response = responses[existing.position]
+        response.task_id = to_text(existing.task_id)
+        response.created_at.CopyFrom(stamp(existing.created_ms))
+        response.existed = True
+    return responses
 
 
 def cancelled(ref: TaskRef) -> pb.CancelTaskResponse:

@@ -61,17 +61,17 @@ class Health:
             changed.set()
 
     async def _refresh(self) -> None:
-        answered = asyncio.Event()
+        replied = asyncio.Event()
 
-        def answer(reply: messages.Reply | TqError) -> None:
+        def on_reply(reply: messages.Reply | TqError) -> None:
             is_ready = isinstance(reply, messages.Health) and reply.takes_tasks
             if is_ready != self._is_ready:
                 self._is_ready = is_ready
                 self._notify()
-            answered.set()
+            replied.set()
 
-        self._calls.service.handle(self._prober, messages.GetHealth(), answer)
-        await answered.wait()
+        self._calls.service.handle(self._prober, messages.GetHealth(), on_reply)
+        await replied.wait()
 
     async def _poll(self) -> None:
         while True:
@@ -86,7 +86,7 @@ class Health:
         if status == pb.HealthCheckResponse.SERVICE_UNKNOWN:
             context.end(grpc.StatusCode.NOT_FOUND, "there is no such service")
         else:
-            context.answer(pb.HealthCheckResponse(status=status).SerializeToString())
+            context.respond(pb.HealthCheckResponse(status=status).SerializeToString())
 
     async def _watch(self, context: Context, data: bytes) -> None:
         service = parse(pb.HealthCheckRequest, data).service

@@ -26,11 +26,11 @@ class Reflection:
         return {"ServerReflectionInfo": self._calls.bidirectional(self._serve)}
 
     async def _serve(self, context: Context) -> None:
-        await self._limit.serve(lambda: self._answer(context))
+        await self._limit.serve(lambda: self._serve(context))
 
-    async def _answer(self, context: Context) -> None:
-        async for answer in self._servicer.ServerReflectionInfo(_requests(context), context):
-            await self._calls.write(context, answer.SerializeToString())
+    async def _serve(self, context: Context) -> None:
+        async for response in self._servicer.ServerReflectionInfo(_requests(context), context):
+            await self._calls.write(context, response.SerializeToString())
 
 
 async def _requests(context: Context) -> AsyncIterator[reflection_pb2.ServerReflectionRequest]:

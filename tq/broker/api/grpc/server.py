@@ -63,16 +63,16 @@ PINGS_MS_MIN = 10_000
 
 
 class PingPolicy(NamedTuple):
-    """answer_ms: how long the peer's process has to answer a ping. strikes_max: the number of too frequent
+    """timeout_ms: how long the peer's process has to answer a ping. strikes_max: the number of too frequent
     pings that a client may send; 0 is unlimited.
     """
 
-    answer_ms: int
+    timeout_ms: int
     strikes_max: int
 
 
-STRICT_PINGS = PingPolicy(answer_ms=60_000, strikes_max=2)
-LENIENT_PINGS = PingPolicy(answer_ms=600_000, strikes_max=0)
+STRICT_PINGS = PingPolicy(timeout_ms=60_000, strikes_max=2)
+LENIENT_PINGS = PingPolicy(timeout_ms=600_000, strikes_max=0)
 """For StackDuck's port. StackDuck has neither limit, so its consumers may block their event loop in a job."""
 
 
@@ -231,7 +231,7 @@ def _options(limits: Limits, handshake_ms: int, pings: PingPolicy) -> list[tuple
         ("grpc.keepalive_permit_without_calls", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", PINGS_MS_MIN),
         ("grpc.http2.max_ping_strikes", pings.strikes_max),
-        ("grpc.http2.ping_timeout_ms", pings.answer_ms),
+        ("grpc.http2.ping_timeout_ms", pings.timeout_ms),
         # Otherwise two brokers could silently share one port.
         ("grpc.so_reuseport", 0),
     ]

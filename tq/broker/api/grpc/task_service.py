@@ -129,7 +129,7 @@ class TaskQueue:
         self._calls.register_stream(wait, caller)
         try:
             request = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
-            self._calls.service.handle(caller, request, wait.answer)
+            self._calls.service.handle(caller, request, wait.on_reply)
             await wait.over.wait()
         finally:
             self._calls.unregister_stream(wait)
@@ -194,7 +194,7 @@ class _Wait:
         self.over = asyncio.Event()
         self.reply: Reply | TqError | None = None
 
-    def answer(self, reply: Reply | TqError) -> None:
+    def on_reply(self, reply: Reply | TqError) -> None:
         self.reply = reply
         self.over.set()
 

@@ -58,15 +58,15 @@ class BackupRunner(Component):
             self._thread.submit(shutil.rmtree, self._staging, ignore_errors=True)
 
     def handlers(self) -> HandlerTable:
-        return {Backup: lambda peer, request, answer: self.begin(request.directory, answer)}
+        return {Backup: lambda peer, request, on_reply: self.begin(request.directory, on_reply)}
 
-    def begin(self, directory: str, answer: ReplyCallback) -> None:
+    def begin(self, directory: str, on_reply: ReplyCallback) -> None:
         """Copy the store to a new directory, with a manifest of file hashes.
 
         Files are hard-linked where possible. The manifest is written last, and a failed backup is removed.
         The backup continues if the client disconnects.
         """
-        task = self._loop.create_task(self._answer(directory, answer))
+        task = self._loop.create_task(self._reply(directory, on_reply))
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
@@ -77,7 +77,7 @@ class BackupRunner(Component):
             await asyncio.wait(self._running)
         self._thread.shutdown(wait=False)
 
-    async def _answer(self, directory: str, answer: ReplyCallback) -> None:
+    async def _reply(self, directory: str, on_reply: ReplyCallback) -> None:
         reply: BackedUp | TqError
         try:
             async with self._lock:
@@ -86,7 +86,7 @@ class BackupRunner(Component):
             reply = error
         except Exception as error:  # noqa: BLE001  returned to the client
             reply = TqError(str(error))
-        answer(reply)
+        on_reply(reply)
 
     async def _back_up(self, directory: str) -> BackedUp:
         self._check_open()

@@ -60,45 +60,45 @@ class BulkOperations:
         self._retry_ends: dict[RetryMany, int] = {}
         """A retry's next request, without its limit -> the last seq to retry."""
 
-    def cancel(self, peer: Peer, request: CancelMany, answer: ReplyCallback) -> None:
+    def cancel(self, peer: Peer, request: CancelMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             commands = [CancelTask(task_id, request.force) for task_id in task_ids]
-            self._propose(commands, next_cursor, answer)
+            self._propose(commands, next_cursor, on_reply)
 
-        self._select(peer, request, LIVE_STATES, change, answer)
+        self._select(peer, request, LIVE_STATES, change, on_reply)
 
-    def retry(self, peer: Peer, request: RetryMany, answer: ReplyCallback) -> None:
+    def retry(self, peer: Peer, request: RetryMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             commands = [RetryTask(task_id, request.max_retries) for task_id in task_ids]
-            self._propose(commands, next_cursor, self._updating_groups(request, answer))
+            self._propose(commands, next_cursor, self._updating_groups(request, on_reply))
 
         def ordered(task_ids: list[bytes] | Exception) -> None:
             if isinstance(task_ids, Exception):
-                answer(as_error(task_ids))
+                on_reply(as_error(task_ids))
             else:
                 change(task_ids, 0)
 
         if request.task_ids:
             self._reads.call(lambda: self._in_seq_order(request.task_ids), ordered, peer)
         else:
-            self._select(peer, request, RETRIABLE_STATES, change, answer)
+            self._select(peer, request, RETRIABLE_STATES, change, on_reply)
 
-    def delete(self, peer: Peer, request: ForgetMany, answer: ReplyCallback) -> None:
+    def delete(self, peer: Peer, request: ForgetMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
             def on_deleted(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
                     reply = Changed(reply.purged, len(task_ids) - reply.purged, next_cursor)
-                on_reply(reply)
+                finish(reply)
 
-            on_reply = self._updating_groups(request, answer)
+            finish = self._updating_groups(request, on_reply)
             if not task_ids:
-                answer(Changed(0, 0, next_cursor))
+                on_reply(Changed(0, 0, next_cursor))
                 return
             # Tasks selected by state may have been retried and completed since.
             state = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
             self._proposer.add(DeleteTasks(tuple(task_ids), state), on_deleted, tasks=len(task_ids))
 
-        self._select(peer, request, ENDED_STATES, change, answer)
+        self._select(peer, request, ENDED_STATES, change, on_reply)
 
     # ------------------------------------------------------------ selecting tasks
 
@@ -108,19 +108,19 @@ class BulkOperations:
         request: BulkRequest,
         states: tuple[int, ...],
         change: Callable[[Sequence[bytes], int], None],
-        answer: ReplyCallback,
+        on_reply: ReplyCallback,
     ) -> None:
         """Select this request's tasks and pass them to `change` with the next cursor."""
         if request.task_ids:
             change(request.task_ids, 0)
             return
         if request.state and request.state not in states:
-            answer(BadRequest("status: this operation does not apply to tasks with that status"))
+            on_reply(BadRequest("status: this operation does not apply to tasks with that status"))
             return
 
         def found(result: GroupPage | Exception) -> None:
             if isinstance(result, Exception):
-                answer(result if isinstance(result, TqError) else TqError(f"reading failed: {result}"))
+                on_reply(result if isinstance(result, TqError) else TqError(f"reading failed: {result}"))
                 return
             rows, next_cursor, _ = result
             if isinstance(request, RetryMany):
@@ -175,21 +175,21 @@ class BulkOperations:
         seqs = [0 if value is None else unpack_ended(value).seq for value in values]
         return [task_id for _, task_id in sorted(zip(seqs, task_ids, strict=True))]
 
-    def _updating_groups(self, request: RetryMany | ForgetMany, answer: ReplyCallback) -> ReplyCallback:
+    def _updating_groups(self, request: RetryMany | ForgetMany, on_reply: ReplyCallback) -> ReplyCallback:
         """Wrap the callback so that the cached dead-letter groups are updated before the reply."""
         if not request.fingerprint:
-            return answer
+            return on_reply
 
-        def on_reply(reply: Reply | TqError) -> None:
+        def finish(reply: Reply | TqError) -> None:
             if isinstance(reply, Changed):
                 self._dead_letters.on_removed(request.fingerprint, reply.done)
-            answer(reply)
+            on_reply(reply)
 
-        return on_reply
+        return finish
 
     # ------------------------------------------------------------ proposing
 
-    def _propose(self, commands: Sequence[Command], next_cursor: int, answer: ReplyCallback) -> None:
+    def _propose(self, commands: Sequence[Command], next_cursor: int, on_reply: ReplyCallback) -> None:
         """Propose the commands. Rejected ones count as skipped; any other error becomes the reply."""
         left, done, skipped = len(commands), 0, 0
         failure: TqError | None = None
@@ -204,9 +204,9 @@ class BulkOperations:
             else:
                 failure = reply
             if not left:
-                answer(failure or Changed(done, skipped, next_cursor))
+                on_reply(failure or Changed(done, skipped, next_cursor))
 
         if not commands:
-            answer(Changed(0, 0, next_cursor))
+            on_reply(Changed(0, 0, next_cursor))
         for command in commands:
             self._proposer.add(command, changed)

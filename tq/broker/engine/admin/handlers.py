@@ -81,12 +81,14 @@ class AdminHandlers(Component):
 
     def handlers(self) -> HandlerTable:
         return {
-            GetStats: lambda peer, request, answer: self._slices.run(self._build_stats(), answer),
-            ListWorkers: lambda peer, request, answer: answer(build_worker_list(self._state, self._registry)),
+            GetStats: lambda peer, request, on_reply: self._slices.run(self._build_stats(), on_reply),
+            ListWorkers: lambda peer, request, on_reply: on_reply(
+                build_worker_list(self._state, self._registry)
+            ),
             ListQueues: self._list_queues,
-            GetSeries: lambda peer, request, answer: answer(self._time_series.series()),
-            GetTimings: lambda peer, request, answer: answer(self._timings.timings(request.minutes)),
-            ListFailures: lambda peer, request, answer: answer(self._failures.latest(request.limit)),
+            GetSeries: lambda peer, request, on_reply: on_reply(self._time_series.series()),
+            GetTimings: lambda peer, request, on_reply: on_reply(self._timings.timings(request.minutes)),
+            ListFailures: lambda peer, request, on_reply: on_reply(self._failures.latest(request.limit)),
             GroupDeadLetters: self.dead_letters.groups,
             CancelMany: self._bulk.cancel,
             RetryMany: self._bulk.retry,
@@ -130,10 +132,10 @@ class AdminHandlers(Component):
             self._is_polling_stats = True
             self._slices.run(self._build_stats(), built)
 
-    def _list_queues(self, peer: Peer, request: ListQueues, answer: ReplyCallback) -> None:
+    def _list_queues(self, peer: Peer, request: ListQueues, on_reply: ReplyCallback) -> None:
         rates = self._time_series.rates()
         job = build_queue_list(self._state, after=request.after, now_ms=self._now_ms(), rates=rates)
-        self._slices.run(job, answer)
+        self._slices.run(job, on_reply)
 
     def _build_stats(self) -> Job[Stats]:
         return build_stats(
@@ -148,13 +150,13 @@ class AdminHandlers(Component):
         """Return the series for the current minute only."""
         return self._time_series.series(1)
 
-    def _import(self, peer: Peer, request: Import, answer: ReplyCallback) -> None:
+    def _import(self, peer: Peer, request: Import, on_reply: ReplyCallback) -> None:
         tasks = request.tasks
         size = sum(len(task.payload) + len(task.result) for task in tasks)
-        self._proposer.add(ImportTasks(tasks), answer, tasks=len(tasks), size=size)
+        self._proposer.add(ImportTasks(tasks), on_reply, tasks=len(tasks), size=size)
 
-    def _pause(self, peer: Peer, request: PauseQueue, answer: ReplyCallback) -> None:
-        self._proposer.add(SetPause(request.queue, True, request.reason), answer)
+    def _pause(self, peer: Peer, request: PauseQueue, on_reply: ReplyCallback) -> None:
+        self._proposer.add(SetPause(request.queue, True, request.reason), on_reply)
 
-    def _resume(self, peer: Peer, request: ResumeQueue, answer: ReplyCallback) -> None:
-        self._proposer.add(SetPause(request.queue, False, ""), answer)
+    def _resume(self, peer: Peer, request: ResumeQueue, on_reply: ReplyCallback) -> None:
+        self._proposer.add(SetPause(request.queue, False, ""), on_reply)

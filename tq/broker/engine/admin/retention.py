@@ -242,13 +242,13 @@ class Purger(Component):
         self._interrupted: dict[Purge, tuple[int, AgeSearch]] = {}
 
     def handlers(self) -> HandlerTable:
-        return {Purge: lambda peer, request, answer: self.purge(request, answer)}
+        return {Purge: lambda peer, request, on_reply: self.purge(request, on_reply)}
 
-    def purge(self, request: Purge, answer: ReplyCallback) -> None:
+    def purge(self, request: Purge, on_reply: ReplyCallback) -> None:
         if request.state not in STATES or request.state == IN_PROGRESS:
-            answer(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
+            on_reply(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
             return
-        self._run(self._purge_scanner, request, answer, pause_s=0)
+        self._run(self._purge_scanner, request, on_reply, pause_s=0)
 
     def enforce_retention(self) -> None:
         """Delete tasks past their retention, in chunks, then free unused kinds. Call about once a minute."""
@@ -343,7 +343,9 @@ class Purger(Component):
         else:
             self._is_enforcing = False
 
-    def _run(self, scanner: OldTaskScanner, request: Purge, answer: ReplyCallback, *, pause_s: float) -> None:
+    def _run(
+        self, scanner: OldTaskScanner, request: Purge, on_reply: ReplyCallback, *, pause_s: float
+    ) -> None:
         since_ms = self._now_ms() - CONTINUE_MS
         self._interrupted = {key: one for key, one in self._interrupted.items() if one[0] > since_ms}
         search = self._interrupted.pop(request)[1] if request in self._interrupted else self._search(request)
@@ -352,7 +354,7 @@ class Purger(Component):
         def on_deleted(reply: Reply | TqError) -> None:
             if isinstance(reply, Purged) and search.has_more and len(search.found) <= search.limit:
                 self._interrupted[request] = self._now_ms(), search
-            answer(reply)
+            on_reply(reply)
 
         self._advance(scanner, search, on_deleted, pause_s=pause_s)
 
@@ -369,25 +371,25 @@ class Purger(Component):
         return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
 
     def _advance(
-        self, scanner: OldTaskScanner, search: AgeSearch, answer: ReplyCallback, *, pause_s: float
+        self, scanner: OldTaskScanner, search: AgeSearch, on_reply: ReplyCallback, *, pause_s: float
     ) -> None:
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         if search.is_done:
-            self._delete(search.state, search.found[: search.limit], search.has_more, answer)
+            self._delete(search.state, search.found[: search.limit], search.has_more, on_reply)
             return
 
         def stepped(result: None | Exception) -> None:
             if isinstance(result, Exception):
-                answer(_as_error(result))
+                on_reply(_as_error(result))
             elif search.is_done or not pause_s:
-                self._advance(scanner, search, answer, pause_s=pause_s)
+                self._advance(scanner, search, on_reply, pause_s=pause_s)
             else:
-                self._call_later(pause_s, lambda: self._advance(scanner, search, answer, pause_s=pause_s))
+                self._call_later(pause_s, lambda: self._advance(scanner, search, on_reply, pause_s=pause_s))
 
         search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
         self._reads.call(lambda: scanner.step(search), stepped)
 
-    def _delete(self, state: int, task_ids: list[bytes], more: bool, answer: ReplyCallback) -> None:
+    def _delete(self, state: int, task_ids: list[bytes], more: bool, on_reply: ReplyCallback) -> None:
         """Delete tasks in chunks, cancelling waiting ones first."""
         is_waiting = state < COMPLETED
         if is_waiting:
@@ -396,7 +398,7 @@ class Purger(Component):
         def delete_from(start: int, purged: int) -> None:
             chunk = tuple(task_ids[start : start + DELETE_CHUNK_TASKS])
             if not chunk:
-                answer(Purged(purged, more))
+                on_reply(Purged(purged, more))
                 return
 
             def on_deleted(reply: Reply | TqError) -> None:
@@ -404,7 +406,7 @@ class Purger(Component):
                     delete_from(start + DELETE_CHUNK_TASKS, purged + reply.purged)
                 else:
                     # Report the partial progress; the client's next request gets the error.
-                    answer(Purged(purged, True) if purged else reply)
+                    on_reply(Purged(purged, True) if purged else reply)
 
             if is_waiting:
                 for task_id in chunk:

@@ -26,19 +26,19 @@ class FlowHandlers(Component):
     def handlers(self) -> HandlerTable:
         return {ListLimits: self._list, SetLimit: self._set}
 
-    def _set(self, peer: Peer, request: SetLimit, answer: ReplyCallback) -> None:
+    def _set(self, peer: Peer, request: SetLimit, on_reply: ReplyCallback) -> None:
         if request.scope in SCOPES:
-            self._proposer.add(SetOverride(*request), answer)
+            self._proposer.add(SetOverride(*request), on_reply)
         else:
-            answer(BadRequest(f"scope is {request.scope!r}; it must be one of {', '.join(SCOPES)}"))
+            on_reply(BadRequest(f"scope is {request.scope!r}; it must be one of {', '.join(SCOPES)}"))
 
-    def _list(self, peer: Peer, request: ListLimits, answer: ReplyCallback) -> None:
+    def _list(self, peer: Peer, request: ListLimits, on_reply: ReplyCallback) -> None:
         flow = self._state.flow
         busiest = nlargest(request.limit, flow.keys.values(), key=attrgetter("waiting", "running"))
         views = [self._view(key) for key in dict.fromkeys((*busiest, *flow.caps.values()))]
         views.sort(key=lambda view: (-view.waiting, -view.running, view[:3]))
         overrides = [LimitOverride(*target, *size[:4]) for target, size in sorted(flow.overrides.items())]
-        answer(Limits(tuple(views[: request.limit]), tuple(overrides), len(flow.keys)))
+        on_reply(Limits(tuple(views[: request.limit]), tuple(overrides), len(flow.keys)))
 
     def _view(self, key: Key) -> LimitKey:
         waiting = key.waiting

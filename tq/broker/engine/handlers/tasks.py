@@ -31,35 +31,35 @@ class TaskHandlers(Component):
     def handlers(self) -> HandlerTable:
         return {Submit: self._submit, Cancel: self._cancel, Retry: self._retry, UpdateTask: self._update}
 
-    def _submit(self, peer: Peer, request: Submit, answer: ReplyCallback) -> None:
+    def _submit(self, peer: Peer, request: Submit, on_reply: ReplyCallback) -> None:
         tasks, count = request.tasks, len(request.tasks)
         if self._limits.is_enabled:
-            admitted = self._limits.admit(tasks, answer)
+            admitted = self._limits.admit(tasks, on_reply)
             if isinstance(admitted, TqError):
-                answer(admitted)
+                on_reply(admitted)
                 return
-            answer = admitted
+            on_reply = admitted
         size, touched = 0, count
         for spec in tasks:
             size += len(spec.payload)
             # Each dependency costs a look-up when the entry is applied.
             touched += len(spec.dependencies)
-        self._proposer.add(SubmitTasks(tasks), answer, tasks=touched, size=size, new=count)
+        self._proposer.add(SubmitTasks(tasks), on_reply, tasks=touched, size=size, new=count)
 
-    def _cancel(self, peer: Peer, request: Cancel, answer: ReplyCallback) -> None:
-        self._change_waiting(CancelTask(request.task_id, request.force), answer)
+    def _cancel(self, peer: Peer, request: Cancel, on_reply: ReplyCallback) -> None:
+        self._change_waiting(CancelTask(request.task_id, request.force), on_reply)
 
-    def _retry(self, peer: Peer, request: Retry, answer: ReplyCallback) -> None:
-        self._proposer.add(RetryTask(request.task_id, request.max_retries), answer)
+    def _retry(self, peer: Peer, request: Retry, on_reply: ReplyCallback) -> None:
+        self._proposer.add(RetryTask(request.task_id, request.max_retries), on_reply)
 
-    def _update(self, peer: Peer, request: UpdateTask, answer: ReplyCallback) -> None:
+    def _update(self, peer: Peer, request: UpdateTask, on_reply: ReplyCallback) -> None:
         if request.priority is None and not request.run_now:
-            answer(BadRequest("nothing to update; set priority, run_now or both"))
+            on_reply(BadRequest("nothing to update; set priority, run_now or both"))
         else:
-            self._change_waiting(ChangeTask(request.task_id, request.priority, request.run_now), answer)
+            self._change_waiting(ChangeTask(request.task_id, request.priority, request.run_now), on_reply)
 
     def _change_waiting(
-        self, command: CancelTask | ChangeTask, answer: ReplyCallback, polls: int = 0
+        self, command: CancelTask | ChangeTask, on_reply: ReplyCallback, polls: int = 0
     ) -> None:
         """Propose a command that a running task rejects. A prefetched task may come back, so retry."""
 
@@ -68,8 +68,10 @@ class TaskHandlers(Component):
             # It is pending if a later command in the same entry returned it.
             may_be_waiting = task and (task.lease.mode == PREFETCHED if task.lease else task.state == PENDING)
             if isinstance(reply, InvalidStatus) and may_be_waiting and polls < PREFETCH_POLLS_MAX:
-                self._loop.call_later(PREFETCH_POLL_SECONDS, self._change_waiting, command, answer, polls + 1)
+                self._loop.call_later(
+                    PREFETCH_POLL_SECONDS, self._change_waiting, command, on_reply, polls + 1
+                )
             else:
-                answer(reply)
+                on_reply(reply)
 
         self._proposer.add(command, applied)

@@ -109,12 +109,12 @@ class WorkerHandlers(Component):
             DrainWorker: self.drain,
         }
 
-    def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
+    def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
         if request.any_type and (error := self._proposer.check_version(2, "Register.any_type")):
-            answer(error)
+            on_reply(error)
             return
         if request.queue_weights and (error := self._proposer.check_version(2, "Register.queue_weights")):
-            answer(error)
+            on_reply(error)
             return
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
@@ -134,7 +134,7 @@ class WorkerHandlers(Component):
                 reply = reply._replace(grace_ms=self._grace_ms)
                 if is_gone:
                     self.disconnected(peer)
-            answer(reply)
+            on_reply(reply)
 
         command = OpenSession(
             request.session_id,
@@ -151,25 +151,25 @@ class WorkerHandlers(Component):
         if request.queue_weights:
             self._proposer.add(SetQueueWeights(request.session_id, request.queue_weights), ignore_reply)
 
-    def heartbeat(self, peer: Peer, request: Heartbeat, answer: ReplyCallback) -> None:
-        session_id = self._session_of(peer, answer)
+    def heartbeat(self, peer: Peer, request: Heartbeat, on_reply: ReplyCallback) -> None:
+        session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             session = self._state.sessions.get(session_id)
             self._registry.record_heartbeat(session_id, request, session.held if session is not None else ())
-            answer(Done())
+            on_reply(Done())
 
-    def settle(self, peer: Peer, request: Settle, answer: ReplyCallback) -> None:
+    def settle(self, peer: Peer, request: Settle, on_reply: ReplyCallback) -> None:
         if request.is_by_id:
-            self._settle_by_id(request.items[0], answer)
+            self._settle_by_id(request.items[0], on_reply)
             return
-        session_id = self._session_of(peer, answer)
+        session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             command = SettleTasks(session_id, request.items)
             may_linger = not self._is_urgent(request.items)
             size = sum([len(item.result) + len(item.error) for item in request.items])
-            self._proposer.add(command, answer, tasks=len(request.items), size=size, may_linger=may_linger)
+            self._proposer.add(command, on_reply, tasks=len(request.items), size=size, may_linger=may_linger)
 
-    def _settle_by_id(self, item: SettleItem, answer: ReplyCallback) -> None:
+    def _settle_by_id(self, item: SettleItem, on_reply: ReplyCallback) -> None:
         """Settle without a token, on behalf of the session that holds the lease.
 
         Allowed only in the configured queue and for claim-only sessions (capacity 0).
@@ -179,7 +179,7 @@ class WorkerHandlers(Component):
             task.lease if task is not None and task.policy.kind.queue == self._settle_by_id_queue else None
         )
         if lease is None or self._state.sessions[lease.session_id].capacity:
-            answer(Settled(bytes([SETTLED_LEASE_LOST])))
+            on_reply(Settled(bytes([SETTLED_LEASE_LOST])))
             return
 
         def settled(reply: Reply | TqError) -> None:
@@ -187,7 +187,7 @@ class WorkerHandlers(Component):
                 self._registry.push(
                     lease.session_id, Abort(((item.task_id, lease.token, "ended by its id"),))
                 )
-            answer(reply)
+            on_reply(reply)
 
         command = SettleTasks(lease.session_id, (item._replace(token=lease.token),))
         self._proposer.add(command, settled, size=len(item.result) + len(item.error))
@@ -199,62 +199,62 @@ class WorkerHandlers(Component):
             return True
         return waiters.any() and any(waiters.is_awaited(item.task_id) for item in items)
 
-    def extend(self, peer: Peer, request: Extend, answer: ReplyCallback) -> None:
-        session_id = self._session_of(peer, answer)
+    def extend(self, peer: Peer, request: Extend, on_reply: ReplyCallback) -> None:
+        session_id = self._session_of(peer, on_reply)
         if session_id is not None:
-            self._propose(ExtendLeases(session_id, request.items), answer)
+            self._propose(ExtendLeases(session_id, request.items), on_reply)
 
-    def set_capacity(self, peer: Peer, request: SetCapacity, answer: ReplyCallback) -> None:
-        session_id = self._session_of(peer, answer)
+    def set_capacity(self, peer: Peer, request: SetCapacity, on_reply: ReplyCallback) -> None:
+        session_id = self._session_of(peer, on_reply)
         if session_id is None:
             return
 
         def changed(reply: Reply | TqError) -> None:
             if not isinstance(reply, TqError):
                 self._publisher.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
-            answer(reply)
+            on_reply(reply)
 
         self._propose(ChangeCapacity(session_id, request.capacity), changed)
 
-    def prefetch(self, peer: Peer, request: Prefetch, answer: ReplyCallback) -> None:
-        session_id = self._session_of(peer, answer)
+    def prefetch(self, peer: Peer, request: Prefetch, on_reply: ReplyCallback) -> None:
+        session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             touched = len(request.started) + len(request.returned)
-            self._proposer.add(UpdatePrefetch(session_id, *request), answer, tasks=touched or 1)
+            self._proposer.add(UpdatePrefetch(session_id, *request), on_reply, tasks=touched or 1)
 
-    def drain(self, peer: Peer, request: DrainWorker, answer: ReplyCallback) -> None:
+    def drain(self, peer: Peer, request: DrainWorker, on_reply: ReplyCallback) -> None:
         def drained(reply: Reply | TqError) -> None:
             if isinstance(reply, Drained):
                 for session_id in reply.session_ids:
                     self._publisher.publish_worker_update(session_id, DRAINING)
-            answer(reply)
+            on_reply(reply)
 
         self._propose(DrainSessions(request.worker), drained)
 
-    def claim(self, peer: Peer, request: Claim, answer: ReplyCallback) -> None:
-        session_id = self._session_of(peer, answer)
+    def claim(self, peer: Peer, request: Claim, on_reply: ReplyCallback) -> None:
+        session_id = self._session_of(peer, on_reply)
         if session_id is None:
             return
         unsent = self._dispatcher.take_unsent(peer, request.limit)
         if unsent:
             # Send earlier leases first, to preserve their order.
-            answer(Claimed(tuple(unsent)))
+            on_reply(Claimed(tuple(unsent)))
             return
-        self._dispatcher.open_claim(session_id, answer, request.wait_ms)
+        self._dispatcher.open_claim(session_id, on_reply, request.wait_ms)
 
         def credited(reply: Reply | TqError) -> None:
             # This entry's leases are dispatched after its replies, so defer the empty reply.
             if isinstance(reply, TqError) or not request.wait_ms:
-                self._loop.call_soon(self._dispatcher.end_own_claim, session_id, answer)
+                self._loop.call_soon(self._dispatcher.end_own_claim, session_id, on_reply)
 
         self._propose(ClaimTasks(session_id, request.limit), credited)
 
-    def deregister(self, peer: Peer, request: Deregister, answer: ReplyCallback) -> None:
-        session_id = self._session_of(peer, answer)
+    def deregister(self, peer: Peer, request: Deregister, on_reply: ReplyCallback) -> None:
+        session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             self._dispatcher.end_claim(session_id)
             self._publisher.publish_worker_update(session_id, GONE)
-            self._close(session_id, Cause.RELEASED, answer)
+            self._close(session_id, Cause.RELEASED, on_reply)
 
     def sweep(self) -> None:
         """Close the sessions of timed-out workers."""
@@ -307,23 +307,23 @@ class WorkerHandlers(Component):
         if session_id not in self._registering:
             self._propose(ChangeCapacity(session_id, 0), ignore_reply)
 
-    def _close(self, session_id: bytes, cause: Cause, answer: ReplyCallback) -> None:
+    def _close(self, session_id: bytes, cause: Cause, on_reply: ReplyCallback) -> None:
         def closed(reply: Reply | TqError) -> None:
             if isinstance(reply, TqError):
                 self._registry.cancel_close(session_id)
             else:
                 self._registry.remove(session_id)
-            answer(reply)
+            on_reply(reply)
 
         self._propose(CloseSession(session_id, int(cause)), closed)
 
-    def _propose(self, command: Command, answer: ReplyCallback) -> None:
-        self._proposer.add(command, answer)
+    def _propose(self, command: Command, on_reply: ReplyCallback) -> None:
+        self._proposer.add(command, on_reply)
 
-    def _session_of(self, peer: Peer, answer: ReplyCallback) -> bytes | None:
+    def _session_of(self, peer: Peer, on_reply: ReplyCallback) -> bytes | None:
         session_id = self._registry.session_of(peer)
         if session_id is None:
-            answer(not_registered_error())
+            on_reply(not_registered_error())
         return session_id
 
 

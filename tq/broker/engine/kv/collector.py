@@ -83,8 +83,8 @@ class Collector:
             self._finish()
         for command in step.commands:
             is_last = command is step.commands[-1]
-            answer = partial(self._on_applied, step.is_full) if is_last else ignore_reply
-            self._proposer.add(command, answer, tasks=1 + len(command.fields))
+            on_reply = partial(self._on_applied, step.is_full) if is_last else ignore_reply
+            self._proposer.add(command, on_reply, tasks=1 + len(command.fields))
 
     def _on_applied(self, is_full: bool, reply: Reply | TqError) -> None:
         if is_full and not isinstance(reply, TqError):

@@ -79,15 +79,15 @@ class KvHandlers(Component):
             dropped_messages=topics.dropped,
         )
 
-    def _put(self, peer: Peer, request: KvPut, answer: ReplyCallback) -> None:
-        self._proposer.add(PutField(*request), answer, size=len(request.value))
+    def _put(self, peer: Peer, request: KvPut, on_reply: ReplyCallback) -> None:
+        self._proposer.add(PutField(*request), on_reply, size=len(request.value))
 
-    def _delete(self, peer: Peer, request: KvDelete, answer: ReplyCallback) -> None:
-        self._proposer.add(DeleteField(*request), answer)
+    def _delete(self, peer: Peer, request: KvDelete, on_reply: ReplyCallback) -> None:
+        self._proposer.add(DeleteField(*request), on_reply)
 
-    def _get(self, peer: Peer, request: KvGet, answer: ReplyCallback) -> None:
+    def _get(self, peer: Peer, request: KvGet, on_reply: ReplyCallback) -> None:
         def done(page: KvPage | Exception) -> None:
-            answer(as_error(page) if isinstance(page, Exception) else page)
+            on_reply(as_error(page) if isinstance(page, Exception) else page)
 
         self._reads.call(partial(self._read, request), done, peer)
 
@@ -96,9 +96,9 @@ class KvHandlers(Component):
         self._reads.count_bytes(sum(len(item.value) for item in page.items))
         return page
 
-    def _watch(self, peer: Peer, request: KvWatch, answer: ReplyCallback) -> None:
-        answer(self._watches.keys.add(peer, request.keys) or Done())
+    def _watch(self, peer: Peer, request: KvWatch, on_reply: ReplyCallback) -> None:
+        on_reply(self._watches.keys.add(peer, request.keys) or Done())
 
-    def _unwatch(self, peer: Peer, request: KvUnwatch, answer: ReplyCallback) -> None:
+    def _unwatch(self, peer: Peer, request: KvUnwatch, on_reply: ReplyCallback) -> None:
         self._watches.remove(peer, request.keys)
-        answer(Done())
+        on_reply(Done())

@@ -219,17 +219,17 @@ class DeadLetterGrouper:
         self._waiting: dict[GroupDeadLetters, list[ReplyCallback]] = {}
         self._full_scan: _FullScan | None = None
 
-    def get_groups(self, peer: Peer, request: GroupDeadLetters, answer: ReplyCallback) -> None:
+    def get_groups(self, peer: Peer, request: GroupDeadLetters, on_reply: ReplyCallback) -> None:
         """Reply from the cache or start a scan, which concurrent identical requests share."""
         cached = self._cache.get(request)
         is_fresh = cached is not None and self._elapsed_ms() < cached.until_ms
         if cached is not None and (is_fresh or cached.is_full_scan):
             if not is_fresh:
                 self._start_full_scan(request)
-            answer(self._with_current_total(request, cached.reply))
+            on_reply(self._with_current_total(request, cached.reply))
             return
         waiting = self._waiting.setdefault(request, [])
-        waiting.append(answer)
+        waiting.append(on_reply)
         if len(waiting) == 1:
             self._scan_newest(peer, request)
 
@@ -264,8 +264,8 @@ class DeadLetterGrouper:
         self._rows.walk(kinds, 0, take, peer)
 
     def _reply_all(self, request: GroupDeadLetters, reply: DeadLetters | TqError) -> None:
-        for answer in self._waiting.pop(request):
-            answer(reply)
+        for on_reply in self._waiting.pop(request):
+            on_reply(reply)
 
     def _cache_reply(
         self, request: GroupDeadLetters, reply: DeadLetters, took_ms: int, *, is_full_scan: bool

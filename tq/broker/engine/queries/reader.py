@@ -54,14 +54,14 @@ class TaskReader(Component):
     def handlers(self) -> HandlerTable:
         return {GetTask: self.get, Watch: self.watch, ListTasks: self.page}
 
-    def get(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
+    def get(self, peer: Peer, request: GetTask, on_reply: ReplyCallback) -> None:
         task = self._state.live_tasks.get(request.task_id)
         if task is not None and request.wait_ms:
-            self._long_polls.add(peer, request, answer)
+            self._long_polls.add(peer, request, on_reply)
         else:
-            self._get_now(peer, request, answer)
+            self._get_now(peer, request, on_reply)
 
-    def _get_now(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
+    def _get_now(self, peer: Peer, request: GetTask, on_reply: ReplyCallback) -> None:
         task_id, with_payload, with_result = request.task_id, request.with_payload, request.with_result
         task = self._state.live_tasks.get(task_id)
         if task is None:
@@ -71,7 +71,7 @@ class TaskReader(Component):
                 ),
                 peer,
                 task_id,
-                answer,
+                on_reply,
             )
             return
         view, seq = live_view(self._machine, task, self._progress(task)), task.seq
@@ -80,7 +80,7 @@ class TaskReader(Component):
             lambda: self._views.complete(view, seq, whole=True, with_payload=with_payload, member=member),
             peer,
             task_id,
-            answer,
+            on_reply,
         )
 
     def stop(self) -> None:
@@ -94,15 +94,15 @@ class TaskReader(Component):
         self._finished_sender.release(peer)
 
     def _read(
-        self, job: Callable[[], TaskView | None], peer: Peer, task_id: bytes, answer: ReplyCallback
+        self, job: Callable[[], TaskView | None], peer: Peer, task_id: bytes, on_reply: ReplyCallback
     ) -> None:
         def read(result: TaskView | None | Exception) -> None:
             if result is None:
-                answer(
+                on_reply(
                     TaskNotFound(f"no task {to_text(task_id)}; it was never submitted, or it has been purged")
                 )
             else:
-                answer(_as_reply(result))
+                on_reply(_as_reply(result))
 
         self._reads.call(job, read, peer)
 
@@ -115,7 +115,7 @@ class TaskReader(Component):
 
     # ------------------------------------------------------------ watching
 
-    def watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
+    def watch(self, peer: Peer, request: Watch, on_reply: ReplyCallback) -> None:
         tasks = self._state.live_tasks
         not_live = []
         for task_id in request.task_ids:
@@ -124,9 +124,9 @@ class TaskReader(Component):
             else:
                 not_live.append(task_id)
         if not_live:
-            self._finished_sender.reply_to_watch(peer, not_live, answer)
+            self._finished_sender.reply_to_watch(peer, not_live, on_reply)
         else:
-            answer(Watching())
+            on_reply(Watching())
 
     def on_applied(self, outcome: ApplyResult) -> None:
         """Notify the waiters of tasks that this entry finished. The read is queued after its writes."""
@@ -173,26 +173,26 @@ class TaskReader(Component):
 
     # ------------------------------------------------------------ lists
 
-    def page(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
+    def page(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
         if request.fingerprint:
-            self._page_of_group(peer, request, answer)
+            self._page_of_group(peer, request, on_reply)
             return
 
         def found(page: IndexPage | Exception) -> None:
             if isinstance(page, Exception):
-                answer(as_error(page))
+                on_reply(as_error(page))
             else:
-                self._reply_with_page(peer, request, page.total, page.rows, page.next_cursor, answer)
+                self._reply_with_page(peer, request, page.total, page.rows, page.next_cursor, on_reply)
 
         PageSearch(self._store, self._reads, self._state, request).run(found, peer)
 
-    def _page_of_group(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
+    def _page_of_group(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
         def found(result: GroupPage | TqError) -> None:
             if isinstance(result, TqError):
-                answer(result)
+                on_reply(result)
             else:
                 rows, next_cursor, total = result
-                self._reply_with_page(peer, request, total, rows, next_cursor, answer)
+                self._reply_with_page(peer, request, total, rows, next_cursor, on_reply)
 
         chosen = GroupDeadLetters(request.task_type, request.queue)
         limit, cursor = request.limit, request.cursor
@@ -205,7 +205,7 @@ class TaskReader(Component):
         total: int,
         rows: list[tuple[int, bytes]],
         next_cursor: int,
-        answer: ReplyCallback,
+        on_reply: ReplyCallback,
     ) -> None:
         with_result = request.with_result
         tasks = self._state.live_tasks
@@ -218,7 +218,7 @@ class TaskReader(Component):
         arguments = PageArguments() if request.with_arguments else None
         if arguments is None and len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
             # Nothing is needed from the store.
-            answer(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
+            on_reply(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
             return
 
         def complete() -> list[TaskView]:
@@ -238,9 +238,9 @@ class TaskReader(Component):
 
         def read(result: list[TaskView] | Exception) -> None:
             if isinstance(result, Exception):
-                answer(as_error(result))
+                on_reply(as_error(result))
                 return
-            answer(TaskPage(tuple(result), total, request.limit, request.offset, next_cursor))
+            on_reply(TaskPage(tuple(result), total, request.limit, request.offset, next_cursor))
 
         self._reads.call(complete, read, peer)
 

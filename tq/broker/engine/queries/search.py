@@ -67,20 +67,20 @@ class TaskSearcher(Component):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
 
-    def _search(self, peer: Peer, request: SearchTasks, answer: ReplyCallback) -> None:
+    def _search(self, peer: Peer, request: SearchTasks, on_reply: ReplyCallback) -> None:
         def ended(task: asyncio.Task[SearchPage]) -> None:
             self._running.remove(task)
             if task.cancelled():
-                answer(BrokerUnavailable(STOPPING))
+                on_reply(BrokerUnavailable(STOPPING))
             else:
                 error = task.exception()
-                answer(as_error(error) if isinstance(error, Exception) else task.result())
+                on_reply(as_error(error) if isinstance(error, Exception) else task.result())
 
         if 0 < request.until_ms <= request.since_ms:
-            answer(BadRequest("the time range is empty: since must be earlier than until"))
+            on_reply(BadRequest("the time range is empty: since must be earlier than until"))
         elif len(self._running) >= SEARCHES_MAX:
             text = f"{SEARCHES_MAX} searches are already running; try again"
-            answer(BrokerUnavailable(text, retry_after_ms=BUSY_RETRY_MS))
+            on_reply(BrokerUnavailable(text, retry_after_ms=BUSY_RETRY_MS))
         else:
             task = asyncio.create_task(self._new_scan(request).run())
             self._running.add(task)

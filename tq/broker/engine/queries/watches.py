@@ -27,7 +27,7 @@ from tq.task import TaskView
 
 class _Poll(NamedTuple):
     request: GetTask
-    answer: ReplyCallback
+    on_reply: ReplyCallback
     timer: TimerHandle
     unregister: Callable[[], None]
 
@@ -51,25 +51,25 @@ class LongPolls:
         self._reply_now = reply_now
         self._open: dict[Peer, dict[object, _Poll]] = {}
 
-    def add(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
+    def add(self, peer: Peer, request: GetTask, on_reply: ReplyCallback) -> None:
         """Reply when the task finishes or `wait_ms` elapses."""
         key = object()
         unregister = self._waiters.add_callback(request.task_id, partial(self._on_finished, peer, key))
         timer = self._loop.call_later(request.wait_ms / 1000, self._end, peer, key)
-        self._open.setdefault(peer, {})[key] = _Poll(request, answer, timer, unregister)
+        self._open.setdefault(peer, {})[key] = _Poll(request, on_reply, timer, unregister)
 
     def end_all(self) -> None:
         """Reply to every poll with its task's current state."""
         for peer in list(self._open):
             for wait in self._open.pop(peer).values():
                 wait.close()
-                self._reply_now(peer, wait.request, wait.answer)
+                self._reply_now(peer, wait.request, wait.on_reply)
 
     def release(self, peer: Peer) -> None:
         """Fail a disconnected peer's polls without reading their tasks."""
         for wait in self._open.pop(peer, {}).values():
             wait.close()
-            wait.answer(BrokerUnavailable("the client disconnected"))
+            wait.on_reply(BrokerUnavailable("the client disconnected"))
 
     def _on_finished(self, peer: Peer, key: object) -> None:
         """Complete the poll, unless the task was retried before this notification."""
@@ -91,7 +91,7 @@ class LongPolls:
         if not waits:
             del self._open[peer]
         wait.close()
-        self._reply_now(peer, wait.request, wait.answer)
+        self._reply_now(peer, wait.request, wait.on_reply)
 
 
 CHUNK_BYTES = 2 * 1024 * 1024
@@ -130,17 +130,17 @@ class FinishedTaskSender:
         # Unsent task ids per peer, in order. A missing entry means that the peer has disconnected.
         self._unsent: dict[Peer, dict[bytes, None]] = {}
 
-    def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], answer: ReplyCallback) -> None:
+    def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], on_reply: ReplyCallback) -> None:
         """task_ids: the watched ids that are not live."""
         self._unsent.setdefault(peer, {})
 
         def found(result: _FirstChunk | Exception) -> None:
             if isinstance(result, Exception):
-                answer(as_error(result))
+                on_reply(as_error(result))
                 return
             ended = tuple(view for view in result.views.values() if view is not None)
             missing = [task_id for task_id, view in result.views.items() if view is None]
-            answer(Watching(ended, tuple(self._unknown(peer, (*missing, *result.missing)))))
+            on_reply(Watching(ended, tuple(self._unknown(peer, (*missing, *result.missing)))))
             self._enqueue(peer, dict.fromkeys(result.later))
 
         self._reads.call(lambda: self._first(task_ids), found, peer)

@@ -73,7 +73,7 @@ class HealthReporter(Component):
 
     def handlers(self) -> HandlerTable:
         return {
-            Ping: lambda peer, request, answer: answer(Done()),
+            Ping: lambda peer, request, on_reply: on_reply(Done()),
             GetHealth: self.health,
             GetCluster: self.cluster,
             AddNode: self.change_cluster,
@@ -81,7 +81,7 @@ class HealthReporter(Component):
             TransferLeadership: self.change_cluster,
         }
 
-    def health(self, peer: Peer, request: GetHealth, answer: ReplyCallback) -> None:
+    def health(self, peer: Peer, request: GetHealth, on_reply: ReplyCallback) -> None:
         health, leader = self._health(), self._cluster.leader
         health = health._replace(problems=(*health.problems, *self._cluster.problems))
         if not leader:
@@ -89,9 +89,9 @@ class HealthReporter(Component):
             health = health.degraded(waits, *self._cluster.no_leader_reasons)._replace(takes_tasks=False)
         if missing := self._cluster.missing_nodes:
             health = health.degraded(*missing)._replace(is_only_missing_nodes=health.passes)
-        answer(health._replace(leader=leader))
+        on_reply(health._replace(leader=leader))
 
-    def cluster(self, peer: Peer, request: GetCluster, answer: ReplyCallback) -> None:
+    def cluster(self, peer: Peer, request: GetCluster, on_reply: ReplyCallback) -> None:
         last = self._log.last_index
         member = Member(
             self._node_id,
@@ -106,9 +106,9 @@ class HealthReporter(Component):
             cluster_version=self._state.version,
             max_cluster_version=self._max_version,
         )
-        answer(Cluster((member,), self._node_id))
+        on_reply(Cluster((member,), self._node_id))
 
     def change_cluster(
-        self, peer: Peer, request: AddNode | RemoveNode | TransferLeadership, answer: ReplyCallback
+        self, peer: Peer, request: AddNode | RemoveNode | TransferLeadership, on_reply: ReplyCallback
     ) -> None:
-        answer(Unsupported("this broker is not part of a cluster: raft.enabled is off"))
+        on_reply(Unsupported("this broker is not part of a cluster: raft.enabled is off"))

@@ -37,7 +37,7 @@ class Declarations:
         """Whether a connected worker declares the schedule."""
         return name in self._wanted()
 
-    def declare(self, request: DeclareSchedules, answer: ReplyCallback) -> None:
+    def declare(self, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
         """Record a worker's schedules, and answer once those that differ are stored."""
         wanted = {spec.name: spec for spec in request.schedules}
         if request.session_id in self._sessions:
@@ -45,7 +45,7 @@ class Declarations:
             wanted = self._wanted()
             # A retirement may be in flight, so compare again later.
             self._check_at_ms = self._check_at_ms or self._now_ms() + SETTLE_MS
-        self._propose(self._puts(wanted[spec.name] for spec in request.schedules), answer)
+        self._propose(self._puts(wanted[spec.name] for spec in request.schedules), on_reply)
 
     def sweep(self) -> None:
         """The leader's periodic job. It reads the schedules only after the set of workers has changed."""
@@ -83,16 +83,16 @@ class Declarations:
             if (found := self._table.find(spec.name)) is None or not found.is_declared or found.spec != spec
         ]
 
-    def _propose(self, commands: list[PutSchedule | RetireSchedule], answer: ReplyCallback) -> None:
+    def _propose(self, commands: list[PutSchedule | RetireSchedule], on_reply: ReplyCallback) -> None:
         """Answer with the first error, or Done."""
         replies: list[Reply | TqError] = []
 
-        def answered(reply: Reply | TqError) -> None:
+        def on_applied(reply: Reply | TqError) -> None:
             replies.append(reply)
             if len(replies) == len(commands):
-                answer(next((each for each in replies if isinstance(each, TqError)), Done()))
+                on_reply(next((each for each in replies if isinstance(each, TqError)), Done()))
 
         if not commands:
-            answer(Done())
+            on_reply(Done())
         for command in commands:
-            self._proposer.add(command, answered)
+            self._proposer.add(command, on_applied)

@@ -101,7 +101,7 @@ class ScheduleTimers:
             if command is not None:
                 commands[command.name] = command
 
-        def answered(name: str, reply: Reply | TqError) -> None:
+        def on_applied(name: str, reply: Reply | TqError) -> None:
             command = commands.pop(name)
             if isinstance(reply, Changed):
                 self.submitted += reply.done
@@ -115,7 +115,7 @@ class ScheduleTimers:
             done()
         for name, command in list(commands.items()):
             count = _size(command)
-            self._proposer.add(command, partial(answered, name), tasks=count, new=count)
+            self._proposer.add(command, partial(on_applied, name), tasks=count, new=count)
 
     def _plan(self, schedule: Schedule, now_ms: int) -> FireSchedule | RemoveSchedule | None:
         """Return the schedule's command, or set its timer again."""

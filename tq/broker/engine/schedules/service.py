@@ -101,52 +101,52 @@ class ScheduleService(Component):
             self._timers.skipped,
         )
 
-    def _set(self, peer: Peer, request: SetSchedule, answer: ReplyCallback) -> None:
+    def _set(self, peer: Peer, request: SetSchedule, on_reply: ReplyCallback) -> None:
         try:
             spec = check_schedule(request.schedule)
         except (BadRequest, PayloadTooLarge) as error:
-            answer(error)
+            on_reply(error)
         else:
             command = PutSchedule(spec, is_declared=False)
-            self._proposer.add(command, partial(self._show, spec.name, answer), size=len(spec.task.payload))
+            self._proposer.add(command, partial(self._show, spec.name, on_reply), size=len(spec.task.payload))
 
-    def _declare(self, peer: Peer, request: DeclareSchedules, answer: ReplyCallback) -> None:
+    def _declare(self, peer: Peer, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
         try:
             specs = tuple(map(check_schedule, request.schedules))
         except (BadRequest, PayloadTooLarge) as error:
-            answer(error)
+            on_reply(error)
         else:
-            self._declarations.declare(request._replace(schedules=specs), answer)
+            self._declarations.declare(request._replace(schedules=specs), on_reply)
 
-    def _pause(self, peer: Peer, request: PauseSchedule, answer: ReplyCallback) -> None:
-        self._proposer.add(SetSchedulePause(*request), partial(self._show, request.name, answer))
+    def _pause(self, peer: Peer, request: PauseSchedule, on_reply: ReplyCallback) -> None:
+        self._proposer.add(SetSchedulePause(*request), partial(self._show, request.name, on_reply))
 
-    def _trigger(self, peer: Peer, request: TriggerSchedule, answer: ReplyCallback) -> None:
+    def _trigger(self, peer: Peer, request: TriggerSchedule, on_reply: ReplyCallback) -> None:
         if self._is_full() and not self._task_state(request.task_id):
             text = "too many tasks are waiting; add workers or raise broker.queue_depth_threshold"
-            answer(QueueFull(text, retry_after_ms=RETRY_MS))
+            on_reply(QueueFull(text, retry_after_ms=RETRY_MS))
         else:
-            self._proposer.add(RunSchedule(*request), answer, new=1)
+            self._proposer.add(RunSchedule(*request), on_reply, new=1)
 
-    def _delete(self, peer: Peer, request: DeleteSchedule, answer: ReplyCallback) -> None:
+    def _delete(self, peer: Peer, request: DeleteSchedule, on_reply: ReplyCallback) -> None:
         if self._declarations.is_declared(request.name):
-            answer(declared_in_code(request.name))
+            on_reply(declared_in_code(request.name))
         else:
-            self._proposer.add(RemoveSchedule(request.name), answer)
+            self._proposer.add(RemoveSchedule(request.name), on_reply)
 
-    def _list(self, peer: Peer, request: ListSchedules, answer: ReplyCallback) -> None:
+    def _list(self, peer: Peer, request: ListSchedules, on_reply: ReplyCallback) -> None:
         records = self._table.records
         visible = [name for name, each in records.items() if not each.retired_ms]
         names = nsmallest(request.limit + 1, (name for name in visible if name >= request.start))
         next_start = names.pop() if len(names) > request.limit else ""
-        answer(SchedulePage(tuple(self._view(records[name]) for name in names), len(visible), next_start))
+        on_reply(SchedulePage(tuple(self._view(records[name]) for name in names), len(visible), next_start))
 
-    def _show(self, name: str, answer: ReplyCallback, reply: Reply | TqError) -> None:
+    def _show(self, name: str, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
         if isinstance(reply, TqError):
-            answer(reply)
+            on_reply(reply)
         else:
             schedule = self._table.find(name)
-            answer(not_found(name) if schedule is None else self._view(schedule))
+            on_reply(not_found(name) if schedule is None else self._view(schedule))
 
     def _view(self, schedule: Schedule) -> ScheduleView:
         spec, next_run_ms = schedule.spec, 0

@@ -6,7 +6,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
-from tq.broker.machine.commands import AddNodes, AddSignal, RecordStep, WaitForStep
+from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, WaitForStep
 from tq.errors import BadRequest, TqError
 from tq.limits import BATCH_DEPENDENCIES_MAX
 from tq.messages import AwaitStep, SaveStep, Signal, SubmitWorkflow
@@ -27,33 +27,37 @@ class WorkflowHandlers(Component):
             Signal: self._signal,
         }
 
-    def _submit(self, peer: Peer, request: SubmitWorkflow, answer: ReplyCallback) -> None:
+    def _submit(self, peer: Peer, request: SubmitWorkflow, on_reply: ReplyCallback) -> None:
         nodes = request.nodes
         refusal = check_part(request)
         if refusal is not None:
-            answer(refusal)
+            on_reply(refusal)
             return
         # Refusing a later part would leave the earlier ones to fill the queue.
         if self._limits.is_enabled and not request.offset:
-            admitted = self._limits.admit([node.task for node in nodes], answer)
+            admitted = self._limits.admit([node.task for node in nodes], on_reply)
             if isinstance(admitted, TqError):
-                answer(admitted)
+                on_reply(admitted)
                 return
-            answer = admitted
+            on_reply = admitted
         size = sum(map(node_bytes, nodes))
         dependencies = sum([len(node.task.dependencies) for node in nodes])
         self._proposer.add(
-            AddNodes(*request), answer, tasks=2 * len(nodes) + dependencies, size=size, new=len(nodes)
+            AddWorkflowPart(*request),
+            on_reply,
+            tasks=2 * len(nodes) + dependencies,
+            size=size,
+            new=len(nodes),
         )
 
-    def _save(self, peer: Peer, request: SaveStep, answer: ReplyCallback) -> None:
-        self._proposer.add(RecordStep(*request), answer, size=len(request.value))
+    def _save(self, peer: Peer, request: SaveStep, on_reply: ReplyCallback) -> None:
+        self._proposer.add(RecordStep(*request), on_reply, size=len(request.value))
 
-    def _await(self, peer: Peer, request: AwaitStep, answer: ReplyCallback) -> None:
-        self._proposer.add(WaitForStep(*request), answer)
+    def _await(self, peer: Peer, request: AwaitStep, on_reply: ReplyCallback) -> None:
+        self._proposer.add(WaitForStep(*request), on_reply)
 
-    def _signal(self, peer: Peer, request: Signal, answer: ReplyCallback) -> None:
-        self._proposer.add(AddSignal(*request), answer, size=len(request.value))
+    def _signal(self, peer: Peer, request: Signal, on_reply: ReplyCallback) -> None:
+        self._proposer.add(AddSignal(*request), on_reply, size=len(request.value))
 
 
 def check_part(request: SubmitWorkflow) -> TqError | None:

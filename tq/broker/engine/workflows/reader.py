@@ -42,14 +42,14 @@ class WorkflowReader(Component):
 
     # ------------------------------------------------------------ trees
 
-    def _get(self, peer: Peer, request: GetWorkflow, answer: ReplyCallback) -> None:
+    def _get(self, peer: Peer, request: GetWorkflow, on_reply: ReplyCallback) -> None:
         task = self._find(request.task_id)
         if task is None:
-            answer(_not_found(request.task_id))
+            on_reply(_not_found(request.task_id))
             return
         member = _member(task)
         nodes = self._walk(request.task_id, task, request.offset, request.members_max, request.nodes_max)
-        answer(WorkflowTree(tuple(nodes), member.parent_id or None if member is not None else None))
+        on_reply(WorkflowTree(tuple(nodes), member.parent_id or None if member is not None else None))
 
     def _walk(
         self, task_id: bytes, task: LiveTask | EndedRecord, offset: int, members_max: int, nodes_max: int
@@ -106,22 +106,22 @@ class WorkflowReader(Component):
 
     # ------------------------------------------------------------ steps
 
-    def _list_steps(self, peer: Peer, request: ListSteps, answer: ReplyCallback) -> None:
+    def _list_steps(self, peer: Peer, request: ListSteps, on_reply: ReplyCallback) -> None:
         task = self._find(request.task_id)
         if task is None:
-            answer(_not_found(request.task_id))
+            on_reply(_not_found(request.task_id))
         else:
-            answer(self._page(task, request.offset, request.value_bytes_max))
+            on_reply(self._page(task, request.offset, request.value_bytes_max))
 
-    def _load_steps(self, peer: Peer, request: LoadSteps, answer: ReplyCallback) -> None:
+    def _load_steps(self, peer: Peer, request: LoadSteps, on_reply: ReplyCallback) -> None:
         task = find_leased(self._state, request.task_id, request.token)
         if isinstance(task, TqError):
-            answer(task)
+            on_reply(task)
             return
         page = self._page(task, request.offset, PAYLOAD_BYTES_MAX)
         # The task must ask for a signal that came early, so that the broker knows it has been received.
         steps = [step if step.is_awaited else step._replace(state=WAITING, value=None) for step in page.steps]
-        answer(page._replace(steps=tuple(steps)))
+        on_reply(page._replace(steps=tuple(steps)))
 
     def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
         owner = self._owner(task)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tq.broker.machine.commands import AddNodes
+from tq.broker.machine.commands import AddWorkflowPart
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.handlers.submit import add_task, check_kind_limit
 from tq.broker.machine.records import LiveTask, Member
@@ -40,7 +40,7 @@ class _Caller(NamedTuple):
     owner: Durable
 
 
-def add_nodes(state: MachineState, command: AddNodes) -> TaskRef | TqError:
+def add_nodes(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqError:
     reply = _add_part(state, command)
     if isinstance(reply, TqError) or reply.task_id != command.workflow_id:
         task = state.live_tasks.get(command.workflow_id)
@@ -49,7 +49,7 @@ def add_nodes(state: MachineState, command: AddNodes) -> TaskRef | TqError:
     return reply
 
 
-def _add_part(state: MachineState, command: AddNodes) -> TaskRef | TqError:
+def _add_part(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqError:
     workflow_id, nodes, offset, total, ref = command
     caller = None if ref is None else _find_caller(state, ref)
     if isinstance(caller, TaskRef | TqError):
@@ -245,4 +245,4 @@ def _add_call(state: MachineState, caller: _Caller, child: Child) -> None:
     _open_call(state, owner, ref, number)
 
 
-HANDLERS: CommandHandlers = {AddNodes: add_nodes}
+HANDLERS: CommandHandlers = {AddWorkflowPart: add_nodes}

@@ -152,7 +152,7 @@ class ClusterMember:
             storage.directory,
             loop,
             checkpoint=hooks.checkpoint,
-            link=journal.entry_id,
+            entry_id_at=journal.entry_id,
             members=lambda index: self.log.members_as_of(index),
             restart=hooks.restart,
             on_fatal=hooks.on_fatal,
@@ -184,7 +184,7 @@ class ClusterMember:
             self.snapshots,
             hooks.on_fatal,
             clock=lambda: clock.monotonic_ns() / 1e9,
-            chance=SystemRandom().random,
+            rng=SystemRandom().random,
             times=raft_timeouts(raft),
             address_of=self.transport.client_address,
             on_role=self._role_changed,
@@ -485,5 +485,5 @@ def raft_timeouts(raft: RaftSection) -> RaftTimeouts:
     )
 
 
-def _reject_live_install(link: EntryId) -> None:
+def _reject_live_install(entry_id: EntryId) -> None:
     raise AssertionError("a snapshot of the store is installed by a restart")

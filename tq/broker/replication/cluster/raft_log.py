@@ -166,7 +166,7 @@ class RaftLog:
         on_fatal: OnFatal,
         *,
         clock: Monotonic,
-        chance: Rng,
+        rng: Rng,
         times: RaftTimeouts,
         address_of: Callable[[str], str],
         on_role: Callable[[str, str, int], None],
@@ -192,7 +192,7 @@ class RaftLog:
         self._on_role = on_role
         self._notifier = ChangeNotifier(identity.configuration, on_lead=on_lead, on_members=on_members)
         self._on_installed = on_installed
-        link, members = installed if installed is not None else (None, b"")
+        entry_id, members = installed if installed is not None else (None, b"")
         self._make_core = partial(
             RaftCore,
             identity.node_id,
@@ -202,9 +202,9 @@ class RaftLog:
             snapshots,
             self,
             clock=clock,
-            chance=chance,
+            rng=rng,
             times=times,
-            installed=link,
+            installed=entry_id,
             installed_members=members,
             fetch=self._fetch,
             disk=identity.disk,
@@ -388,8 +388,8 @@ class RaftLog:
             self._in_flight, self._in_flight_data = None, b""
         self._on_commit(index, data)
 
-    def on_installed(self, link: EntryId) -> None:
-        self._on_installed(link)
+    def on_installed(self, entry_id: EntryId) -> None:
+        self._on_installed(entry_id)
 
     def on_role(self, role: str, leader: str, term: int) -> None:
         self._on_role(role, leader, term)

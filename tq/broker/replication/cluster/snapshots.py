@@ -119,7 +119,7 @@ class StoreSnapshots:
         loop: AbstractEventLoop,
         *,
         checkpoint: Callable[[str, Checkpointed], None],
-        link: Callable[[int], EntryId],
+        entry_id_at: Callable[[int], EntryId],
         members: Callable[[int], bytes],
         restart: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
@@ -130,7 +130,7 @@ class StoreSnapshots:
         """Manage the snapshots under the data directory.
 
         checkpoint(directory, done): copies the store and passes the copy's applied index to `done`.
-        link, members: return the EntryId and configuration at a retained index.
+        entry_id_at, members: return the EntryId and configuration at a retained index.
         restart: restarts the process once an installation is durable.
         wake_up: schedules a step of the core.
         elapsed_ns: a monotonic clock for `age_ms`.
@@ -138,7 +138,7 @@ class StoreSnapshots:
         self._root = directory / NAME
         self._loop = loop
         self._checkpoint = checkpoint
-        self._link = link
+        self._entry_id_at = entry_id_at
         self._members = members
         self._restart = restart
         self._on_fatal = on_fatal
@@ -177,8 +177,8 @@ class StoreSnapshots:
         if isinstance(result, Exception):
             self._on_fatal(result)
             return
-        link, members = self._link(result), self._members(result)
-        self._run(lambda: _describe(target, link, members), self._described)
+        entry_id, members = self._entry_id_at(result), self._members(result)
+        self._run(lambda: _describe(target, entry_id, members), self._described)
 
     def _described(self, made: _Checkpoint) -> None:
         self._is_making = False
@@ -336,7 +336,7 @@ def _held(incoming: Path, info: SnapshotInfo) -> int:
     return min(stream.stat().st_size, info.size) if stream.exists() else 0
 
 
-def _describe(target: Path, link: EntryId, members: bytes) -> _Checkpoint:
+def _describe(target: Path, entry_id: EntryId, members: bytes) -> _Checkpoint:
     """Read a checkpoint once, for its digest."""
     files = sorted(path for path in target.rglob("*") if path.is_file())
     names = [(str(path.relative_to(target)), path.stat().st_size) for path in files]
@@ -350,7 +350,7 @@ def _describe(target: Path, link: EntryId, members: bytes) -> _Checkpoint:
             while block := file.read(BLOCK_BYTES):
                 digest.update(block)
     size = pieces[-1].offset + pieces[-1].size
-    return _Checkpoint(SnapshotInfo(link, size, digest.digest(), members), header, pieces)
+    return _Checkpoint(SnapshotInfo(entry_id, size, digest.digest(), members), header, pieces)
 
 
 def _unpack(root: Path, info: SnapshotInfo) -> bool:
@@ -408,8 +408,8 @@ def _move_tail(stream: BinaryIO, start: int, size: int, path: Path) -> None:
 
 
 def _pack_info(info: SnapshotInfo) -> bytes:
-    link = info.entry_id
-    fields = [link.index, link.term, link.crc, info.size, info.digest.hex(), info.members.hex()]
+    entry_id = info.entry_id
+    fields = [entry_id.index, entry_id.term, entry_id.crc, info.size, info.digest.hex(), info.members.hex()]
     return json.dumps({"snapshot": fields, "crc32": zlib.crc32(repr(fields).encode())}).encode()
 
 

@@ -32,14 +32,14 @@ class EntryCache:
     def get(self, index: int) -> tuple[EntryId, bytes] | None:
         return self._held.get(index)
 
-    def add(self, link: EntryId, data: bytes, *, durable_index: int) -> None:
+    def add(self, entry_id: EntryId, data: bytes, *, durable_index: int) -> None:
         """Add an entry and evict old ones. Entries above durable_index exist only here and must stay."""
         held = self._held
-        held[link.index] = (link, data)
+        held[entry_id.index] = (entry_id, data)
         self._bytes += len(data)
         while len(held) > TAIL_ENTRIES_MAX or self._bytes > TAIL_BYTES_MAX:
             oldest = next(iter(held))
-            if oldest > durable_index or oldest == link.index:
+            if oldest > durable_index or oldest == entry_id.index:
                 break
             self._bytes -= len(held.pop(oldest)[1])
 
@@ -53,7 +53,7 @@ class EntryCache:
 class TrimMark(NamedTuple):
     """bytes_total: a running total of entry sizes, including this entry."""
 
-    link: EntryId
+    entry_id: EntryId
     bytes_total: int
 
 
@@ -65,19 +65,19 @@ class TrimMarks:
         self._base = TrimMark(EntryId(0, 0, 0), 0)
         self._last = self._base
 
-    def note(self, link: EntryId, data_bytes: int) -> None:
+    def note(self, entry_id: EntryId, data_bytes: int) -> None:
         """Record an appended entry."""
-        self._last = TrimMark(link, self._last.bytes_total + data_bytes)
+        self._last = TrimMark(entry_id, self._last.bytes_total + data_bytes)
         before = self._marks[-1] if self._marks else self._base
         if (
-            link.index - before.link.index >= MARK_ENTRIES
+            entry_id.index - before.entry_id.index >= MARK_ENTRIES
             or self._last.bytes_total - before.bytes_total >= MARK_BYTES
         ):
             self._marks.append(self._last)
 
     def cut_from(self, last: EntryId) -> None:
         """Record that the entries after `last` were truncated."""
-        while self._marks and self._marks[-1].link.index > last.index:
+        while self._marks and self._marks[-1].entry_id.index > last.index:
             self._marks.pop()
         # The truncated size is unknown. Still counting it only shortens the retained window slightly.
         self._last = TrimMark(last, self._last.bytes_total)
@@ -90,20 +90,20 @@ class TrimMarks:
         """Return the last entry to trim, at most `upto`, or None if there is too little to trim."""
         chosen = None
         for mark in self._marks:
-            leaves_entries = self._last.link.index - mark.link.index
+            leaves_entries = self._last.entry_id.index - mark.entry_id.index
             leaves_bytes = self._last.bytes_total - mark.bytes_total
-            if mark.link.index > upto or (
+            if mark.entry_id.index > upto or (
                 leaves_entries < TRAILING_ENTRIES and leaves_bytes < TRAILING_BYTES
             ):
                 break
             chosen = mark
         if chosen is None or not self._frees_enough(chosen):
             return None
-        while self._marks and self._marks[0].link.index <= chosen.link.index:
+        while self._marks and self._marks[0].entry_id.index <= chosen.entry_id.index:
             self._marks.popleft()
         self._base = chosen
-        return chosen.link
+        return chosen.entry_id
 
     def _frees_enough(self, mark: TrimMark) -> bool:
-        entries = mark.link.index - self._base.link.index
+        entries = mark.entry_id.index - self._base.entry_id.index
         return entries >= TRIM_ENTRIES_MIN or mark.bytes_total - self._base.bytes_total >= TRIM_BYTES_MIN

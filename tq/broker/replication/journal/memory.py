@@ -80,9 +80,9 @@ class MemoryJournal:
         return self._seen.members
 
     def append(self, term: int, data: bytes) -> int:
-        link, _ = pack_entry(self.last, term, data)
-        self._change(lambda image: image.entries.append((link, data)))
-        return link.index
+        entry_id, _ = pack_entry(self.last, term, data)
+        self._change(lambda image: image.entries.append((entry_id, data)))
+        return entry_id.index
 
     def truncate_from(self, index: int) -> None:
         if index < self.first_index:
@@ -98,11 +98,11 @@ class MemoryJournal:
         base = min(upto, self.last.index - self._trailing_entries)
         if base <= self._seen.base.index:
             return
-        link = self.entry_id(base)
+        entry_id = self.entry_id(base)
 
         def trim(image: _Image) -> None:
-            del image.entries[: link.index - image.base.index]
-            image.base = link
+            del image.entries[: entry_id.index - image.base.index]
+            image.base = entry_id
 
         self._change(trim)
 
@@ -132,11 +132,11 @@ class MemoryJournal:
         self._change(set_members)
 
     def control_entries(self) -> list[tuple[int, bytes]]:
-        return [(link.index, data) for link, data in self._seen.entries if data[:1] == CONTROL]
+        return [(entry_id.index, data) for entry_id, data in self._seen.entries if data[:1] == CONTROL]
 
     def entry(self, index: int) -> Entry:
-        link, data = self._held(index)
-        return Entry(index, link.term, data)
+        entry_id, data = self._held(index)
+        return Entry(index, entry_id.term, data)
 
     def entry_id(self, index: int) -> EntryId:
         return self._seen.base if index == self._seen.base.index else self._held(index)[0]
@@ -149,11 +149,11 @@ class MemoryJournal:
             return None
         found: list[tuple[int, bytes]] = []
         bytes_left = bytes_max
-        for link, data in self._seen.entries[previous - self._seen.base.index :][:entries_max]:
+        for entry_id, data in self._seen.entries[previous - self._seen.base.index :][:entries_max]:
             bytes_left -= len(data)
             if found and bytes_left < 0:
                 break
-            found.append((link.term, data))
+            found.append((entry_id.term, data))
         return LogSlice(self.entry_id(previous), tuple(found))
 
     def sync(self) -> None:

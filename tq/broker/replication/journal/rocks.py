@@ -59,7 +59,7 @@ MEMBERS_KEY = b"members"
 class _Put(NamedTuple):
     """A new entry."""
 
-    link: EntryId
+    entry_id: EntryId
     record: bytes
 
 
@@ -179,13 +179,13 @@ class Journal:
 
     def append(self, term: int, data: bytes) -> int:
         """Add one entry and return its index. Durable after the next sync."""
-        link, record = pack_entry(self._last, term, data)
-        self._last = link
-        self._changes.append(_Put(link, record))
-        self._marks.note(link, len(data))
+        entry_id, record = pack_entry(self._last, term, data)
+        self._last = entry_id
+        self._changes.append(_Put(entry_id, record))
+        self._marks.note(entry_id, len(data))
         cuts, durable_index = self._durable
-        self._tail.add(link, data, durable_index=durable_index if cuts == self._cuts else 0)
-        return link.index
+        self._tail.add(entry_id, data, durable_index=durable_index if cuts == self._cuts else 0)
+        return entry_id.index
 
     def truncate_from(self, index: int) -> None:
         """Delete entry `index` and all later ones. Raises ValueError below first_index."""
@@ -194,7 +194,7 @@ class Journal:
             return
         if index < self.first_index:
             raise ValueError(f"entry {index} was trimmed away: the journal begins at {self.first_index}")
-        self._last = self._link(index - 1)
+        self._last = self._read_entry_id(index - 1)
         self._cuts += 1
         self._tail.cut_from(index, stop)
         self._marks.cut_from(self._last)
@@ -241,13 +241,13 @@ class Journal:
         """Return a retained entry, from the cache or the disk. Raises StoreDamaged."""
         held = self._tail.get(index)
         if held is not None:
-            link, data = held
-            return Entry(index, link.term, data)
+            entry_id, data = held
+            return Entry(index, entry_id.term, data)
         return self._look_up(index)[1]
 
     def entry_id(self, index: int) -> EntryId:
         """Accepts a retained index or that of `base`. Raises StoreDamaged."""
-        return self._last if index == self._last.index else self._link(index)
+        return self._last if index == self._last.index else self._read_entry_id(index)
 
     def is_cached(self, index: int) -> bool:
         """Whether `entry` gives this one from memory."""
@@ -259,8 +259,8 @@ class Journal:
         if previous < base.index:
             return None
         found = self.read(previous + 1, entries_max=entries_max, bytes_max=bytes_max)
-        link = base if previous == base.index else self._link(previous)
-        return LogSlice(link, tuple((entry.term, entry.data) for entry in found))
+        entry_id = base if previous == base.index else self._read_entry_id(previous)
+        return LogSlice(entry_id, tuple((entry.term, entry.data) for entry in found))
 
     def read(self, start: int, *, entries_max: int, bytes_max: int) -> list[Entry]:
         """Entries from `start` on, as many as fit and at least one if there is one; only what was written.
@@ -327,7 +327,7 @@ class Journal:
         while changes:
             change = changes.popleft()
             if isinstance(change, _Put):
-                last = change.link
+                last = change.entry_id
                 batch.put(entry_key(last.index), change.record, entries)
             elif isinstance(change, _Delete):
                 last = change.last
@@ -347,7 +347,7 @@ class Journal:
             raise StoreDamaged(f"{self._database.path} is corrupt: entry {index} is missing")
         return unpack_entry(record, None, index)
 
-    def _link(self, index: int) -> EntryId:
+    def _read_entry_id(self, index: int) -> EntryId:
         if index == self._state.base.index:
             return self._state.base
         held = self._tail.get(index)
@@ -370,13 +370,13 @@ class Journal:
         self._marks.reset(self._state.base)
         self._last = found = self._state.base
         rows = self._database.scan(self._database.families[ENTRIES], entry_key(self.first_index))
-        for link, entry in verified_entries(rows, self._state.base):
-            self._last = link
-            self._marks.note(link, len(entry.data))
+        for entry_id, entry in verified_entries(rows, self._state.base):
+            self._last = entry_id
+            self._marks.note(entry_id, len(entry.data))
             if entry.data[:1] == CONTROL:
-                self._controls.append((link.index, entry.data))
-            if link.index == note.last.index:
-                found = link
+                self._controls.append((entry_id.index, entry.data))
+            if entry_id.index == note.last.index:
+                found = entry_id
         check_sync_point(note, self._state, found, self._last)
         self._written = SyncPoint(self._last, self._state.version)
         self._durable = (0, self._last.index)

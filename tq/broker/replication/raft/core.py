@@ -80,7 +80,7 @@ class RaftCore:
         listener: RaftListener,
         *,
         clock: Monotonic,
-        chance: Rng,
+        rng: Rng,
         times: RaftTimeouts,
         applied: int = 0,
         installed: EntryId | None = None,
@@ -126,7 +126,7 @@ class RaftCore:
             self._replica.view,
             self,
             clock=clock,
-            chance=chance,
+            rng=rng,
             times=times,
             applied=applied,
         )
@@ -138,7 +138,7 @@ class RaftCore:
             voters=lambda: self._membership.current.voters,
             may_lead=self.trust.may_lead,
             clock=clock,
-            chance=chance,
+            rng=rng,
             times=times,
         )
         self._build_components(node_id, journal, snapshots, times, fetch)
@@ -389,14 +389,14 @@ class RaftCore:
         self._snapshots_in.ended(peer, info, is_installed)
         if not is_installed:
             return
-        link = info.entry_id
-        assert link.index > self._raft.commit_index, "a snapshot of what is committed already"
-        self._replica.reset(link, info.members)
-        self._raft.installed(link.index)
+        entry_id = info.entry_id
+        assert entry_id.index > self._raft.commit_index, "a snapshot of what is committed already"
+        self._replica.reset(entry_id, info.members)
+        self._raft.installed(entry_id.index)
         self._outbox.drop_commits()
-        self._requests.proposals.skipped(link.index)
-        self._listener.on_installed(link)
-        self._inbound.acknowledge_installed(peer, link.index)
+        self._requests.proposals.skipped(entry_id.index)
+        self._listener.on_installed(entry_id)
+        self._inbound.acknowledge_installed(peer, entry_id.index)
 
     # ------------------------------------------------------------ internals
 

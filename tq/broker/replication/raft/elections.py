@@ -41,7 +41,7 @@ class Elections:
         voters: Callable[[], tuple[str, ...]],
         may_lead: Callable[[], bool],
         clock: Monotonic,
-        chance: Rng,
+        rng: Rng,
         times: RaftTimeouts,
     ) -> None:
         self._raft = raft
@@ -51,7 +51,7 @@ class Elections:
         self._voters = voters
         self._may_lead = may_lead
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._times = times
         self._heard_at = NEVER_HEARD
         self._round = self._round_term = self._asked = 0
@@ -137,7 +137,7 @@ class Elections:
     def _request_pre_votes(self, now: float) -> None:
         if not self._round or self._asked == ROUND_ASKS:
             # Random, so that replies to a round from before a restart do not match.
-            self._round = 1 + int(self._chance() * ROUND_MAX)
+            self._round = 1 + int(self._rng() * ROUND_MAX)
             self._round_term = self._raft.term
             self._asked = 0
             self._granted = set()
@@ -184,8 +184,8 @@ class Elections:
             self._yielded_in_term = self._raft.term
             self.postpone()
 
-    def on_pre_vote(self, peer: str, answer: PreVote) -> None:
-        if self._round and answer.round == self._round and answer.is_granted:
+    def on_pre_vote(self, peer: str, reply: PreVote) -> None:
+        if self._round and reply.round == self._round and reply.is_granted:
             self._granted.add(peer)
 
     def on_vote_request(self, peer: str, request: VoteRequest) -> None:

@@ -235,7 +235,7 @@ class MessageHandler:
 
     def _on_ack(self, peer: str, ack: Ack) -> None:
         """Update the peer's progress, and pass a voter's match index to the library (M5)."""
-        if not self._is_answer(peer, ack.term):
+        if not self._is_current_reply(peer, ack.term):
             return
         grew = self._sender.on_ack(peer, ack)
         if self._is_voter(peer):
@@ -250,11 +250,11 @@ class MessageHandler:
             )
 
     def _on_snapshot_ack(self, peer: str, ack: SnapshotAck) -> None:
-        if self._is_answer(peer, ack.term):
+        if self._is_current_reply(peer, ack.term):
             self._snapshots_out.on_ack(peer, ack)
             self._on_ack(peer, Ack(ack.term, ack.seq, 0, is_match=False, is_reject=False))
 
-    def _is_answer(self, peer: str, term: int) -> bool:
+    def _is_current_reply(self, peer: str, term: int) -> bool:
         """Whether a reply counts: from a recognised member, in this leader's term."""
         if term > self._raft.term and self._is_member(peer):
             self._elections.step_down(peer, term)
@@ -299,11 +299,11 @@ class MessageHandler:
     def _on_refusal(self, peer: str, refusal: Refusal) -> None:
         self._elections.refused_by.add(peer)
 
-    def _on_pre_vote(self, peer: str, answer: PreVote) -> None:
+    def _on_pre_vote(self, peer: str, reply: PreVote) -> None:
         if self._is_voter(peer):
-            if answer.term > self._raft.term and not answer.is_granted:
-                self._elections.step_down(peer, answer.term)
-            self._elections.on_pre_vote(peer, answer)
+            if reply.term > self._raft.term and not reply.is_granted:
+                self._elections.step_down(peer, reply.term)
+            self._elections.on_pre_vote(peer, reply)
 
     def _on_term_notice(self, peer: str, notice: TermNotice) -> None:
         if notice.term > self._raft.term and self._is_member(peer):

@@ -209,7 +209,7 @@ class RaftListener(Protocol):
         """
         ...
 
-    def on_installed(self, link: EntryId) -> None:
+    def on_installed(self, entry_id: EntryId) -> None:
         """A snapshot replaced the state; `on_commit` continues after this entry."""
         ...
 

@@ -35,7 +35,7 @@ NEVER = 2.0**60
 """A threshold that is never reached, which disables the library's log compaction."""
 
 
-def load_library(clock: Monotonic, chance: Rng, log: object) -> Any:
+def load_library(clock: Monotonic, rng: Rng, log: object) -> Any:
     """Return a private copy of the library that uses `log` as its journal.
 
     Raises Unsupported if the installed source is not the pinned release.
@@ -47,7 +47,7 @@ def load_library(clock: Monotonic, chance: Rng, log: object) -> Any:
     exec(_code(directory), library.__dict__)
     names: dict[str, object] = {
         "monotonicTime": clock,
-        "random": SimpleNamespace(random=chance),
+        "random": SimpleNamespace(random=rng),
         "time": SimpleNamespace(sleep=_refuse),
         "pickle": SimpleNamespace(loads=_refuse, dumps=_refuse, load=_refuse, dump=_refuse),
         "createPoller": lambda _: SimpleNamespace(poll=lambda _: None),
@@ -115,8 +115,8 @@ class LogView:
 
     def __getitem__(self, place: int) -> Item:
         """The first (0) or the last (-1)."""
-        link = (self._journal.base, self._journal.last)[place]
-        return NO_OP, link.index, link.term
+        entry_id = (self._journal.base, self._journal.last)[place]
+        return NO_OP, entry_id.index, entry_id.term
 
     def slice(self, start: int, count: int) -> list[Item]:
         """At most `count` entries from index `start` on; empty when `start` is not held."""
@@ -264,12 +264,12 @@ class SyncObjAdapter:
         callbacks: LibraryCallbacks,
         *,
         clock: Monotonic,
-        chance: Rng,
+        rng: Rng,
         times: RaftTimeouts,
         applied: int,
     ) -> None:
         """applied: the state's applied index, which is committed and durable here."""
-        library = load_library(clock, chance, view)
+        library = load_library(clock, rng, view)
         self._clock = clock
         self._make_node = library.Node
         self._transport = _Transport(callbacks)

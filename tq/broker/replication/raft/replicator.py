@@ -60,7 +60,7 @@ class CatchUpThrottle:
         """Record the actual batch size. If it gains too little on the log, there is no pause."""
         self._keeps_up = entries >= 2 * self._growth
 
-    def answered(self, now: float) -> None:
+    def on_acknowledged(self, now: float) -> None:
         if self._asked_at != NEVER and self._keeps_up:
             self.paused_until = now + min(now - self._asked_at, PAUSE_SECONDS_MAX)
 
@@ -311,7 +311,7 @@ class Replicator:
                 # A later message was acknowledged first, so the append was dropped.
                 progress.next_index = progress.match + 1
             progress.pending = 0
-            progress.pace.answered(now)
+            progress.pace.on_acknowledged(now)
         if ack.is_match:
             match = ack.next_index - 1
             if match > self._journal.last.index:

@@ -95,15 +95,15 @@ class SnapshotSender:
                 # It was replaced by a newer one meanwhile; the next call begins with that.
                 transfer.info = None
                 return False
-        link = info.entry_id
+        entry_id = info.entry_id
         self._send(
             peer,
             SnapshotChunk(
                 term,
                 seq,
-                link.index,
-                link.term,
-                link.crc,
+                entry_id.index,
+                entry_id.term,
+                entry_id.crc,
                 info.size,
                 info.digest,
                 info.members,
@@ -172,7 +172,7 @@ class SnapshotReceiver:
                 self._snapshots.write(info, self._offset, chunk.data)
                 self._offset += len(chunk.data)
         is_same = info == self._info
-        self._answer(peer, info, self._offset if is_same else 0)
+        self._acknowledge(peer, info, self._offset if is_same else 0)
         if is_same and self._offset == info.size and not self.is_installing:
             self.is_installing = True
             self._snapshots.install(info, lambda is_installed: self._on_whole(peer, info, is_installed))
@@ -183,7 +183,7 @@ class SnapshotReceiver:
         self._info = None
         self._offset = 0
         if not is_installed:
-            self._answer(peer, info, 0)
+            self._acknowledge(peer, info, 0)
 
-    def _answer(self, peer: str, info: SnapshotInfo, offset: int) -> None:
+    def _acknowledge(self, peer: str, info: SnapshotInfo, offset: int) -> None:
         self._outbox.hold(peer, SnapshotAck(self._term(), self._seq, info.entry_id.index, offset))

@@ -183,22 +183,22 @@ class StackDuckBackend:
             self._admin,
             self._control,
         )
-        answer_with, change_with = queries.answer, partial(queries.answer, changes=True)
+        reply_with, change_with = queries.on_reply, partial(queries.on_reply, changes=True)
         return {
             Submit: self._submitter.submit,
             Settle: workers.settle,
             GetTask: queries.get,
             Watch: queries.watch,
-            Cancel: lambda _, request, answer: change_with(
-                control.cancel(request.task_id, request.force), answer
+            Cancel: lambda _, request, on_reply: change_with(
+                control.cancel(request.task_id, request.force), on_reply
             ),
-            Retry: lambda _, request, answer: change_with(
-                control.retry(request.task_id, request.max_retries), answer
+            Retry: lambda _, request, on_reply: change_with(
+                control.retry(request.task_id, request.max_retries), on_reply
             ),
             ListTasks: queries.page,
-            Purge: lambda _, request, answer: change_with(admin.purge(request), answer),
-            GetCluster: lambda _, request, answer: answer(self._cluster()),
-            GetHealth: lambda _, request, answer: answer(self._health()),
+            Purge: lambda _, request, on_reply: change_with(admin.purge(request), on_reply),
+            GetCluster: lambda _, request, on_reply: on_reply(self._cluster()),
+            GetHealth: lambda _, request, on_reply: on_reply(self._health()),
             Register: workers.register,
             Heartbeat: workers.heartbeat,
             SetCapacity: workers.set_capacity,
@@ -206,14 +206,14 @@ class StackDuckBackend:
             Extend: workers.extend,
             Deregister: workers.deregister,
             DrainWorker: workers.drain,
-            Ping: lambda _, request, answer: answer(Done()),
-            GetStats: lambda _, request, answer: answer_with(admin.stats(), answer),
-            ListWorkers: lambda _, request, answer: answer(admin.workers()),
-            ListQueues: lambda _, request, answer: answer_with(admin.queues(request.after), answer),
-            ListFailures: lambda _, request, answer: answer_with(admin.failures(request), answer),
-            CancelMany: lambda _, request, answer: change_with(admin.cancel_many(request), answer),
-            RetryMany: lambda _, request, answer: change_with(admin.retry_many(request), answer),
-            ForgetMany: lambda _, request, answer: change_with(admin.forget_many(request), answer),
+            Ping: lambda _, request, on_reply: on_reply(Done()),
+            GetStats: lambda _, request, on_reply: reply_with(admin.stats(), on_reply),
+            ListWorkers: lambda _, request, on_reply: on_reply(admin.workers()),
+            ListQueues: lambda _, request, on_reply: reply_with(admin.queues(request.after), on_reply),
+            ListFailures: lambda _, request, on_reply: reply_with(admin.failures(request), on_reply),
+            CancelMany: lambda _, request, on_reply: change_with(admin.cancel_many(request), on_reply),
+            RetryMany: lambda _, request, on_reply: change_with(admin.retry_many(request), on_reply),
+            ForgetMany: lambda _, request, on_reply: change_with(admin.forget_many(request), on_reply),
         }
 
     # ------------------------------------------------------------ Backend interface
@@ -241,8 +241,8 @@ class StackDuckBackend:
         self._stall_detector.reset()
         self._sweep()
 
-    def handle(self, peer: Peer, request: Request, answer: ReplyCallback) -> None:
-        self._handlers.get(type(request), _refuse)(peer, request, answer)
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        self._handlers.get(type(request), _refuse)(peer, request, on_reply)
 
     def disconnected(self, peer: Peer) -> None:
         self._workers.disconnected(peer)
@@ -385,6 +385,6 @@ def _events(counters: JobCounters) -> dict[str, int]:
     }
 
 
-def _refuse(peer: Peer, request: Request, answer: ReplyCallback) -> None:
+def _refuse(peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
     hint = _UNSUPPORTED_HINTS.get(type(request), "it needs the native backend")
-    answer(Unsupported(f"{type(request).__name__} is not supported on StackDuck's stores; {hint}"))
+    on_reply(Unsupported(f"{type(request).__name__} is not supported on StackDuck's stores; {hint}"))

@@ -52,8 +52,8 @@ class Queries:
         self._control = control
         self._open_waits: dict[Peer, set[asyncio.Event]] = {}
 
-    def answer(
-        self, work: Coroutine[None, None, Reply], answer: ReplyCallback, *, changes: bool = False
+    def on_reply(
+        self, work: Coroutine[None, None, Reply], on_reply: ReplyCallback, *, changes: bool = False
     ) -> None:
         """Reply with the coroutine's result or TqError. With `changes`, an interruption is OutcomeUnknown."""
 
@@ -61,21 +61,21 @@ class Queries:
             try:
                 reply = await work
             except TqError as error:
-                answer(write_error(error) if changes else error)
+                on_reply(write_error(error) if changes else error)
             else:
-                answer(reply)
+                on_reply(reply)
 
         self._context.spawn(run())
 
     # ------------------------------------------------------------ one task
 
-    def get(self, peer: Peer, request: GetTask, answer: ReplyCallback) -> None:
+    def get(self, peer: Peer, request: GetTask, on_reply: ReplyCallback) -> None:
         if not request.wait_ms:
-            self.answer(self._view(request.task_id, request), answer)
+            self.on_reply(self._view(request.task_id, request), on_reply)
             return
         ended = asyncio.Event()
         self._open_waits.setdefault(peer, set()).add(ended)
-        self.answer(self._wait(peer, request, ended), answer)
+        self.on_reply(self._wait(peer, request, ended), on_reply)
 
     async def _wait(self, peer: Peer, request: GetTask, ended: asyncio.Event) -> TaskView:
         # Subscribe before reading, so that a finish in between is not missed.
@@ -138,11 +138,11 @@ class Queries:
 
     # ------------------------------------------------------------ watching
 
-    def watch(self, peer: Peer, request: Watch, answer: ReplyCallback) -> None:
+    def watch(self, peer: Peer, request: Watch, on_reply: ReplyCallback) -> None:
         # Subscribe before reading: a duplicate notification is better than a missed one.
         for task_id in request.task_ids:
             self._context.waiters.watch(peer, task_id)
-        self.answer(self._watch(peer, request), answer)
+        self.on_reply(self._watch(peer, request), on_reply)
 
     async def _watch(self, peer: Peer, request: Watch) -> Watching:
         known = await self._context.rows.have_ended(request.task_ids)
@@ -165,8 +165,8 @@ class Queries:
 
     # ------------------------------------------------------------ pages
 
-    def page(self, peer: Peer, request: ListTasks, answer: ReplyCallback) -> None:
-        self.answer(self._page(request), answer)
+    def page(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
+        self.on_reply(self._page(request), on_reply)
 
     async def _page(self, request: ListTasks) -> TaskPage:
         if request.queue and request.queue not in QUEUES:

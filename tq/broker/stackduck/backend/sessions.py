@@ -51,7 +51,7 @@ class LeasedJob:
 class OpenClaim(NamedTuple):
     """A pending Claim. `timer` is None if it does not wait."""
 
-    answer: ReplyCallback
+    on_reply: ReplyCallback
     limit: int
     timer: TimerHandle | None
 
@@ -154,7 +154,7 @@ class Sessions:
             return False
         if claim.timer is not None:
             claim.timer.cancel()
-        claim.answer(Claimed(tasks))
+        claim.on_reply(Claimed(tasks))
         return True
 
     # ------------------------------------------------------------ leases

@@ -44,14 +44,14 @@ class Submitter:
         """Submitted tasks that have no reply yet."""
         self._doubtful: dict[bytes, StoredJob] = {}
 
-    def submit(self, peer: Peer, request: Submit, answer: ReplyCallback) -> None:
+    def submit(self, peer: Peer, request: Submit, on_reply: ReplyCallback) -> None:
         now_us = self._context.now_us
         try:
             jobs = [job_of_task(spec, now_us) for spec in request.tasks]
             for job in jobs:
                 check_payload(job)
         except TqError as error:
-            answer(error)
+            on_reply(error)
             return
         self._count_rounded(sum(map(is_rounded, request.tasks)))
         # Distinct creation times keep lists in submit order.
@@ -60,7 +60,7 @@ class Submitter:
 
         def finished(reply: Reply | TqError) -> None:
             self.in_flight -= len(jobs)
-            answer(reply)
+            on_reply(reply)
 
         def inserted(new: set[bytes] | TqError) -> None:
             if isinstance(new, TqError):
@@ -167,13 +167,13 @@ class Submitter:
             context.fallback.add(jobs, now_us)
 
     async def _answer_existing(
-        self, jobs: Sequence[StoredJob], added: dict[bytes, StoredJob], answer: ReplyCallback
+        self, jobs: Sequence[StoredJob], added: dict[bytes, StoredJob], on_reply: ReplyCallback
     ) -> None:
         """Reply with the current state of the jobs that already existed."""
         try:
             known = await self._context.rows.find(job.job_id for job in jobs if job.job_id not in added)
         except TqError as error:
-            answer(error)
+            on_reply(error)
             return
         now_us = self._context.now_us
         merged = [known.get(job.job_id, job) for job in jobs]
@@ -183,7 +183,7 @@ class Submitter:
             if job.job_id in known
         )
         states = bytes(state_of(job, now_us) for job in merged)
-        answer(Submitted((jobs[0].created_us or 0) // 1000, states, existing))
+        on_reply(Submitted((jobs[0].created_us or 0) // 1000, states, existing))
 
 
 def _ignore(*_: object) -> None:

@@ -57,15 +57,15 @@ class WorkerHandlers:
 
     # ------------------------------------------------------------ sessions
 
-    def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
+    def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
         if request.any_type:
-            answer(Unsupported("the StackDuck backend cannot serve a worker that takes any task type"))
+            on_reply(Unsupported("the StackDuck backend cannot serve a worker that takes any task type"))
         elif request.queue_weights:
-            answer(Unsupported("the StackDuck backend does not support queue weights"))
+            on_reply(Unsupported("the StackDuck backend does not support queue weights"))
         else:
-            self._context.spawn(self._register(peer, request, answer))
+            self._context.spawn(self._register(peer, request, on_reply))
 
-    async def _register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
+    async def _register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
         context = self._context
         session = context.sessions.open(request)
         context.registry.attach(request.session_id, peer, request.heartbeat_ms)
@@ -80,7 +80,7 @@ class WorkerHandlers:
             # Ownership is unknown. Reporting the leases as lost would stop the tasks, so make the worker
             # retry.
             context.registry.release(peer)
-            answer(error)
+            on_reply(error)
             return
         lost = _not_held(session, listed)
         # Take the leases back from any broker that the worker used in between.
@@ -89,11 +89,11 @@ class WorkerHandlers:
             await self.hold(known)
         await self._drop_finished(_unlisted(session, listed))
         if context.sessions.get(session.session_id) is not session:
-            answer(not_registered_error())
+            on_reply(not_registered_error())
             return
         session.capacity = 0 if session.is_drained else request.capacity
         context.publish_worker(session, "registered")
-        answer(Registered(tuple(lost), self._grace_ms))
+        on_reply(Registered(tuple(lost), self._grace_ms))
         unlisted = _unlisted(session, listed)
         if unlisted:
             context.sessions.deliver(session, unlisted)
@@ -145,13 +145,13 @@ class WorkerHandlers:
                     )
                 )
 
-    def deregister(self, peer: Peer, request: Deregister, answer: ReplyCallback) -> None:
-        session = self._session_of(peer, answer)
+    def deregister(self, peer: Peer, request: Deregister, on_reply: ReplyCallback) -> None:
+        session = self._session_of(peer, on_reply)
         if session is not None:
             self._context.publish_worker(session, "gone")
             for held in self._close(session):
                 self._end(held, Cause.RELEASED, "")
-            answer(Done())
+            on_reply(Done())
 
     def close_lost(self, session_id: bytes) -> None:
         """Close an expired session and requeue the jobs that it has not resumed elsewhere."""
@@ -210,67 +210,67 @@ class WorkerHandlers:
 
     # ------------------------------------------------------------ capacity
 
-    def heartbeat(self, peer: Peer, request: Heartbeat, answer: ReplyCallback) -> None:
-        session = self._session_of(peer, answer)
+    def heartbeat(self, peer: Peer, request: Heartbeat, on_reply: ReplyCallback) -> None:
+        session = self._session_of(peer, on_reply)
         if session is not None:
             self._context.registry.record_heartbeat(session.session_id, request, session.held)
-            answer(Done())
+            on_reply(Done())
 
-    def set_capacity(self, peer: Peer, request: SetCapacity, answer: ReplyCallback) -> None:
-        session = self._session_of(peer, answer)
+    def set_capacity(self, peer: Peer, request: SetCapacity, on_reply: ReplyCallback) -> None:
+        session = self._session_of(peer, on_reply)
         if session is not None:
             session.capacity = 0 if session.is_drained else request.capacity
             self._context.publish_worker(session, "capacity" if session.capacity else "draining")
             # Reply after the next dispatch round, so that a burst worker knows whether more work is due.
-            self._context.after_round.append(partial(answer, Done()))
+            self._context.after_round.append(partial(on_reply, Done()))
             self._context.wake.set()
 
-    def drain(self, peer: Peer, request: DrainWorker, answer: ReplyCallback) -> None:
+    def drain(self, peer: Peer, request: DrainWorker, on_reply: ReplyCallback) -> None:
         found = [
             each
             for each in self._context.sessions
             if request.worker in (each.registration.worker_id, to_text(each.session_id))
         ]
         if not found:
-            answer(WorkerNotFound(f"no worker {request.worker!r} is registered at this broker"))
+            on_reply(WorkerNotFound(f"no worker {request.worker!r} is registered at this broker"))
             return
         for session in found:
             session.capacity, session.is_drained = 0, True
             self._context.registry.push(session.session_id, Drain("an operator is draining this worker"))
             self._context.publish_worker(session, "draining")
-        answer(Drained(tuple(each.session_id for each in found)))
+        on_reply(Drained(tuple(each.session_id for each in found)))
 
-    def claim(self, peer: Peer, request: Claim, answer: ReplyCallback) -> None:
-        session = self._session_of(peer, answer)
+    def claim(self, peer: Peer, request: Claim, on_reply: ReplyCallback) -> None:
+        session = self._session_of(peer, on_reply)
         if session is None:
             return
         sessions, timer = self._context.sessions, None
         if request.wait_ms:
             timer = asyncio.get_running_loop().call_later(request.wait_ms / 1000, sessions.end_claim, session)
-        sessions.begin_claim(session, OpenClaim(answer, request.limit, timer))
+        sessions.begin_claim(session, OpenClaim(on_reply, request.limit, timer))
         if not request.limit or session.is_drained:
             sessions.end_claim(session)
         self._context.wake.set()
 
     # ------------------------------------------------------------ settling
 
-    def settle(self, peer: Peer, request: Settle, answer: ReplyCallback) -> None:
+    def settle(self, peer: Peer, request: Settle, on_reply: ReplyCallback) -> None:
         session = self._context.sessions.get(self._context.registry.session_of(peer))
         if session is None and any(item.token for item in request.items):
-            answer(not_registered_error())
+            on_reply(not_registered_error())
         else:
-            self._settle_items(session, request.items, answer)
+            self._settle_items(session, request.items, on_reply)
 
     def _settle_items(
-        self, session: Session | None, items: Sequence[SettleItem], answer: ReplyCallback
+        self, session: Session | None, items: Sequence[SettleItem], on_reply: ReplyCallback
     ) -> None:
         found = [self._context.sessions.find(session, item.task_id, item.token) for item in items]
         if any(held is not None and self._settler.needs_check(held) for held in found):
-            self._context.spawn(self._settle_checked(session, items, answer))
+            self._context.spawn(self._settle_checked(session, items, on_reply))
         else:
-            self._settle(session, items, answer)
+            self._settle(session, items, on_reply)
 
-    def _settle(self, session: Session | None, items: Sequence[SettleItem], answer: ReplyCallback) -> None:
+    def _settle(self, session: Session | None, items: Sequence[SettleItem], on_reply: ReplyCallback) -> None:
         """Settle the items independently and reply when all are done."""
         codes = bytearray([SETTLED_OK] * len(items))
         left = len(items)
@@ -284,7 +284,7 @@ class WorkerHandlers:
             elif not result:
                 codes[position] = SETTLED_LEASE_LOST
             if not left:
-                answer(Settled(bytes(codes)) if failure is None else write_error(failure))
+                on_reply(Settled(bytes(codes)) if failure is None else write_error(failure))
 
         for position, item in enumerate(items):
             held = self._context.sessions.find(session, item.task_id, item.token)
@@ -298,7 +298,7 @@ class WorkerHandlers:
             else:
                 self._control.settle(item, partial(done, position))
         if not items:
-            answer(Settled(b""))
+            on_reply(Settled(b""))
 
     async def _settle_again(
         self, held: LeasedJob, session: Session | None, item: SettleItem, done: Ended
@@ -309,7 +309,7 @@ class WorkerHandlers:
         self._settle_items(session, (item,), lambda end: done(end if isinstance(end, TqError) else end == ok))
 
     async def _settle_checked(
-        self, session: Session | None, items: Sequence[SettleItem], answer: ReplyCallback
+        self, session: Session | None, items: Sequence[SettleItem], on_reply: ReplyCallback
     ) -> None:
         """Verify the leases in Redis before settling."""
         context = self._context
@@ -322,10 +322,10 @@ class WorkerHandlers:
         for each, lease in zip(mine, leases, strict=True):
             if (lease is None or lease.token != each.token) and not each.settling:
                 context.sessions.drop(each)
-        self._settle(session, items, answer)
+        self._settle(session, items, on_reply)
 
-    def extend(self, peer: Peer, request: Extend, answer: ReplyCallback) -> None:
-        session = self._session_of(peer, answer)
+    def extend(self, peer: Peer, request: Extend, on_reply: ReplyCallback) -> None:
+        session = self._session_of(peer, on_reply)
         if session is None:
             return
         now_ms = self._context.clock.now_ms()
@@ -337,7 +337,7 @@ class WorkerHandlers:
                 self._context.sessions.extend(held, now_ms + ms)
                 extended.append(held)
         self._context.spawn(self.hold(extended))
-        answer(Settled(bytes(codes)))
+        on_reply(Settled(bytes(codes)))
 
     async def hold(self, extended: Sequence[LeasedJob]) -> None:
         """Write leases to Redis. After an outage, the monitor restores them."""
@@ -393,10 +393,10 @@ class WorkerHandlers:
 
         self._settler.settle(held, SettleItem(held.job.job_id, held.token, cause, b"", error), done)
 
-    def _session_of(self, peer: Peer, answer: ReplyCallback) -> Session | None:
+    def _session_of(self, peer: Peer, on_reply: ReplyCallback) -> Session | None:
         session = self._context.sessions.get(self._context.registry.session_of(peer))
         if session is None:
-            answer(not_registered_error())
+            on_reply(not_registered_error())
         return session
 
 

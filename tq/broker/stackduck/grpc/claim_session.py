@@ -130,7 +130,7 @@ class ClaimSession:
         if not self.is_detached:
             self.task_types = task_types
 
-    def _open(self, answer: ReplyCallback) -> None:
+    def _open(self, on_reply: ReplyCallback) -> None:
         """Register with the current leases. Raises BadRequest."""
 
         def registered(reply: Reply | TqError) -> None:
@@ -142,7 +142,7 @@ class ClaimSession:
                 if self._is_closed:
                     self._close()
                 self.changed.set()
-            answer(reply)
+            on_reply(reply)
 
         request = self._registration._replace(holds=tuple((self.tokens | self.preparing).items()))
         self._service.handle(self.caller, check_request(request), registered)

@@ -138,11 +138,11 @@ class Dequeues:
     async def _send_claim(self, session: ClaimSession, caller: Caller, limit: int) -> None:
         """Claim tasks into the buffer. They are released if the caller cancels first."""
 
-        def begin(answer: ReplyCallback) -> None:
+        def begin(on_reply: ReplyCallback) -> None:
             def claimed(reply: Reply | TqError) -> None:
                 if isinstance(reply, Claimed):
                     session.accept(reply.tasks)
-                answer(reply)
+                on_reply(reply)
 
             self._service.handle(caller, Claim(limit), claimed)
 

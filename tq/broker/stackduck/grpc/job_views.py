@@ -29,9 +29,9 @@ class JobView(NamedTuple):
 class JobViewBuilder:
     """Builds job views, parsing large payloads in another process."""
 
-    def __init__(self, service: Service, offload: ParserProcess) -> None:
+    def __init__(self, service: Service, parser: ParserProcess) -> None:
         self._service = service
-        self._offload = offload
+        self._parser = parser
 
     async def build(self, caller: Caller, task: Delivery) -> JobView | None:
         """Return the delivery as a job. If its payload is not JSON, dead-letter it and return None.
@@ -40,7 +40,7 @@ class JobViewBuilder:
         """
         try:
             if type(task.payload) is not NormalisedJson and is_slow_to_parse(task.payload):
-                job = await self._offload.run(partial(job_of, task))
+                job = await self._parser.run(partial(job_of, task))
             else:
                 job = job_of(task)
         except ValueError:

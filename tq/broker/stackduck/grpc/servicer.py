@@ -155,7 +155,7 @@ class StackDuck:
     # ------------------------------------------------------------ completion
 
     def _finish_handler(
-        self, kind: type[FinishRequest], finish: FinishJob, response: type[FinishResponse]
+        self, cls: type[FinishRequest], finish: FinishJob, response: type[FinishResponse]
     ) -> Handler:
         """Build a handler that returns `success = false` for a bad id, an unknown job or a broker error."""
 
@@ -173,7 +173,7 @@ class StackDuck:
 
         return unary_handler(
             self._calls,
-            kind,
+            cls,
             call_of,
             lambda _call, is_done: response(success=is_done),
             needs=Claim,

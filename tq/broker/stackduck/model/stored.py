@@ -221,15 +221,15 @@ def _second(seconds: int) -> str:
         return "9999-12-31T23:59:59" if seconds > 0 else "0001-01-01T00:00:00"
 
 
-def _expect(found: dict[str, Any], key: str, kind: type[str]) -> str:
+def _expect(found: dict[str, Any], key: str, cls: type[str]) -> str:
     value = found[key]
-    if not isinstance(value, kind):
+    if not isinstance(value, cls):
         raise BadJob(f"{key} is not a string")
     return value
 
 
-def _optional(found: dict[str, Any], key: str, kind: type[str]) -> str | None:
-    return None if found.get(key) is None else _expect(found, key, kind)
+def _optional(found: dict[str, Any], key: str, cls: type[str]) -> str | None:
+    return None if found.get(key) is None else _expect(found, key, cls)
 
 
 def _integer(found: dict[str, Any], key: str) -> int | None:

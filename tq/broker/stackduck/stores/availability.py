@@ -75,8 +75,8 @@ class StoreStatus:
         self.error = text
         return self.unavailable_error(StoreInterrupted) if was_sent else self.unavailable_error()
 
-    def unavailable_error(self, kind: type[StoreUnavailable] = StoreUnavailable) -> StoreUnavailable:
-        return kind(f"{self.name} is unavailable: {self.error}; try again", retry_after_ms=RETRY_MS)
+    def unavailable_error(self, cls: type[StoreUnavailable] = StoreUnavailable) -> StoreUnavailable:
+        return cls(f"{self.name} is unavailable: {self.error}; try again", retry_after_ms=RETRY_MS)
 
     @property
     def problem(self) -> str:

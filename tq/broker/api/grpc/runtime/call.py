@@ -34,7 +34,7 @@ _OK = Status()
 
 
 class CallbackHandler(NamedTuple):
-    """A unary method that uses callbacks. `begin` must not raise, and must lead to `answer` or `end`."""
+    """A unary method that uses callbacks. `begin` must not raise, and must lead to `respond` or `end`."""
 
     begin: Callable[[Call, bytes], None]
 
@@ -197,7 +197,7 @@ class Call:
         if not await waiter:
             raise CallEnded
 
-    def answer(self, data: bytes) -> None:
+    def respond(self, data: bytes) -> None:
         """Send a unary response with status OK. Ignored if the call has ended."""
         if self._is_ended:
             return
