@@ -149,6 +149,7 @@ layers: setup
 generated: setup
 	@$(BIN)/python scripts/unasync.py --check
 	@$(BIN)/python scripts/protos.py --check
+	@$(BIN)/python scripts/protocol_page.py --check
 	@$(BIN)/python scripts/reference.py --check
 
 dashboard: tools  ## check the types and formatting of the dashboard's JavaScript

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import get_args
 
 import yaml
 
 import tq
 from tests.static.sources import ROOT, name_of, sources, text_of
-from tq import errors, limits, messages, task
+from tq import errors, limits, task
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
 from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 
@@ -95,17 +94,6 @@ def test_every_grpc_service_is_in_the_table_of_its_page() -> None:
 
     assert services
     assert [name for name in services if not re.search(rf"(?m)^\| `[\w.]+\.{name}` \|", page)] == []
-
-
-def test_every_message_is_on_the_protocol_page() -> None:
-    page = text_of(ROOT / "docs" / "protocol.md")
-    names = [
-        kind.__name__
-        for union in (messages.Request, messages.Reply, messages.Push)
-        for kind in get_args(union)
-    ]
-
-    assert [name for name in names if not re.search(rf"\b{name}\b", page)] == []
 
 
 def test_every_error_code_is_on_the_protocol_page() -> None:

@@ -1,4 +1,4 @@
-"""Check the examples and tables of docs/protocol.md against the code."""
+"""Check the hand-written parts of docs/protocol.md against the code; `make generated` checks the rest."""
 
 from __future__ import annotations
 
@@ -14,28 +14,8 @@ from tests.unit.protocol.pairs import Pair, new_pair
 from tq import limits
 from tq.errors import BY_CODE
 from tq.messages import (
-    DeadLetterGroup,
-    Delivery,
-    ErrorHandler,
-    Existing,
-    Failure,
-    KvChange,
-    KvItem,
-    Latency,
-    Member,
-    NodeView,
     Ping,
-    QueueStats,
-    QueueView,
-    ScheduleRun,
-    ScheduleSpec,
-    SettleItem,
-    StepRef,
     Submit,
-    TypeStats,
-    TypeTimings,
-    WorkerView,
-    WorkflowNode,
 )
 from tq.protocol.connection import Connection
 from tq.protocol.events import (
@@ -48,41 +28,10 @@ from tq.protocol.events import (
     RequestRefused,
     Welcomed,
 )
-from tq.protocol.operations import OPERATIONS, REPLY_OF, REQUESTS, TYPE_OF, FrameType, Idempotency
-from tq.protocol.schemas import PUSHES, REPLIES
-from tq.retry import RetryPolicy
-from tq.task import Attempt, Cause, Counters, EndedTask, State, TaskSpec, TaskView
+from tq.protocol.operations import OPERATIONS, FrameType, Idempotency
+from tq.task import Cause, State, TaskSpec
 
 PAGE = (ROOT / "docs" / "protocol.md").read_text()
-NESTED: tuple[Any, ...] = (
-    TaskSpec,
-    EndedTask,
-    RetryPolicy,
-    TaskView,
-    Attempt,
-    Counters,
-    Delivery,
-    Existing,
-    SettleItem,
-    QueueStats,
-    WorkerView,
-    Member,
-    QueueView,
-    TypeStats,
-    Latency,
-    Failure,
-    DeadLetterGroup,
-    TypeTimings,
-    KvItem,
-    KvChange,
-    ScheduleSpec,
-    ScheduleRun,
-    WorkflowNode,
-    ErrorHandler,
-    StepRef,
-    NodeView,
-)
-CLASSES: list[Any] = [HelloReceived, Welcomed, *REQUESTS, *REPLIES, *PUSHES, *NESTED]
 
 
 class Step(NamedTuple):
@@ -137,18 +86,6 @@ def reencode(sender: Connection, event: Event, step: Step) -> None:
         sender.send_close(event.error)
 
 
-def fields_of(name: str) -> list[str]:
-    """The first column of the table below the heading (`### ...`) or the label (`Name`:) of a class."""
-    rows, inside = [], False
-    for line in PAGE.splitlines():
-        if line.startswith("#") or line.endswith("`:"):
-            title = line.partition(", answered by")[0]
-            inside = title == f"### {name}" or f"`{name}`" in title
-        elif inside and (row := re.match(r"\| `(\w+)` \|", line)):
-            rows.append(row[1])
-    return rows
-
-
 @pytest.mark.parametrize("steps", conversations(), ids=lambda steps: steps[0].body[1])
 def test_example_bytes_match_their_literals(steps: list[Step]) -> None:
     for step in steps:
@@ -175,21 +112,6 @@ def test_examples_round_trip(steps: list[Step]) -> None:
 
 def test_there_is_a_conversation_of_each_role() -> None:
     assert [steps[0].body[1] for steps in conversations()] == list(limits.HELLO_ROLES)
-
-
-@pytest.mark.parametrize("kind", CLASSES, ids=lambda kind: kind.__name__)
-def test_table_of_a_class_has_its_fields_in_order(kind: Any) -> None:
-    name = {HelloReceived: "HELLO", Welcomed: "WELCOME"}.get(kind, kind.__name__)
-
-    assert fields_of(name) == list(kind._fields)
-
-
-@pytest.mark.parametrize("kind", [*REQUESTS, *PUSHES], ids=lambda kind: kind.__name__)
-def test_heading_of_a_frame_has_its_number_and_its_reply(kind: Any) -> None:
-    frame_type = TYPE_OF[kind]
-    answer = f", answered by `{REPLY_OF[kind].__name__}`" if kind in REPLY_OF else ""
-
-    assert f"\n### `{frame_type.name}` {int(frame_type)} · `{kind.__name__}`{answer}\n" in PAGE
 
 
 def test_every_frame_type_is_named_with_its_number() -> None:
