@@ -137,15 +137,6 @@ def test_checkpoint_does_not_replace_anything(store: Store, tmp_path: Path) -> N
         store.checkpoint(str(tmp_path / "copy"))
 
 
-def test_size_grows_with_what_is_written(store: Store) -> None:
-    before = store.size_bytes()
-
-    store.write([(Table.PAYLOAD, bytes((n,)), bytes(range(256)) * 400) for n in range(100)])
-    store.sync()
-
-    assert store.size_bytes() > before + 1_000_000
-
-
 def test_close_may_be_called_twice(store: Store) -> None:
     store.close()
     store.close()

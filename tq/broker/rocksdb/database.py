@@ -259,10 +259,6 @@ class Database:
         os.rename(staging, directory)
         sync_directory(Path(directory).parent)
 
-    def property_sum(self, name: str) -> int:
-        """Sum an integer RocksDB property over all column families."""
-        return sum(family.property_int_value(name) or 0 for family in self.families.values())
-
     def close(self) -> None:
         """Sync, unless a write has failed, and close. Idempotent."""
         if not self._is_open:

@@ -45,12 +45,6 @@ def attempt_key(seq: int, number: int) -> bytes:
     return _ATTEMPT.pack(seq, number)
 
 
-def attempt_of(key: bytes) -> tuple[int, int]:
-    """(seq, number)"""
-    seq, number = _ATTEMPT.unpack(key)
-    return seq, number
-
-
 def index_of(key: bytes) -> tuple[int, int, int]:
     """(state class, kind, seq)"""
     state_class, kind, seq = _INDEX.unpack(key)

@@ -86,9 +86,6 @@ class MemoryStore:
         store.sync()
         return store
 
-    def size_bytes(self) -> int:
-        return self._size_bytes
-
     def history_bytes(self, tasks: int) -> int:
         return sum(len(k) + len(v) for table in HISTORY_TABLES for k, v in self._visible[table].items())
 

@@ -107,11 +107,6 @@ class RocksStore:
     def checkpoint(self, directory: str) -> None:
         self._database.checkpoint(directory)
 
-    def size_bytes(self) -> int:
-        return self._database.property_sum("rocksdb.total-sst-files-size") + self._database.property_sum(
-            "rocksdb.size-all-mem-tables"
-        )
-
     def history_bytes(self, tasks: int) -> int:
         return self._database.history_bytes(tasks)
 

@@ -62,10 +62,6 @@ class Store(Protocol):
         """Write a consistent copy, which can be opened as a store, to a new directory."""
         ...
 
-    def size_bytes(self) -> int:
-        """Approximate disk usage."""
-        ...
-
     def history_bytes(self, tasks: int) -> int:
         """Estimate the disk usage of HISTORY_TABLES with this many tasks, once deleted rows are reclaimed."""
         ...

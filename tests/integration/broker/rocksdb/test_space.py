@@ -1,6 +1,6 @@
 """Deleted history stops counting at once, and its disk space is freed without further writes."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from random import Random
 
 import pytest
@@ -11,6 +11,14 @@ from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 
 ROWS, ROW_BYTES = 2_000, 10_000
+
+
+def table_file_bytes(directory):
+    total = 0
+    for path in directory.glob("*.sst"):
+        with suppress(FileNotFoundError):  # a compaction has just deleted it
+            total += path.stat().st_size
+    return total
 
 
 def test_deleted_rows_leave_the_estimate_at_once_and_the_disk_by_themselves(tmp_path):
@@ -28,5 +36,5 @@ def test_deleted_rows_leave_the_estimate_at_once_and_the_disk_by_themselves(tmp_
         assert store.history_bytes(ROWS // 4) == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)
         store.sync()
 
-        wait_until(lambda: store.size_bytes() < ROWS * ROW_BYTES / 3)
+        wait_until(lambda: table_file_bytes(tmp_path / "store") < ROWS * ROW_BYTES / 3)
         assert store.history_bytes(ROWS // 4) == pytest.approx(ROWS * ROW_BYTES / 4, rel=0.05)

@@ -22,7 +22,6 @@ def test_sequences_sort_as_numbers(one: int, other: int) -> None:
 @given(st.tuples(seqs, kinds), st.tuples(seqs, kinds))
 def test_attempts_sort_by_task_then_number(one: tuple[int, int], other: tuple[int, int]) -> None:
     assert (keys.attempt_key(*one) < keys.attempt_key(*other)) == (one < other)
-    assert keys.attempt_of(keys.attempt_key(*one)) == one
     assert keys.seq_of(keys.attempt_key(*one)) == one[0]
 
 

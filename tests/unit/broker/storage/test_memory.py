@@ -107,4 +107,4 @@ def test_deleting_frees_space() -> None:
         put(store, number)
         store.write([(table, bytes((number,)), None) for table in (Table.LIVE, Table.PAYLOAD)])
 
-    assert store.size_bytes() == 0
+    assert held(store) == []
