@@ -242,15 +242,15 @@ def code_cell(code: str) -> str:
 
 
 def members_of(cls: type) -> dict[str, Function | Attribute]:
-    """A class's members and those that it inherits from tq's classes."""
-    members: dict[str, Function | Attribute] = {}
+    """A class's members, then those that it inherits from tq's classes."""
     node = definition_of(cls)
+    members = own_members(node)
     # A TypedDict keeps its bases at run time only from Python 3.12, so they are looked up in its module.
     for base in node.bases:
         parent = getattr(sys.modules[cls.__module__], ast.unparse(base).partition("[")[0], None)
         if inspect.isclass(parent) and parent.__module__.startswith("tq."):
-            members |= members_of(parent)
-    return members | own_members(node)
+            members |= {name: each for name, each in members_of(parent).items() if name not in members}
+    return members
 
 
 def own_members(node: ast.ClassDef) -> dict[str, Function | Attribute]:
