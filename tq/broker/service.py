@@ -37,7 +37,8 @@ STOPPING_RETRY_MS = 2_000
 """Roughly the duration of a restart."""
 
 _WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
-_USES = {request: operation.uses for request, operation in OPERATIONS.items() if operation.uses}
+_CHECKED = Resource.NEW_DATA | Resource.LARGE_REPLY
+_USES = {request: operation.uses for request, operation in OPERATIONS.items() if operation.uses & _CHECKED}
 
 
 class Caller(NamedTuple):
@@ -162,7 +163,7 @@ class Service:
             rejection = self._check_submit(request)
         elif isinstance(request, SubmitWorkflow):
             rejection = self._check_workflow(request)
-        elif Resource.DISK in _USES[type(request)]:
+        elif Resource.NEW_DATA in _USES[type(request)]:
             rejection = self._check_disk(request)
         elif self._replies is not None:
             on_reply = partial(

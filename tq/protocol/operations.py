@@ -138,15 +138,19 @@ class Route(Enum):
 
 
 class Resource(Flag):
-    """What a request uses. The service checks each before it starts the request."""
+    """What a request uses. Admission derives from this, and a test compares it with what the request does."""
 
     NONE = 0
-    DISK = auto()
-    """Stores new data, so it is rejected below the disk reserve."""
+    NEW_DATA = auto()
+    """Stores new work. It waits while free disk space is below the reserve, unless a worker sends it."""
+    RESERVE = auto()
+    """Stores the output of running work or an operator's change, for which it may use the disk reserve."""
+    UPKEEP = auto()
+    """Deletes data or keeps a session alive. It stores little, and is accepted however full the disk is."""
     TASKS = auto()
-    """Creates tasks, which count towards the queue depth."""
-    REPLY = auto()
-    """Has a reply that may be large, which counts against the memory budget."""
+    """Adds waiting tasks, which count towards the queue limits."""
+    LARGE_REPLY = auto()
+    """Its reply can exceed 256 KiB, and counts against the memory budget."""
 
 
 class Operation(NamedTuple):
@@ -164,7 +168,7 @@ class Operation(NamedTuple):
     permission: Permission | None
     idempotency: Idempotency
     route: Route
-    uses: Resource = Resource.NONE
+    uses: Resource
     while_draining: bool = False
     long_poll: bool = False
     since: int = 1
@@ -185,89 +189,90 @@ READ, SAFE = Idempotency.READ, Idempotency.SAFE_WRITE
 CHECKED, UNSAFE = Idempotency.CHECKED_WRITE, Idempotency.UNSAFE_WRITE
 LEADER, LOCAL, CHOSEN = Route.LEADER, Route.LOCAL, Route.BY_CONSISTENCY
 SESSION, MEMBERSHIP = Route.SESSION, Route.MEMBERSHIP
-DISK, TASKS, REPLY = Resource.DISK, Resource.TASKS, Resource.REPLY
+NONE, NEW, RESERVE, UPKEEP = Resource.NONE, Resource.NEW_DATA, Resource.RESERVE, Resource.UPKEEP
+TASKS, LARGE = Resource.TASKS, Resource.LARGE_REPLY
 
 # A comment gives the reason for the idempotency of the row below it.
 _TABLE = (
     # The client generates the task ids.
-    _Op(m.Submit, m.Submitted, F.SUBMIT_TASK, SUBMIT, SAFE, LEADER, DISK | TASKS),
-    _Op(m.GetTask, TaskView, F.QUERY_STATUS, VIEW, READ, CHOSEN, REPLY, long_poll=True),
-    _Op(m.Watch, m.Watching, F.WATCH, VIEW, READ, LEADER),
-    _Op(m.Cancel, m.TaskRef, F.CANCEL_TASK, CANCEL, CHECKED, LEADER),
+    _Op(m.Submit, m.Submitted, F.SUBMIT_TASK, SUBMIT, SAFE, LEADER, NEW | TASKS),
+    _Op(m.GetTask, TaskView, F.QUERY_STATUS, VIEW, READ, CHOSEN, LARGE, long_poll=True),
+    _Op(m.Watch, m.Watching, F.WATCH, VIEW, READ, LEADER, NONE),
+    _Op(m.Cancel, m.TaskRef, F.CANCEL_TASK, CANCEL, CHECKED, LEADER, UPKEEP),
     # The task may have run and failed again.
-    _Op(m.Retry, m.TaskRef, F.RETRY_TASK, SUBMIT, UNSAFE, LEADER),
+    _Op(m.Retry, m.TaskRef, F.RETRY_TASK, SUBMIT, UNSAFE, LEADER, NEW | TASKS),
     # A resent run_now could skip the next backoff too.
-    _Op(m.UpdateTask, m.TaskRef, F.UPDATE_TASK, SUBMIT, UNSAFE, LEADER, since=2),
-    _Op(m.ListTasks, m.TaskPage, F.LIST_TASKS, VIEW, READ, CHOSEN, REPLY),
-    _Op(m.SearchTasks, m.SearchPage, F.SEARCH_TASKS, VIEW, READ, LEADER, since=2),
-    _Op(m.GetTimings, m.Timings, F.GET_TIMINGS, VIEW, READ, LEADER, since=2),
+    _Op(m.UpdateTask, m.TaskRef, F.UPDATE_TASK, SUBMIT, UNSAFE, LEADER, RESERVE, since=2),
+    _Op(m.ListTasks, m.TaskPage, F.LIST_TASKS, VIEW, READ, CHOSEN, LARGE),
+    _Op(m.SearchTasks, m.SearchPage, F.SEARCH_TASKS, VIEW, READ, LEADER, NONE, since=2),
+    _Op(m.GetTimings, m.Timings, F.GET_TIMINGS, VIEW, READ, LEADER, NONE, since=2),
     # A resend would also delete newer tasks, and miscount.
-    _Op(m.Purge, m.Purged, F.PURGE, ADMIN, UNSAFE, LEADER),
-    _Op(m.PauseQueue, m.Done, F.PAUSE_QUEUE, ADMIN, SAFE, LEADER),
-    _Op(m.ResumeQueue, m.Done, F.RESUME_QUEUE, ADMIN, SAFE, LEADER),
-    _Op(m.ListLimits, m.Limits, F.LIST_LIMITS, VIEW, READ, LEADER, since=2),
-    _Op(m.SetLimit, m.Done, F.SET_LIMIT, ADMIN, SAFE, LEADER, since=2),
-    _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN),
-    _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER),
-    _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL),
-    _Op(m.GetHealth, m.Health, F.GET_HEALTH, ANYONE, READ, LOCAL, while_draining=True),
-    _Op(m.AddNode, m.Cluster, F.ADD_NODE, ADMIN, SAFE, MEMBERSHIP),
+    _Op(m.Purge, m.Purged, F.PURGE, ADMIN, UNSAFE, LEADER, UPKEEP),
+    _Op(m.PauseQueue, m.Done, F.PAUSE_QUEUE, ADMIN, SAFE, LEADER, RESERVE),
+    _Op(m.ResumeQueue, m.Done, F.RESUME_QUEUE, ADMIN, SAFE, LEADER, UPKEEP),
+    _Op(m.ListLimits, m.Limits, F.LIST_LIMITS, VIEW, READ, LEADER, NONE, since=2),
+    _Op(m.SetLimit, m.Done, F.SET_LIMIT, ADMIN, SAFE, LEADER, RESERVE, since=2),
+    _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN, NONE),
+    _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER, NONE),
+    _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL, NONE),
+    _Op(m.GetHealth, m.Health, F.GET_HEALTH, ANYONE, READ, LOCAL, NONE, while_draining=True),
+    _Op(m.AddNode, m.Cluster, F.ADD_NODE, ADMIN, SAFE, MEMBERSHIP, UPKEEP),
     # A resend would report an unknown node.
-    _Op(m.RemoveNode, m.Cluster, F.REMOVE_NODE, ADMIN, UNSAFE, MEMBERSHIP),
+    _Op(m.RemoveNode, m.Cluster, F.REMOVE_NODE, ADMIN, UNSAFE, MEMBERSHIP, UPKEEP),
     # The new leader would step down too.
-    _Op(m.TransferLeadership, m.Cluster, F.TRANSFER_LEADERSHIP, ADMIN, UNSAFE, MEMBERSHIP),
+    _Op(m.TransferLeadership, m.Cluster, F.TRANSFER_LEADERSHIP, ADMIN, UNSAFE, MEMBERSHIP, UPKEEP),
     # The directory may exist by now.
-    _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL),
-    _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER),
-    _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER),
-    _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER),
-    _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER),
-    _Op(m.GroupDeadLetters, m.DeadLetters, F.GROUP_DEAD_LETTERS, VIEW, READ, LEADER),
+    _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL, NONE),
+    _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER, UPKEEP),
+    _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER, NONE),
+    _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER, NONE),
+    _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER, NONE),
+    _Op(m.GroupDeadLetters, m.DeadLetters, F.GROUP_DEAD_LETTERS, VIEW, READ, LEADER, NONE),
     # Other tasks may match by now.
-    _Op(m.CancelMany, m.Changed, F.CANCEL_MANY, CANCEL, UNSAFE, LEADER),
+    _Op(m.CancelMany, m.Changed, F.CANCEL_MANY, CANCEL, UNSAFE, LEADER, UPKEEP),
     # The tasks may have run and failed again.
-    _Op(m.RetryMany, m.Changed, F.RETRY_MANY, SUBMIT, UNSAFE, LEADER),
+    _Op(m.RetryMany, m.Changed, F.RETRY_MANY, SUBMIT, UNSAFE, LEADER, NEW | TASKS),
     # Other tasks may match by now.
-    _Op(m.ForgetMany, m.Changed, F.FORGET_MANY, ADMIN, UNSAFE, LEADER),
+    _Op(m.ForgetMany, m.Changed, F.FORGET_MANY, ADMIN, UNSAFE, LEADER, UPKEEP),
     # Existing ids are skipped.
-    _Op(m.Import, m.Changed, F.IMPORT_TASKS, ADMIN, SAFE, LEADER, DISK),
-    _Op(m.SetSchedule, m.ScheduleView, F.SET_SCHEDULE, SUBMIT, SAFE, LEADER, since=2),
-    _Op(m.DeclareSchedules, m.Done, F.DECLARE_SCHEDULES, SUBMIT, SAFE, LEADER, since=2),
-    _Op(m.ListSchedules, m.SchedulePage, F.LIST_SCHEDULES, VIEW, READ, LEADER, since=2),
-    _Op(m.PauseSchedule, m.ScheduleView, F.PAUSE_SCHEDULE, CANCEL, SAFE, LEADER, since=2),
-    _Op(m.TriggerSchedule, m.TaskRef, F.TRIGGER_SCHEDULE, SUBMIT, SAFE, LEADER, since=2),
-    _Op(m.DeleteSchedule, m.ScheduleDeleted, F.DELETE_SCHEDULE, CANCEL, SAFE, LEADER, since=2),
+    _Op(m.Import, m.Changed, F.IMPORT_TASKS, ADMIN, SAFE, LEADER, NEW),
+    _Op(m.SetSchedule, m.ScheduleView, F.SET_SCHEDULE, SUBMIT, SAFE, LEADER, NEW, since=2),
+    _Op(m.DeclareSchedules, m.Done, F.DECLARE_SCHEDULES, SUBMIT, SAFE, LEADER, RESERVE, since=2),
+    _Op(m.ListSchedules, m.SchedulePage, F.LIST_SCHEDULES, VIEW, READ, LEADER, NONE, since=2),
+    _Op(m.PauseSchedule, m.ScheduleView, F.PAUSE_SCHEDULE, CANCEL, SAFE, LEADER, UPKEEP, since=2),
+    _Op(m.TriggerSchedule, m.TaskRef, F.TRIGGER_SCHEDULE, SUBMIT, SAFE, LEADER, NEW | TASKS, since=2),
+    _Op(m.DeleteSchedule, m.ScheduleDeleted, F.DELETE_SCHEDULE, CANCEL, SAFE, LEADER, UPKEEP, since=2),
     # `put_id` identifies it.
-    _Op(m.KvPut, m.KvWritten, F.KV_PUT, WRITE_KV, SAFE, LEADER, DISK, since=2),
-    _Op(m.KvGet, m.KvPage, F.KV_GET, READ_KV, READ, CHOSEN, REPLY, since=2),
-    _Op(m.KvDelete, m.Done, F.KV_DELETE, WRITE_KV, SAFE, LEADER, since=2),
-    _Op(m.KvWatch, m.Done, F.KV_WATCH, READ_KV, READ, LEADER, since=2),
-    _Op(m.KvUnwatch, m.Done, F.KV_UNWATCH, READ_KV, READ, LEADER, since=2),
+    _Op(m.KvPut, m.KvWritten, F.KV_PUT, WRITE_KV, SAFE, LEADER, NEW, since=2),
+    _Op(m.KvGet, m.KvPage, F.KV_GET, READ_KV, READ, CHOSEN, LARGE, since=2),
+    _Op(m.KvDelete, m.Done, F.KV_DELETE, WRITE_KV, SAFE, LEADER, UPKEEP, since=2),
+    _Op(m.KvWatch, m.Done, F.KV_WATCH, READ_KV, READ, LEADER, NONE, since=2),
+    _Op(m.KvUnwatch, m.Done, F.KV_UNWATCH, READ_KV, READ, LEADER, NONE, since=2),
     # Delivery is at most once.
-    _Op(m.Publish, m.Published, F.PUBLISH, PUBLISH, UNSAFE, LEADER, since=2),
-    _Op(m.Subscribe, m.Done, F.SUBSCRIBE, SUBSCRIBE, READ, LEADER, since=2),
-    _Op(m.Unsubscribe, m.Done, F.UNSUBSCRIBE, SUBSCRIBE, READ, LEADER, since=2),
+    _Op(m.Publish, m.Published, F.PUBLISH, PUBLISH, UNSAFE, LEADER, NONE, since=2),
+    _Op(m.Subscribe, m.Done, F.SUBSCRIBE, SUBSCRIBE, READ, LEADER, NONE, since=2),
+    _Op(m.Unsubscribe, m.Done, F.UNSUBSCRIBE, SUBSCRIBE, READ, LEADER, NONE, since=2),
     # The client generates the task ids.
-    _Op(m.SubmitWorkflow, m.TaskRef, F.SUBMIT_WORKFLOW, SUBMIT, SAFE, LEADER, DISK | TASKS, since=2),
-    _Op(m.GetWorkflow, m.WorkflowTree, F.GET_WORKFLOW, VIEW, READ, CHOSEN, since=2),
-    _Op(m.SaveStep, m.Step, F.SAVE_STEP, WORK, SAFE, LEADER, while_draining=True, since=2),
-    _Op(m.AwaitStep, m.Step, F.AWAIT_STEP, WORK, SAFE, LEADER, while_draining=True, since=2),
-    _Op(m.LoadSteps, m.StepPage, F.LOAD_STEPS, WORK, READ, LEADER, while_draining=True, since=2),
-    _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, since=2),
+    _Op(m.SubmitWorkflow, m.TaskRef, F.SUBMIT_WORKFLOW, SUBMIT, SAFE, LEADER, NEW | TASKS, since=2),
+    _Op(m.GetWorkflow, m.WorkflowTree, F.GET_WORKFLOW, VIEW, READ, CHOSEN, NONE, since=2),
+    _Op(m.SaveStep, m.Step, F.SAVE_STEP, WORK, SAFE, LEADER, RESERVE, while_draining=True, since=2),
+    _Op(m.AwaitStep, m.Step, F.AWAIT_STEP, WORK, SAFE, LEADER, RESERVE, while_draining=True, since=2),
+    _Op(m.LoadSteps, m.StepPage, F.LOAD_STEPS, WORK, READ, LEADER, NONE, while_draining=True, since=2),
+    _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, NONE, since=2),
     # The client generates the signal id.
-    _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, DISK, since=2),
+    _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, NEW, since=2),
     # The session id identifies it.
-    _Op(m.Register, m.Registered, F.REGISTER, WORK, SAFE, SESSION),
-    _Op(m.Heartbeat, m.Done, F.HEARTBEAT, WORK, SAFE, SESSION, while_draining=True),
-    _Op(m.SetCapacity, m.Done, F.SET_CAPACITY, WORK, SAFE, SESSION, while_draining=True),
-    _Op(m.Prefetch, m.Done, F.PREFETCH, WORK, SAFE, SESSION, while_draining=True, since=2),
+    _Op(m.Register, m.Registered, F.REGISTER, WORK, SAFE, SESSION, UPKEEP),
+    _Op(m.Heartbeat, m.Done, F.HEARTBEAT, WORK, SAFE, SESSION, NONE, while_draining=True),
+    _Op(m.SetCapacity, m.Done, F.SET_CAPACITY, WORK, SAFE, SESSION, UPKEEP, while_draining=True),
+    _Op(m.Prefetch, m.Done, F.PREFETCH, WORK, SAFE, SESSION, UPKEEP, while_draining=True, since=2),
     # The lost reply may hold leases; Register recovers them.
-    _Op(m.Claim, m.Claimed, F.CLAIM_TASK, WORK, UNSAFE, SESSION, long_poll=True),
+    _Op(m.Claim, m.Claimed, F.CLAIM_TASK, WORK, UNSAFE, SESSION, UPKEEP, long_poll=True),
     # The fencing token makes a duplicate a no-op.
-    _Op(m.Settle, m.Settled, F.TASK_RESULT, WORK, SAFE, SESSION, while_draining=True),
-    _Op(m.Extend, m.Settled, F.EXTEND, WORK, SAFE, SESSION, while_draining=True),
-    _Op(m.Deregister, m.Done, F.DEREGISTER, WORK, SAFE, SESSION, while_draining=True),
-    _Op(m.Ping, m.Done, F.PING, ANYONE, READ, LOCAL, while_draining=True),
+    _Op(m.Settle, m.Settled, F.TASK_RESULT, WORK, SAFE, SESSION, RESERVE, while_draining=True),
+    _Op(m.Extend, m.Settled, F.EXTEND, WORK, SAFE, SESSION, UPKEEP, while_draining=True),
+    _Op(m.Deregister, m.Done, F.DEREGISTER, WORK, SAFE, SESSION, UPKEEP, while_draining=True),
+    _Op(m.Ping, m.Done, F.PING, ANYONE, READ, LOCAL, NONE, while_draining=True),
 )
 
 _PUSH_FRAMES: dict[type[Push], FrameType] = {

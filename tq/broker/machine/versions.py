@@ -6,7 +6,7 @@ from tq.errors import Unsupported
 
 BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
-SUPPORTED_VERSION = 2
+SUPPORTED_VERSION = 3
 """The highest version that this release can apply."""
 
 
